@@ -30,6 +30,8 @@ BLOCK_VALUES, BLOCK_BYTES = TENSOR_TYPES[Q1_0].elements, TENSOR_TYPES[Q1_0].nbyt
 SCALE_BYTES = 2
 HEAD_SIZE = 8
 """Of the one attention head. The target's KV cache then has 1.5 kB per token."""
+QUANTISABLE_HEAD_SIZE = 64
+"""The smallest head whose keys llama.cpp rotates and stores in q8_0, as it does a real model's."""
 CHANNELS, COMPUTED_LOGITS = 32, 4096
 """The shape of an LM head in skipped_layers.c."""
 DRAFTER_ERROR = 0.11
@@ -67,14 +69,18 @@ class _Shape:
     blocks: int
     """The width in blocks of the embedding."""
     mtp_layers: int = 0
+    head_size: int = HEAD_SIZE
 
 
-def cached_models(folder: Path, vocabulary: Path, template: Path, width: int, *, is_hybrid: bool = False) -> AgentModels:
+def cached_models(
+    folder: Path, vocabulary: Path, template: Path, width: int, *, is_hybrid: bool = False, kv_cache_type: str = "f16"
+) -> AgentModels:
     """Return models with the tokenizer of the GGUF file `vocabulary`. They are written below `folder` unless they are there."""
     source, blocks = template.read_text("utf-8"), math.ceil(width / BLOCK_VALUES)
     architecture = "qwen35" if is_hybrid else "llama"
     folder = folder.resolve() / f"agents-{architecture}-{vocabulary.stem}-{hashlib.sha256(source.encode()).hexdigest()[:8]}"
-    target = folder / f"target-{blocks * BLOCK_VALUES}.gguf"
+    head_size = HEAD_SIZE if kv_cache_type == "f16" else QUANTISABLE_HEAD_SIZE
+    target = folder / f"target-{blocks * BLOCK_VALUES}-{head_size}.gguf"
     models = AgentModels(target, folder / "drafter.gguf", folder / "heads.bin", is_hybrid)
     if not (models.target.exists() and models.heads.exists()):
         file = LocalFile.open(vocabulary)
@@ -87,7 +93,7 @@ def cached_models(folder: Path, vocabulary: Path, template: Path, width: int, *,
         _write_heads(models.heads, tokens)
         if not models.drafter.exists():
             _write_model(models.drafter, tokenizer, len(tokens), _Shape(architecture, DRAFTER_LAYERS, DRAFTER_CONTEXT, 1))
-        shape = _Shape(architecture, TARGET_LAYERS, TARGET_CONTEXT, blocks, mtp_layers=int(is_hybrid))
+        shape = _Shape(architecture, TARGET_LAYERS, TARGET_CONTEXT, blocks, mtp_layers=int(is_hybrid), head_size=head_size)
         _write_model(models.target, tokenizer, len(tokens), shape)
     return models
 
@@ -140,8 +146,8 @@ def _hyperparameters(shape: _Shape) -> dict[str, Value]:
         "feed_forward_length": 1,
         "attention.head_count": 1,
         "attention.head_count_kv": 1,
-        "attention.key_length": HEAD_SIZE,
-        "attention.value_length": HEAD_SIZE,
+        "attention.key_length": shape.head_size,
+        "attention.value_length": shape.head_size,
         "attention.layer_norm_rms_epsilon": 1e-5,
         "rope.dimension_count": HEAD_SIZE,
     }
@@ -154,7 +160,9 @@ def _hyperparameters(shape: _Shape) -> dict[str, Value]:
 
 
 def _layer_tensors(shape: _Shape, layer: int) -> dict[str, TensorShape]:
-    width, size = shape.blocks * BLOCK_VALUES, HEAD_SIZE
+    width = shape.blocks * BLOCK_VALUES
+    is_recurrent = shape.architecture == "qwen35" and layer < shape.layers and (layer + 1) % ATTENTION_INTERVAL
+    size = HEAD_SIZE if is_recurrent else shape.head_size
     weights: dict[str, tuple[int, ...]] = {
         "attn_norm": (width,),
         "ffn_gate": (width, 1),
@@ -165,7 +173,7 @@ def _layer_tensors(shape: _Shape, layer: int) -> dict[str, TensorShape]:
     others = {}
     if shape.architecture == "llama":
         weights |= {"ffn_norm": (width,), **attention}
-    elif layer < shape.layers and (layer + 1) % ATTENTION_INTERVAL:
+    elif is_recurrent:
         weights |= {"post_attention_norm": (width,), "attn_qkv": (width, 3 * size), "attn_gate": (width, size)}
         weights |= {"ssm_conv1d": (4, 3 * size), "ssm_alpha": (width, 1), "ssm_beta": (width, 1)}
         weights |= {"ssm_norm": (size,), "ssm_out": (size, width)}

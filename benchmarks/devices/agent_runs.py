@@ -12,7 +12,7 @@ from itertools import count
 import psutil
 
 from benchmarks.devices.agent_servers import Server
-from benchmarks.devices.coding_agent import Agent, Turn
+from benchmarks.devices.coding_agent import Agent, Titles, Turn
 from benchmarks.devices.requests import require_emulation
 from testbed.emulation.device_time import Piece
 
@@ -23,6 +23,8 @@ MAX_PAID_DEPTH = 4096
 """Deeper conversations are prefilled for free. DSD's stages then miss a pass's fixed cost, and make chunks too small."""
 MIN_GROWTH_TOKENS, GROWTH_SHARE = 1500, 0.1
 """A conversation starts again once it has grown by both, so that a long race stays near its depth."""
+DEPTH_EXCESS, PREAMBLE_TOKENS = 1.03, 1000
+"""With the published files, tags lengthen a conversation by this factor, and the tools and the untimed turns add so much."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +35,13 @@ class Work:
     result_tokens: int
     """The code that it reads before each turn. The call and the template's tags add about 40 tokens."""
     answer_tokens: int
+
+
+def longest_conversation(depth: int, work: Work) -> int:
+    """Return about how many tokens an agent's conversation of `depth` has at most, before it starts again."""
+    first = int(DEPTH_EXCESS * depth) + PREAMBLE_TOKENS
+    growth = max(MIN_GROWTH_TOKENS, int(GROWTH_SHARE * first))
+    return first + growth + work.turns * 2 * work.result_tokens + work.answer_tokens
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +62,8 @@ class Contender:
     server: Server
     agents: Sequence[Agent]
     runs: list[Run] = field(default_factory=list)
+    titles: Titles | None = None
+    """If given, another conversation makes an untimed request before each run."""
 
     async def fill(self, *, is_free: bool = True) -> None:
         """Prefill the conversations. If that `is_free`, it takes none of the GPUs' time, which may be minutes."""
@@ -80,6 +91,8 @@ class Contender:
                 turns.append(await asyncio.to_thread(agent.turn, self.server.machine, work.answer_tokens))
             return turns
 
+        if self.titles:
+            await asyncio.to_thread(self.titles.ask, self.server.machine)
         rows_before = await asyncio.to_thread(self.server.sent_rows)
         cpu_before, started, stolen_before = self.server.cpu_seconds(), time.monotonic(), psutil.cpu_times().steal
         by_agent = await asyncio.gather(*map(take_turns, self.agents))

@@ -1,6 +1,7 @@
 """The emulated machines that agents talk to, and DSD's gateway on them."""
 
 import asyncio
+import json
 import re
 import subprocess
 import sys
@@ -12,13 +13,15 @@ from pathlib import Path
 
 import psutil
 
+from benchmarks.devices import as_gpu
 from benchmarks.devices.agent_models import DRAFTER_LAYERS, TARGET_LAYERS, AgentModels
+from benchmarks.devices.cards import Cards
 from benchmarks.devices.coding_agent import HTTP_PORT, MODEL_NAME, request
 from benchmarks.devices.machines import THIS_CHECKOUT, Machine, Machines, Program, emulated_machines
 from benchmarks.devices.swarm import START_SECONDS, swarm
 from dsd_core.errors import DsdError, TimedOut
 from testbed.emulation.device_time import Gpus
-from testbed.emulation.gpu_profiles import Profile
+from testbed.emulation.gpu_profiles import KV_VALUES, Profile
 from testbed.emulation.internet import Uplink
 
 SKIPPED_LAYERS = Path(__file__).with_name("skipped_layers.c")
@@ -36,17 +39,19 @@ class Bed:
     profile: Profile
     count: int
     uplink: Uplink
+    cards: Cards | None = None
+    """Without them, the GPUs' memory has no limit."""
 
     @contextmanager
     def machines(self, checkout: Path = THIS_CHECKOUT) -> Iterator[Machines]:
         profile = self.profile
         gpus = Gpus(profile, TARGET_LAYERS, DRAFTER_LAYERS, rebuild_share=profile.rebuild_share, attention=profile.attention)
-        gpus = replace(gpus, recurrent_layers=self.models.recurrent_layers)
+        gpus = replace(gpus, recurrent_layers=self.models.recurrent_layers, kv_values=KV_VALUES if self.cards else 0)
         with emulated_machines(gpus, self.count, self.uplink, checkout=checkout) as machines:
             library = machines.all[0].folder / "skipped_layers.so"
             subprocess.run(["cc", "-O3", "-shared", "-fPIC", SKIPPED_LAYERS, "-o", library, "-ldl"], check=True)
             changed = []
-            for machine in machines.all:
+            for index, machine in enumerate(machines.all):
                 if not self.uplink.loss_percent:
                     subprocess.run(machine.host.command("ip", "link", "set", "wan", "mtu", str(LOSSLESS_MTU)), check=True)
                 added = {
@@ -55,6 +60,8 @@ class Bed:
                     "HOME": str(machine.folder),
                     "XDG_DATA_HOME": str(machine.folder / "data"),  # The next bed has other keys at the same addresses.
                 }
+                if self.cards:
+                    added[as_gpu.CACHE_VARIABLE] = json.dumps(self.cards.caches[index])
                 changed.append(replace(machine, environment={**machine.environment, **added}))
             yield replace(machines, all=changed)
 
@@ -107,17 +114,24 @@ class Server:
 
 @asynccontextmanager
 async def gateway(
-    machines: Machines, models: AgentModels, flags: Sequence[str] = (), *, has_drafter: bool = True, has_head: bool = False
+    machines: Machines,
+    models: AgentModels,
+    flags: Sequence[str] = (),
+    *,
+    has_drafter: bool = True,
+    has_head: bool = False,
+    has_late_inputs: bool = True,
 ) -> AsyncIterator[Server]:
     """Start a node on each machine, and a gateway on the first, which runs the drafter."""
     options = "--metrics", f"127.0.0.1:{METRICS_PORT}", *(() if has_head else ("--draft-head", "off"))
+    variables = [] if has_late_inputs else [f"{as_gpu.NO_LATE_INPUTS_VARIABLE}=1"]
     async with swarm(machines, str(models.target), all_options=options) as nodes:
         # A lasting draft cache would learn these models by heart, which real ones do not allow.
         command = [
             sys.executable, "-m", "dsd_client", "serve", "--model", models.target, "--alias", MODEL_NAME, "--join", nodes.join,
             "--port", HTTP_PORT, "--drafter", models.drafter if has_drafter else "recall", "--memory-of-answers", "off", *flags,
         ]  # fmt: skip
-        async with machines.all[0].run("gateway", *map(str, command)) as program:
+        async with machines.all[0].run("gateway", "env", *variables, *map(str, command)) as program:
             server = Server(machines, program, has_nodes=True)
             await asyncio.to_thread(server.wait_until_serving, "/v1/models")
             yield server

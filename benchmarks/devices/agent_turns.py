@@ -8,6 +8,10 @@ The published files are llama.cpp's models/ggml-vocab-qwen2.gguf and models/temp
 emulated, and the weights random. Both programs sample as the card of the profile's model says. Times are means over the turns,
 and each ratio has its 95 % interval; `--margin 4` goes on until those of TPOT are within ±4 %. The host's time per round is
 that in which no GPU computes, so it includes the links.
+
+A hybrid on `dense-12gb` has the memory of two cards: its stages get the KV cache that the planner gives Qwen3.8 27B on them,
+and another conversation asks for a title before each run. More agents or deeper ones may need larger `--cards`.
+`--against` a checkout of 0.11.0 or earlier needs `--cards unlimited`.
 """
 
 import argparse
@@ -18,6 +22,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import product
 from pathlib import Path
 
@@ -26,12 +31,14 @@ from rich.console import Console
 from benchmarks.devices import agent_report, settings
 from benchmarks.devices.agent_models import BLOCK_VALUES, cached_models
 from benchmarks.devices.agent_report import MAX_DECODE_ROWS
-from benchmarks.devices.agent_runs import MAX_ATTEMPTS, MAX_PAID_DEPTH, Contender, Length, Work, alternate
+from benchmarks.devices.agent_runs import MAX_ATTEMPTS, MAX_PAID_DEPTH, Contender, Length, Work, alternate, longest_conversation
 from benchmarks.devices.agent_servers import Bed, Server, gateway
-from benchmarks.devices.coding_agent import Agent
+from benchmarks.devices.cards import MODEL, PROFILE, README_CARDS, UNLIMITED, Cards, Demand
+from benchmarks.devices.coding_agent import Agent, Titles
 from benchmarks.devices.llama_server import LlamaServer
 from benchmarks.option_types import list_of, not_negative, positive
 from benchmarks.serving.served_swarm import add_against_option
+from dsd_core.errors import UsageError
 from testbed.emulation.gpu_profiles import LINKS, PROFILES, Profile
 
 
@@ -73,6 +80,8 @@ def _parser() -> argparse.ArgumentParser:
     targets = f"of {', '.join(TARGETS)}; RPC runs the last (%(default)s)"
     add("--targets", type=list_of(_target), default="llama", metavar="NAME,...", help=targets)
     add("--profile", choices=PROFILES, default="dense", help="(%(default)s)")
+    cards = f"whose memory {MODEL} is planned for, or {UNLIMITED} ({README_CARDS} for hybrids on two of {PROFILE})"
+    add("--cards", metavar="GB+GB", help=cards)
     add("--host-only", action="store_true", help="narrow rows, free attention and fast prefill: depth then costs only the host")
     add("--link", choices=LINKS, default="lan", help="(%(default)s)")
     add("--machines", type=positive, default=2, metavar="N", help="(%(default)s)")
@@ -87,6 +96,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--tokens", type=positive, default=128, metavar="N", help="of each answer (%(default)s)")
     add("--flags", type=shlex.split, default=[], help="of DSD's gateway, such as --flags='--speculation off'")
     add("--without-tools", action="store_true", help="also time DSD on the same texts without offering tools")
+    add("--without-late-inputs", action="store_true", help="also time DSD with no frame sent ahead of its inputs")
     settings.add_rpc_option(parser)
     add("--rpc-drafts", type=list_of(int), default="0,1,2,3,4,6,8,12", metavar="K,...", help="draft lengths (%(default)s)")
     further = "also time the best RPC with these, such as --rpc-options='--spec-draft-p-min 0.3'; may be repeated"
@@ -101,21 +111,59 @@ async def main(arguments: Sequence[str]) -> None:
     profile = _host_only(PROFILES[given.profile]) if given.host_only else PROFILES[given.profile]
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(max(given.agents) + 1))
     async with AsyncExitStack() as stack:
-        gateways = {}
-        for name, (suffix, checkout) in product(given.targets, settings.checkouts(given.against).items()):
-            target = TARGETS[name]
-            models = cached_models(given.models, given.tokenizer, given.template, profile.width, is_hybrid=target.is_hybrid)
-            bed = Bed(models, profile, given.machines, LINKS[given.link])
-            machines = stack.enter_context(bed.machines(checkout))
-            flags = [*given.flags, *target.flags]
-            server = gateway(machines, models, flags, has_drafter=target.has_drafter, has_head=target.has_head)
-            gateways[f"DSD{suffix}" + f", {name}" * (given.targets != ["llama"])] = await stack.enter_async_context(server)
+        gateways: dict[str, Server] = {}
+        for name in given.targets:
+            bed = await asyncio.to_thread(_bed, TARGETS[name], profile, given)
+            gateways |= await _start_gateways(name, bed, given, stack)
         for depth, agents in product(given.depths, given.agents):
             own, rivals = await _measure(bed, gateways, agents, depth, given)
             title = f"Emulated: {settings.Setting(given.profile, given.machines, given.link)}; agents: {agents}"
+            title += f"; cards: {bed.cards.name if bed.cards else UNLIMITED}"
             Console(width=settings.TABLE_WIDTH).print(*agent_report.tables(own, rivals, title))
             if given.margin and not agent_report.is_sure(own, rivals, given.margin / 100):
                 print(f"The time ran out before TPOT's ratios were within ±{given.margin} %; raise --minutes.")
+
+
+def _work(given: argparse.Namespace) -> Work:
+    return Work(given.turns, given.result_tokens, given.tokens)
+
+
+def _bed(target: Target, profile: Profile, given: argparse.Namespace) -> Bed:
+    if cards := _cards(target, given):
+        for number, cache in enumerate(cards.caches, 1):
+            print(f"On {cards.name}, stage {number} has {cache}.")
+    files = given.models, given.tokenizer, given.template
+    kv_cache_type = cards.kv_cache_type if cards else "f16"
+    models = cached_models(*files, profile.width, is_hybrid=target.is_hybrid, kv_cache_type=kv_cache_type)
+    return Bed(models, profile, given.machines, LINKS[given.link], cards)
+
+
+def _cards(target: Target, given: argparse.Namespace) -> Cards | None:
+    """Plan the memory of a target's stages, or return None if it is unlimited. Raises UsageError."""
+    are_hybrids = all(TARGETS[name].is_hybrid for name in given.targets)
+    is_readmes_pair = are_hybrids and given.profile == PROFILE and given.machines == 2 and not given.host_only
+    name = given.cards or (README_CARDS if is_readmes_pair else UNLIMITED)
+    if name == UNLIMITED:
+        return None
+    if not are_hybrids:
+        raise UsageError(f"--cards plans for {MODEL}, which is a hybrid", "choose only hybrids with --targets")
+    agents = max(given.agents)
+    tokens = agents * longest_conversation(max(given.depths), _work(given))
+    return Cards.planned(name, Demand(given.machines, agents, tokens, target.has_drafter, target.has_head))
+
+
+async def _start_gateways(name: str, bed: Bed, given: argparse.Namespace, stack: AsyncExitStack) -> dict[str, Server]:
+    """Start DSD for the target `name`, once for each checkout and variant, and return the gateways by their labels."""
+    target = TARGETS[name]
+    flags = [*given.flags, *target.flags]
+    start = partial(gateway, models=bed.models, flags=flags, has_drafter=target.has_drafter, has_head=target.has_head)
+    variants = [True, False] if given.without_late_inputs else [True]
+    gateways = {}
+    for (suffix, checkout), has_late_inputs in product(settings.checkouts(given.against).items(), variants):
+        label = f"DSD{suffix}" + f", {name}" * (given.targets != ["llama"]) + ", no late inputs" * (not has_late_inputs)
+        machines = stack.enter_context(bed.machines(checkout))
+        gateways[label] = await stack.enter_async_context(start(machines, has_late_inputs=has_late_inputs))
+    return gateways
 
 
 def _host_only(profile: Profile) -> Profile:
@@ -134,7 +182,7 @@ async def _measure(
     def team(**fields: object) -> list[Agent]:
         return [Agent(number, depth, agents, bed.profile.sampling, **fields) for number in range(agents)]
 
-    work = Work(given.turns, given.result_tokens, given.tokens)
+    work = _work(given)
     own = [Contender(name, server, team()) for name, server in gateways.items()]
     if given.without_tools:
         plain, first = team(tools=[]), own[0].server
@@ -143,6 +191,7 @@ async def _measure(
                 await asyncio.to_thread(agent.pad_like, twin, first.machine)
         own.append(Contender("DSD without tools", first, plain))
     for contender in own:
+        contender.titles = Titles() if bed.cards else None
         print(f"{contender.name}: prefilling about {depth:,} tokens for each agent", file=sys.stderr)
         await contender.fill(is_free=depth > MAX_PAID_DEPTH)
         await contender.run(replace(work, turns=1))  # DSD learns what passes cost at this depth.

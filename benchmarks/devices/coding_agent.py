@@ -8,7 +8,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import cache
 from http.client import HTTPConnection, HTTPResponse
-from itertools import pairwise
+from itertools import count, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ SILENT_SECONDS = 900.0
 """llama-server sends nothing during a prefill."""
 CHARACTERS_PER_TOKEN = 4.3
 MAX_RESULT_TOKENS = 600
+TITLE_TOKENS = 12
 AGENT_DISTANCE_CHARACTERS = 700_000
 """Agents start this far apart in the code, which is more than a context holds."""
 PARAMETERS = {"type": "object", "properties": {"path": {"type": "string"}, "text": {"type": "string"}}, "required": ["path"]}
@@ -122,6 +123,20 @@ class Agent:
             call = {"id": f"c{start}", "type": "function", "function": {"name": "read", "arguments": '{"path": "a.py"}'}}
             self.messages.append({"role": "assistant", "content": "", "tool_calls": [call]})
             self.messages.append({"role": "tool", "tool_call_id": call["id"], "content": _code()[start : self._offset]})
+
+
+class Titles:
+    """Asks for a chat's title, as apps do between an agent's turns. Each request is a new conversation, and has `fields`."""
+
+    def __init__(self, **fields: object) -> None:
+        self._fields = {"model": MODEL_NAME, "max_tokens": TITLE_TOKENS, **fields}
+        self._numbers = count()
+
+    def ask(self, machine: Machine) -> None:
+        """Block until the server on `machine` has answered. Raises DsdError."""
+        messages = [{"role": "user", "content": f"{next(self._numbers)}: Write a title for a chat about finding a bug."}]
+        with request(machine, "POST", CHAT_PATH, json.dumps({**self._fields, "messages": messages})) as response:
+            response.read()
 
 
 @contextmanager

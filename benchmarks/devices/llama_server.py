@@ -22,7 +22,7 @@ from benchmarks.devices import rpc
 from benchmarks.devices.agent_models import ACCEPTANCE, TARGET_CONTEXT, TARGET_LAYERS
 from benchmarks.devices.agent_runs import Contender, Work
 from benchmarks.devices.agent_servers import Bed, Server
-from benchmarks.devices.coding_agent import HTTP_PORT, Agent, request
+from benchmarks.devices.coding_agent import HTTP_PORT, Agent, Titles, request
 from benchmarks.devices.machines import Machines
 from dsd_core.address import Address
 from testbed.emulation.internet import Uplink
@@ -36,7 +36,10 @@ SPARE_TOKENS = 8192
 
 @dataclass(frozen=True, slots=True)
 class LlamaServer:
-    """Starts servers with a slot for each of `agents` agents at about `depth` tokens."""
+    """Starts servers with a slot for each of `agents` agents at about `depth` tokens.
+
+    On a bed with cards, they have the cards' type of KV cache, but no limit of memory, and a further slot for titles.
+    """
 
     programs: Path
     bed: Bed
@@ -111,7 +114,7 @@ class LlamaServer:
                 addresses.append(address)
             split = *rpc_option(addresses), "-ngl", "99", "--tensor-split", tensor_split(TARGET_LAYERS, self.bed.count)
             server = await stack.enter_async_context(self._started(split, users.with_local_gpu()))
-            contender = Contender(self._name, server, agents)
+            contender = Contender(self._name, server, agents, titles=Titles(id_slot=self.agents) if self.bed.cards else None)
             if self.bed.models.is_hybrid:
                 await contender.fill()
             else:
@@ -127,11 +130,15 @@ class LlamaServer:
 
     @asynccontextmanager
     async def _started(self, split: Sequence[str] = (), launcher: Sequence[str] = ()) -> AsyncIterator[Server]:
-        models, context = self.bed.models, self.agents * min(TARGET_CONTEXT, int(1.2 * self.depth) + SPARE_TOKENS)
+        models, cards = self.bed.models, self.bed.cards
+        slots = self.agents + bool(cards)
+        context = slots * min(TARGET_CONTEXT, int(1.2 * self.depth) + SPARE_TOKENS)
         command = [
             self.programs / "llama-server", "-m", models.target, "-fit", "off", "-fa", "on", "-t", 1, "-c", context,
-            "-np", self.agents, "--port", HTTP_PORT, "--slot-save-path", models.target.parent, "--cache-ram", 0, *split,
+            "-np", slots, "--port", HTTP_PORT, "--slot-save-path", models.target.parent, "--cache-ram", 0, *split,
         ]  # fmt: skip
+        if cards:
+            command += ["-ctk", cards.kv_cache_type, "-ctv", cards.kv_cache_type]
         if self.drafts:
             drafter = "draft-simple", "-md", models.drafter, "-ngld", 0, "-devd", "none"
             source = ["draft-mtp"] if self.uses_head else drafter

@@ -8,6 +8,7 @@
  * one cell of the target's KV cache. A pass whose graph is not the previous one's adds REBUILD_SHARE of the cost of one row.
  * STATE_US is the copy of a recurrent layer's state on the GPU, of which a pass's time includes two, and HOST_STATE_US its way to
  * or from the host. HEAD_US is what all logits add to a pass of an MTP layer, and fewer cost their share of REAL_VOCABULARY.
+ * KV_US is the time in which the GPU moves one byte for each key of a cell in one layer, and HOST_KV_US the same to or from the host.
  * Prefill takes no time while the file FREE_PREFILL exists. Every piece of a pass is appended to PASS_LOG.
  */
 #define _GNU_SOURCE
@@ -32,6 +33,8 @@
 enum { MAX_POINTS = 16, MAX_PASSES = 16, MIN_FREE_ROWS = 16 };
 /* The granularity of a mask's columns, and minus infinity as a float16. */
 enum { CELL_STEP = 256, MASKED = 0xfc00 };
+/* The ggml type and the bytes of a float16, and the most rows that CUDA's vector kernel attends with (fattn.cu). */
+enum { TYPE_F16 = 1, F16_BYTES = 2, MAX_VECTOR_ROWS = 2 };
 /* The rows of the LM head of Qwen3.5 to 3.8, whose heads the profiles describe. */
 enum { REAL_VOCABULARY = 248320 };
 /* The index of the pointer `synchronize` in the struct ggml_backend. */
@@ -50,9 +53,10 @@ static int (*node_count)(void *);
 static struct tensor *(*node)(void *, int);
 static const char *(*op_name)(int);
 static int64_t (*rows_of)(void *);
+static size_t (*row_bytes)(int, int64_t);
 static const char *(*buffer_name)(void *), *(*backend_name)(void *);
 static int is_stage, log_file = -1, device_file = -1, is_allocated;
-static double rebuild_share, state_us, host_state_us, head_us;
+static double rebuild_share, state_us, host_state_us, kv_us, host_kv_us, head_us;
 
 static struct curve {
     double rows[MAX_POINTS], us[MAX_POINTS];
@@ -141,6 +145,16 @@ static double attention_us(const struct tensor *flash_attention) {
     return cells * us_of(&attention, queries->ne[1]);
 }
 
+/* CUDA first converts quantised keys and values to f16, up to the highest cell in use, whichever sequence has it. Only its vector
+ * kernel reads them as they are, and that cannot follow `kv_rows`. */
+static double conversion_us(const struct tensor *flash_attention) {
+    const struct tensor *queries = flash_attention->src[0], *keys = flash_attention->src[1];
+    int uses_vector_kernel = !flash_attention->src[5] && queries->ne[1] <= MAX_VECTOR_ROWS;
+    if (keys->type == TYPE_F16 || uses_vector_kernel) return 0;
+    double bytes_per_key = (double)row_bytes(keys->type, keys->ne[0]) / keys->ne[0] + F16_BYTES;
+    return 2 * keys->ne[1] * keys->ne[3] * bytes_per_key * kv_us; /* The values take as long. */
+}
+
 /* Returns the share of the LM head that a product reads. It is bound by memory bandwidth. */
 static double head_share(const struct tensor *logits) {
     const struct tensor *whole = logits->src[0]->view_source;
@@ -148,6 +162,10 @@ static double head_share(const struct tensor *logits) {
 }
 
 static int holds_states(const struct tensor *tensor) { return !strncmp(tensor->name, "cache_s_l", strlen("cache_s_l")); }
+
+static int holds_cells(const struct tensor *tensor) {
+    return !strncmp(tensor->name, "cache_k_l", strlen("cache_k_l")) || !strncmp(tensor->name, "cache_v_l", strlen("cache_v_l"));
+}
 
 /* Returns how many further recurrent states a node copies: those of further sequences, snapshots, and states that give way. */
 static int64_t further_states(struct tensor *tensor) {
@@ -160,6 +178,7 @@ static void set_up(void) {
     node = find("ggml_graph_node");
     op_name = find("ggml_op_name");
     rows_of = find("ggml_nrows");
+    row_bytes = find("ggml_row_size");
     buffer_name = find("ggml_backend_buffer_name");
     backend_name = find("ggml_backend_name");
     read_curve(&target.costs, "STAGE_US");
@@ -169,6 +188,8 @@ static void set_up(void) {
     rebuild_share = atof(getenv("REBUILD_SHARE"));
     state_us = atof(getenv("STATE_US"));
     host_state_us = atof(getenv("HOST_STATE_US"));
+    kv_us = atof(getenv("KV_US"));
+    host_kv_us = atof(getenv("HOST_KV_US"));
     head_us = atof(getenv("HEAD_US"));
     log_file = open(getenv("PASS_LOG"), O_WRONLY | O_APPEND | O_CLOEXEC);
     device_file = open(getenv("DEVICE"), O_RDWR | O_CREAT | O_CLOEXEC, 0600);
@@ -266,7 +287,7 @@ int ggml_graph_compute(void *graph, void *plan) {
     int begins_pass = 0, is_mtp = 0;
     for (int i = 0; i < node_count(graph); i++) {
         struct tensor *tensor = node(graph, i);
-        if (model == &target && !strcmp(op_name(tensor->op), "FLASH_ATTN_EXT")) us += attention_us(tensor);
+        if (model == &target && !strcmp(op_name(tensor->op), "FLASH_ATTN_EXT")) us += attention_us(tensor) + conversion_us(tensor);
         us += state_share(backend) * state_us * further_states(tensor);
         const char *name = tensor->name;
         if (is_mtp && !strcmp(name, "result_output") && rows_of(tensor)) us += head_us * head_share(tensor);
@@ -310,14 +331,17 @@ void ggml_backend_tensor_get_async(void *backend, const void *tensor, void *data
     is_copying_asynchronously = 0;
 }
 
-/* Waits for a recurrent state's way between the GPU and the host. */
+/* Waits for the way of recurrent states, or of the target's KV cells, between the GPU and the host. */
 static void transfer(const struct tensor *tensor, size_t size) {
-    if (!holds_states(tensor) || !access(getenv("FREE_PREFILL"), F_OK)) return;
+    if (!(holds_states(tensor) || holds_cells(tensor)) || !access(getenv("FREE_PREFILL"), F_OK)) return;
     if (!device) set_up();
     if (lies_in(tensor, "RPC")) return; /* Its server waits. */
     enum backend backend = backend_of(tensor);
+    double us = holds_states(tensor) ? state_share(backend) * host_state_us * size / tensor->nb[1]
+                                     : computes_target(backend) * host_kv_us * size / tensor->ne[0];
+    if (!us) return;
     wait_for_pass(backend);
-    start_pass(backend, state_share(backend) * host_state_us * size / tensor->nb[1] / 1e6);
+    start_pass(backend, us / 1e6);
     wait_for_pass(backend);
 }
 

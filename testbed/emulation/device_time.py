@@ -24,6 +24,8 @@ class Gpus:
     """These two are as in `Profile`, whose own are charged only if they are given here."""
     recurrent_layers: int = 0
     """Those of the target's layers that share STATE_BYTES. The others share the time of attention."""
+    kv_values: int = 0
+    """The real model's keys and values per token. They price the KV cache's copies and conversions, which are free at 0."""
 
     def install(self, folder: Path) -> tuple[dict[str, str], "PassLog"]:
         """Build the library in `folder`. Return the environment of a process, but for its DEVICE, and the log."""
@@ -32,6 +34,7 @@ class Gpus:
         log.touch()
         attention_layers = self.target_layers - self.recurrent_layers
         state_bytes = self.slowdown * STATE_BYTES / self.recurrent_layers if self.recurrent_layers else 0
+        kv_width = self.slowdown * self.kv_values / (2 * attention_layers)
         # A step of an MTP head is one of the target's layers, and its LM head.
         head_ms = max(0.0, self.profile.head_step_ms - self.profile.target[1] / self.target_layers)
         environment = {
@@ -42,6 +45,8 @@ class Gpus:
             "ATTENTION_US": self._per_layer(self.attention or {1: 0, 2: 0}, attention_layers * ATTENTION_CELLS),
             "STATE_US": str(1e6 * 2 * state_bytes / self.profile.bytes_per_second),
             "HOST_STATE_US": str(1e6 * state_bytes / HOST_BYTES_PER_SECOND),
+            "KV_US": str(1e6 * kv_width / self.profile.bytes_per_second),
+            "HOST_KV_US": str(1e6 * kv_width / HOST_BYTES_PER_SECOND),
             "HEAD_US": str(1000 * self.slowdown * head_ms),
             "REBUILD_SHARE": str(self.rebuild_share),
             "FREE_PREFILL": str(folder / "free-prefill"),

@@ -11,6 +11,8 @@ PassTimes = Mapping[int, float]
 ATTENTION_CELLS = 32_768
 STATE_BYTES = 150 << 20
 """A hybrid's recurrent state, which is that of Qwen3.8 27B on every profile."""
+KV_VALUES = 32_768
+"""The keys and values of one token in all attention layers of Qwen3.8 27B."""
 HOST_BYTES_PER_SECOND = 10e9
 """A copy between a GPU and pageable host memory."""
 USUAL_TOP_K = 20

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from io import StringIO
 from random import Random
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -89,6 +89,17 @@ async def test_a_long_race_stays_near_its_depth(monkeypatch, first, last, starts
     await contender.keep_depth(Work(1, 1, 1))
     assert (agent.messages == at_start) == fill.called == untimed_turn.called == starts_again
     assert len(contender.runs) == 2
+
+
+async def test_another_conversation_asks_before_each_run_and_is_not_timed(monkeypatch):
+    events = Mock()
+    monkeypatch.setattr("benchmarks.devices.agent_runs.require_emulation", Mock())
+    events.server.sent_rows.return_value, events.server.cpu_seconds.return_value = None, {}
+    contender = Contender("DSD", events.server, [events.agent], titles=events.titles)
+    run = await contender.run(Work(2, 1, 1))
+    names = [name for name, _, _ in events.mock_calls if name in ("titles.ask", "server.cpu_seconds", "agent.turn")]
+    assert names == ["titles.ask", "server.cpu_seconds", "agent.turn", "agent.turn", "server.cpu_seconds"]
+    assert len(run.turns) == 2
 
 
 async def test_programs_alternate_and_a_run_with_steal_is_repeated():

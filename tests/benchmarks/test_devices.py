@@ -236,6 +236,20 @@ async def test_a_hybrids_head_drafts_and_its_replays_are_counted(tmp_path, capsy
     assert float(replayed) > 0
 
 
+async def test_a_race_on_cards_has_late_inputs_after_a_title_and_can_leave_them_out(quiet, tmp_path, capsys, monkeypatch):
+    vocabulary, template = build_family("bpe-gguf", tmp_path).file, tmp_path / "chat.jinja"
+    template.write_text(TEMPLATE)
+    sizes = f"--targets hybrid-head --profile dense-12gb --depths 1 --runs 1 --attempts 1 --tokens 32 --models {tmp_path}"
+    monkeypatch.setenv("DSD_ACTIVATIONS", "fp32")  # On a busy host the link looks slow, and compression ends late inputs.
+    options = f"--tokenizer={vocabulary}", f"--template={template}", "--flags=--speculation blocking --lookahead 2"
+    await main(["agent_turns", *options, *sizes.split(), "--without-late-inputs"])
+    printed = capsys.readouterr().out
+    times, _, _, _, with_late, without_late, _ = rows_of(printed)
+    assert "On 11.6+11, stage 2 has" in printed
+    assert int(times[2]) < min(700, int(times[1])), "the title has cost the conversation none of its cached tokens"
+    assert float(with_late[-1]) > 0 == float(without_late[-1])
+
+
 async def test_homes_reports_the_path_and_the_cost_of_another_user(tmp_path, capsys):
     await main(f"homes --paths direct,symmetric-nat --tokens 12 --prompt-tokens 200 {SMALL} --models {tmp_path}".split())
     _, _, direct, relayed, busy = rows_of(capsys.readouterr().out)

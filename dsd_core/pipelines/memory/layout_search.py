@@ -66,7 +66,10 @@ class LayoutSearch:
         needed = max(objective.TARGET_CONTEXT, self._workload.context_length)
         rival = self.best_with(plain, span, hardware, needed, margin=F16_MARGINS.get(self._workload.last_kv_type, 1.0))
         other = self.best_with(quantised, span, hardware, needed)
-        return quantised if other and (rival is None or (other.layout.gpus and other.score < rival.score)) else plain
+        if other is None or rival is None or not other.layout.gpus:
+            return quantised if other and not rival else plain
+        saves_target = not other.layout.spills and other.context_price <= objective.AGENT_SLOWDOWN < rival.context_price
+        return quantised if saves_target or other.score < rival.score else plain
 
     def best_with(
         self, packer: Packer, span: range, hardware: Hardware, longest: float = math.inf, *, margin: float = 1.0

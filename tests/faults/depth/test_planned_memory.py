@@ -89,6 +89,15 @@ def test_the_snapshots_that_concurrent_sessions_have_taken_return(hybrid, surviv
     assert not any(session.closed for session in others)
 
 
+def test_a_copy_that_outgrows_the_planned_cells_beside_its_source_keeps_the_snapshots(rig, default_library):
+    if default_library is None:
+        pytest.skip(NOT_APPLICABLE + "only llama.cpp 1.0 rolls a hybrid back")
+    with stage(rig, HYBRID, 4) as (span, context):
+        assert span.layout.sessions > 1
+        span.copy(cached(span), range(1, PROMPT_TOKENS + 1), context)
+        assert span._size.snapshots == span.layout.snapshots
+
+
 def test_cached_conversations_leave_a_sliding_window_session_its_branches_and_its_context(rig):
     with stage(rig, SLIDING, 5.0) as (span, context):
         prefixes = [cached(span) for _ in range(8)]

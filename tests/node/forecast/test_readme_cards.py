@@ -57,6 +57,11 @@ def test_a_model_that_one_card_holds_neither_spills_nor_takes_a_second_for_its_c
     assert (len(plan.stages), plan.spilled_bytes) == (1, 0)
 
 
+def test_q8_0_keeps_the_target_context_of_a_mixture_that_one_card_just_holds():
+    plan = planned("qwen3-coder-30b", "22")
+    assert (plan.context_length >= TARGET_CONTEXT, plan.spilled_bytes) == (True, 0)
+
+
 def test_the_forecast_prices_the_fewest_snapshots_of_any_stage(monkeypatch):
     priced = planned(MODEL, "11+11").tokens_per_second
     monkeypatch.setattr(speed, "SNAPSHOT_PRICES", dict.fromkeys(SNAPSHOT_PRICES, 1.0))

@@ -161,9 +161,11 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
             yield replace(needed, sequences=(count + further) * SEQUENCES_PER_SESSION)
 
     def _ample(self, needed: CacheSize, copied_bytes: int) -> CacheSize:
-        size = super()._ample(needed, copied_bytes)
         if needed.cells <= self._planned_cells:
-            return size
+            return super()._ample(needed, copied_bytes)
+        # Snapshots come before spare cells, and spare cells before spare sequences.
+        with_snapshots = (each for each in self._roomier(needed) if each.snapshots and self._is_affordable(each, copied_bytes))
+        size = super()._ample(next(with_snapshots, needed), copied_bytes)
         roomier = (replace(each, cells=size.cells) for each in self._roomier(needed))
         return next((each for each in roomier if self._is_affordable(each, copied_bytes)), size)
 

@@ -8,7 +8,7 @@ import ntpath
 import re
 import subprocess
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import PureWindowsPath
 
@@ -25,6 +25,7 @@ ConvertTo-Json -Depth 3 -Compress @{ networks = @($networks) }
 """
 """PowerShell's names do not depend on the language of Windows, as the output of `netsh` does."""
 UNKNOWN = "Windows does not tell its rules; look for blocked entries of Python among the inbound rules of wf.msc"
+NO_NETWORK = "Windows names no connected network, so its rules are not checked; connect this machine, and check again"
 
 Outcome = tuple[bool | None, str]
 """Whether other machines can connect, or None if that is in doubt, and one line."""
@@ -36,6 +37,11 @@ class Network:
     profile: str
     """Domain, Private or Public."""
     has_firewall: bool = True
+    blocks_all: bool = False
+    """Whether the firewall is set to ignore all allow rules."""
+
+    def __str__(self) -> str:
+        return f"{self.profile.lower()} network {self.name!r}"
 
 
 class Rule:
@@ -76,28 +82,35 @@ def check_windows(port: int) -> list[Outcome]:
     try:
         networks = _active_networks()
         rules = [Rule(str(text)) for text in _registry_values("FirewallRules").values()]
-    except (OSError, subprocess.SubprocessError, ValueError, KeyError, TypeError):
+        programs = _own_programs()
+    except (OSError, psutil.Error, subprocess.SubprocessError, ValueError, KeyError, TypeError):
         return [(None, UNKNOWN)]
-    return judge_windows(rules, networks, _own_programs(), port)
+    return judge_windows(rules, networks, programs, port)
 
 
-def judge_windows(rules: Collection[Rule], networks: Iterable[Network], programs: Collection[str], port: int) -> list[Outcome]:
+def judge_windows(rules: Collection[Rule], networks: Collection[Network], programs: Sequence[str], port: int) -> list[Outcome]:
     """Windows admits a connection if a rule allows it and none blocks it. A cancelled prompt creates block rules."""
+    if not networks:
+        return [(None, NO_NETWORK)]
     outcomes: list[Outcome] = []
     for network in networks:
         if not network.has_firewall:
+            continue
+        if network.blocks_all:
+            cause = f"the firewall blocks all incoming connections in the {network}"
+            outcomes.append((False, f"{cause}; turn that off in Windows Security > Firewall & network protection"))
             continue
         blocking = sorted({rule.name for rule in rules if rule.blocks(programs, network)})
         for name in blocking:
             remedy = "delete it among the inbound rules of wf.msc as an administrator, and allow Python when Windows asks again"
             outcomes.append((False, f"the rule {name!r} blocks this Python, whichever ports are open; {remedy}"))
         if not blocking and not any(rule.allows(programs, port, network) for rule in rules):
-            outcomes.append((None, _describe_missing_rule(network, port)))
+            outcomes.append((None, _describe_missing_rule(network, programs[0], port)))
     return list(dict.fromkeys(outcomes)) or [(True, f"Windows lets other machines reach this Python on TCP port {port}")]
 
 
-def _describe_missing_rule(network: Network, port: int) -> str:
-    cause = f"no rule allows this Python or TCP port {port} in the {network.profile.lower()} network {network.name!r}"
+def _describe_missing_rule(network: Network, program: str, port: int) -> str:
+    cause = f"no rule allows {program} or TCP port {port} in the {network}"
     remedy = "allow Python when Windows asks, which needs an administrator"
     if network.profile == "Public":
         remedy = f"if it is your home's, make it private in Settings > Network & internet, and {remedy}"
@@ -117,7 +130,9 @@ def _active_networks() -> list[Network]:
     for listed in filter(None, json.loads(output.decode("utf-8-sig"))["networks"]):
         profile = listed["category"].removesuffix("Authenticated")
         settings = _registry_values(PROFILE_KEYS[profile])
-        networks.append(Network(listed["name"], profile, has_firewall=settings.get("EnableFirewall") != 0))
+        has_firewall = settings.get("EnableFirewall") != 0
+        blocks_all = settings.get("DoNotAllowExceptions") == 1
+        networks.append(Network(listed["name"], profile, has_firewall, blocks_all))
     return networks
 
 
@@ -133,6 +148,6 @@ def _registry_values(subkey: str) -> dict[str, object]:
 
 
 def _own_programs() -> list[str]:
-    """Return the programs that may listen: a virtual environment's python.exe only starts the real one, a service pythonw."""
-    paths = map(PureWindowsPath, (sys.executable, psutil.Process().exe()))
-    return [str(each) for path in paths for each in (path, path.with_name("pythonw.exe"))]
+    """Return the programs that may listen: this one, and a service's. A virtual environment's python.exe only starts them."""
+    interpreter = PureWindowsPath(psutil.Process().exe())
+    return [str(interpreter), str(interpreter.with_name("pythonw.exe"))]

@@ -46,6 +46,7 @@ WINDOWS_CASES = {
     "a disabled rule": ([rule("Allow", f"App={PYTHON}", "Active=FALSE|Dir=In")], [HOME], [None]),
     "an outbound rule": ([rule("Allow", f"App={PYTHON}", "Active=TRUE|Dir=Out"), ""], [HOME], [None]),
     "the firewall is off": ([rule("Block", f"App={PYTHON}")], [Network("home", "Private", has_firewall=False)], [True]),
+    "no network": ([ALLOWED], [], [None]),
 }
 
 
@@ -55,13 +56,44 @@ def test_windows_admits_a_python_that_a_rule_allows_and_none_blocks(rules, netwo
     assert [is_open for is_open, _ in outcomes] == verdicts
 
 
-def test_windows_names_the_network_without_a_rule_and_the_need_for_an_administrator(monkeypatch):
+@pytest.fixture
+def registry(monkeypatch):
+    """The policy of a PC that runs PYTHON in a public network, and in a domain whose firewall is off."""
     listing = '{"networks": [{"name": "café", "category": "Public"}, {"name": "work", "category": "DomainAuthenticated"}]}'
-    registry = {"FirewallRules": {"a": ALLOWED}, "PublicProfile": {"EnableFirewall": 1}, "DomainProfile": {"EnableFirewall": 0}}
+    keys = {"FirewallRules": {"a": ALLOWED}, "PublicProfile": {"EnableFirewall": 1}, "DomainProfile": {"EnableFirewall": 0}}
     monkeypatch.setattr(windows_firewall.subprocess, "run", lambda *_, **__: SimpleNamespace(stdout=listing.encode()))
-    monkeypatch.setattr(windows_firewall, "_registry_values", registry.get)
+    monkeypatch.setattr(windows_firewall.psutil.Process, "exe", lambda _: PYTHON)
+    monkeypatch.setattr(windows_firewall, "_registry_values", keys.get)
+    return keys
+
+
+def test_windows_names_the_network_without_a_rule_and_the_need_for_an_administrator(registry):
     [(is_open, says)] = check_system_firewall(4100, "win32")
     assert (is_open, "public network 'café'" in says, "needs an administrator" in says) == (None, True, True)
+
+
+def test_a_rule_for_the_launcher_of_a_virtual_environment_admits_nothing(registry, monkeypatch):
+    launcher = r"C:\dsd\env\Scripts\python.exe"
+    monkeypatch.setattr("sys.executable", launcher)
+    registry["FirewallRules"]["b"] = rule("Allow", f"App={launcher}")
+    [(is_open, says)] = check_system_firewall(4100, "win32")
+    assert (is_open, f"no rule allows {PYTHON}" in says) == (None, True)
+
+
+def test_blocking_all_incoming_connections_overrides_an_allow_rule(registry):
+    registry["FirewallRules"]["b"] = rule("Allow", f"App={PYTHON}")
+    assert check_system_firewall(4100, "win32")[0][0] is True
+    registry["PublicProfile"]["DoNotAllowExceptions"] = 1
+    [(is_open, says)] = check_system_firewall(4100, "win32")
+    assert (is_open, "blocks all incoming connections in the public network 'café'" in says) == (False, True)
+
+
+def test_a_process_whose_program_windows_does_not_name_gets_a_hint_and_no_error(registry, monkeypatch):
+    def refuse(_):
+        raise OSError(87, "Invalid parameter")
+
+    monkeypatch.setattr(windows_firewall.psutil.Process, "exe", refuse)
+    assert check_system_firewall(4100, "win32") == [(None, windows_firewall.UNKNOWN)]
 
 
 def test_windows_without_powershell_gets_a_hint_and_no_error(tmp_path, monkeypatch):

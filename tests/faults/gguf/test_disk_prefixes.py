@@ -7,11 +7,14 @@ from contextlib import AsyncExitStack
 import numpy as np
 import pytest
 
+from dsd_core.backends.llama_cpp.native import library
+from dsd_core.backends.llama_cpp.recurrent import sizing
 from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.tasks import cancel_all
 from dsd_node.stage.calibration import calibrate
 from dsd_node.stage.disk import cache
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.faults.gguf.source_build import library_1_0
 from tests.node.stage.disk.restarts import Machines
 
 pytestmark = pytest.mark.rotating
@@ -47,6 +50,25 @@ async def test_a_hybrid_continues_from_the_disk_without_a_replay_and_writes_only
     assert np.median(errors) < 0.02, errors
     assert (result.stats.cached_tokens, first_computed) == ((576, 576) if can_restore else (0, 0))
     assert all(path.stat().st_mtime_ns == mtime for path, mtime in written_at.items() if path.exists())
+
+
+@pytest.mark.parametrize("family", ["qwen35", "nemotron_h", "glm5-next"])
+async def test_a_prefix_on_disk_survives_a_change_of_sequences_and_snapshots(family, tmp_path, positions, monkeypatch):
+    monkeypatch.setenv(library.VARIABLE, str(library_1_0()))
+    # Each start's sequences and snapshots, and the tokens of its prompt and of those that it finds on the disk.
+    starts = [(2, 2, 536, 0), (4, 4, 600, 512), (2, 0, 664, 576), (3, 3, 720, 640)]
+    with tiny_hybrid(family, tmp_path) as model:
+        machines = Machines(model, model.halves, tmp_path)
+        for sequences, snapshots, tokens, cached in starts:
+            monkeypatch.setattr(sizing, "SPARE_SEQUENCES", sequences - 1)
+            monkeypatch.setattr(sizing, "MAX_SNAPSHOTS", snapshots)
+            async with machines.running() as client:
+                positions.clear()
+                result = await client.generate(TEXT[:tokens], max_new_tokens=4, logprobs=1)
+                sizes = [node.engine.span._size for node in machines.swarm.nodes]
+                assert {(size.sequences, size.snapshots) for size in sizes} == {(sequences, snapshots)}
+                assert (result.stats.cached_tokens, min(positions)) == (cached, cached)
+            assert np.median(model.log_prob_errors(TEXT[:tokens], result)) < 0.02
 
 
 @pytest.mark.parametrize("is_open", [False, True], ids=["closed", "open"])

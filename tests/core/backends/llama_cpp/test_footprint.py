@@ -144,7 +144,7 @@ def test_a_gpus_plan_has_a_hybrids_checkpoints_in_host_memory(tmp_path: Path) ->
     without = replace(parts, layers=tuple(replace(layer, host_session_bytes=0) for layer in parts.layers))
     hardware, workload = Hardware(32 * GIB, (Gpu("cuda", 24 * GIB),)), Workload(4096, 2, 2, 4096)
     planned, bare = (MemoryPlanner(each, hardware, workload).layout(range(64)) for each in (parts, without))
-    assert planned.host_bytes - bare.host_bytes == 2 * MAX_CHECKPOINTS * state
+    assert planned.host_bytes - bare.host_bytes == planned.sessions * MAX_CHECKPOINTS * state > 0
 
 
 def test_a_cut_without_an_attention_layer_is_refused(tmp_path: Path) -> None:

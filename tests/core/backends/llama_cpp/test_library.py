@@ -150,7 +150,11 @@ def test_an_accelerator_is_not_listed_as_a_device() -> None:
     def tell_memory(device: int, free: Any, total: Any) -> None:
         free._obj.value = total._obj.value = listed[device][2]
 
-    calls = SimpleNamespace(
+    class Calls(SimpleNamespace):
+        __hash__ = object.__hash__
+
+    calls = Calls(
+        ggml_backend_dev_get_props=lambda device, properties: None,
         ggml_backend_dev_count=lambda: len(listed),
         ggml_backend_dev_get=lambda index: index,
         ggml_backend_dev_name=lambda device: listed[device][0],

@@ -51,8 +51,8 @@ async def test_the_drafter_gives_way_to_a_long_prompt_and_returns_when_its_cache
 
 
 async def test_the_general_drafter_drafts_for_gpt_oss_and_costs_it_no_context(rig):
-    model, machine = rig.model("gpt-oss-20B"), rig.machine(pc(16, ram_gib=16))
-    async with dsd_up(rig, model, [rig.machine(pc(16, ram_gib=16))], "--drafter=recall") as (member,):
+    model, machine = rig.model("gpt-oss-20B"), rig.machine(pc(15.4, ram_gib=16))
+    async with dsd_up(rig, model, [rig.machine(pc(15.4, ram_gib=16))], "--drafter=recall") as (member,):
         context = await member.context_length()
     assert 32_768 < context < 131_072, "memory limits the context, so a drafter that kept its share would shorten it"
     async with dsd_up(rig, model, [machine], "--prefix-cache-disk=0") as (member,):

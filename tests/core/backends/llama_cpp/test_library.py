@@ -24,7 +24,7 @@ from dsd_core.backends.llama_cpp.planning.devices import (
     choose,
     devices_of,
 )
-from dsd_core.backends.llama_cpp.worker.context import _Span
+from dsd_core.backends.llama_cpp.worker.gpu_memory import GpuMemory
 from dsd_core.errors import UsageError
 
 
@@ -166,10 +166,8 @@ def test_an_accelerator_is_not_listed_as_a_device() -> None:
     opened = library.Library(Path(), RELEASES[0], calls)
     found = devices_of(opened)
     assert [(device.name, device.uses_blas) for device in found] == [("vulkan", False), ("cpu", True)]
-    span = _Span(opened)
     for device, free in zip(found, ([7], []), strict=True):
-        span._device = device.name
-        assert span.free_bytes() == free
+        assert GpuMemory(opened, device.name, has_gpus=bool(free)).free_bytes() == free
 
 
 def test_a_missing_device_is_refused_by_name() -> None:

@@ -115,13 +115,10 @@ async def prepare_chat(
     template: Mapping[str, Any] | None = None,
     *,
     ending: Ending = Ending.NEW_TURN,
-    truncate_to: int | None = None,
+    room: Room | None = None,
     context: int | None = None,
     token_cache: TokenCache | None = None,
-    fills_context: bool = False,
-    allow_oversized: bool = False,
     drops_turns: bool = True,
-    max_new_tokens: int | None = None,
     has_own_budget: bool = False,
 ) -> PreparedChat:
     """Render and tokenize a chat request, and build its grammar. Messages in `token_cache` are not tokenized again.
@@ -129,9 +126,8 @@ async def prepare_chat(
     `answer` is the JSON schema of a completion without tool calls, and `template` holds extra chat template variables.
     Unless the request `has_own_budget` of reasoning, room is reserved for the answer.
 
-    With `truncate_to`, old reasoning makes room for `max_new_tokens`, and if `drops_turns`, old turns are dropped from a prompt
-    that is still longer; see `shorten`. Raises PromptTooLong for one of far more than `context` tokens unless
-    `allow_oversized`, InvalidRequest with the field at fault, or a DsdError.
+    Old reasoning is dropped to fit a `room`, and if `drops_turns`, then old turns; see `shorten`. Raises PromptTooLong for a
+    prompt of far more than `context` tokens, InvalidRequest with the field at fault, or a DsdError.
     """
     if not messages:
         raise InvalidRequest("there are no messages", "messages", "write one")
@@ -149,11 +145,9 @@ async def prepare_chat(
     try:
         if images is not None:
             await history.read_images()
-        if truncate_to is not None:
-            assert context is not None, "cuts are spaced by the context length"
-            room = Room(context, truncate_to, max_new_tokens, fills_context)
+        if room is not None:
             history = await asyncio.to_thread(shorten if drops_turns else without_old_reasoning, history, room)
-        prompt, boundaries, settings = await asyncio.to_thread(_tokenize, history, None if allow_oversized else context)
+        prompt, boundaries, settings = await asyncio.to_thread(_tokenize, history, context)
     except UsageError as error:
         raise InvalidRequest(ErrorText.of(error), "messages") from None
     form = await asyncio.to_thread(lambda: history.output_format)  # Detecting a format renders the template.

@@ -11,6 +11,7 @@ from functools import partial
 
 from dsd_client.capacity import prompt_too_long
 from dsd_client.chat.messages import InvalidRequest
+from dsd_client.chat.old_reasoning import Room
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.reasoning_setting import with_default
 from dsd_client.chat.request import PreparedChat, ToolChoice, prepare_chat
@@ -135,7 +136,9 @@ class Preprocessor:
     ) -> PreparedChat:
         tokenizer, asked = self._client.target.tokenizer, chat.template_variables
         variables = await asyncio.to_thread(lambda: with_default(tokenizer, asked, self._config.reasoning()))
-        may_shorten = chat.truncate or chat.drops_reasoning
+        limit = request.max_tokens if request.max_tokens is not None and request.max_tokens >= 0 else None
+        room = Room(context, _truncated_length(request, context), limit, request.fills_context)
+        counted_up_to = context if chat.truncate else self._max_positions
         return await prepare_chat(
             self._client,
             chat.messages,
@@ -143,14 +146,10 @@ class Preprocessor:
             request.schema,
             variables,
             ending=chat.ending,
-            truncate_to=_truncated_length(request, context) if may_shorten else None,
-            # Truncation spaces its cuts by the swarm's context length.
-            context=context if may_shorten else self._max_positions,
+            room=room if chat.truncate or chat.drops_reasoning else None,
+            context=None if allow_oversized else counted_up_to,
             token_cache=self._client.token_cache(caller),
-            fills_context=request.fills_context,
-            allow_oversized=allow_oversized,
             drops_turns=chat.truncate,
-            max_new_tokens=request.max_tokens if request.max_tokens is not None and request.max_tokens >= 0 else None,
             has_own_budget=chat.has_own_budget,
         )
 

@@ -130,6 +130,15 @@ async def test_a_refusal_names_a_setting_only_if_the_model_has_that_context(smal
     assert ("`dsd up --context-length 2048`" in response.text) == would_fit
 
 
+async def test_a_request_that_may_lose_only_reasoning_is_refused_like_any_other(small, monkeypatch):
+    monkeypatch.setattr("dsd_client.prompt_length.PIECE_CHARACTERS", 256)
+    body = {"messages": [{"role": "user", "content": LONG}], "max_tokens": 1}
+    usual = await small.post("/v1/chat/completions", json=body)
+    of_the_page = await small.post("/v1/chat/completions", json=body | {"truncation": "reasoning"})
+    assert of_the_page.json() == usual.json()
+    assert "dsd up --context-length" in of_the_page.json()["error"]["longer_context"]
+
+
 async def test_the_sdks_refusal_names_the_setting(small):
     with pytest.raises(PromptTooLong, match=rf"^[^\n]* to {SMALL}; [^\n]*`dsd up --context-length 2048`[^\n]*$"):
         await small.sdk.generate(LONG, max_new_tokens=1)

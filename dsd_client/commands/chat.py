@@ -257,7 +257,8 @@ class _Chat:
             if typed:
                 setting = None if typed.lower() == DEFAULT else parse_setting(typed)
             self.history.variables = with_default(tokenizer, {}, setting)
-            self.options = replace(self.options, reasoning=setting)
+            is_own = bool(typed) or self.options.is_reasoning_typed
+            self.options = replace(self.options, reasoning=setting, is_reasoning_typed=is_own)
             self._note(describe_reasoning(tokenizer, setting))
         except DsdError as error:
             self._fail(f"{error}.", error.exit_code)
@@ -359,7 +360,8 @@ class _Chat:
         bounds = self.history.variables, target.tokenizer, target.end_tokens, target.shape.max_positions
         form = with_budget(self.history.output_format, *bounds)
         grammar = completion_grammar(form, tag_ids(target.tokenizer)) if form.budget else None
-        structure = OutputStructure(form, grammar=grammar, reserves_answer=BUDGET not in self.history.variables)
+        has_own_budget = self.options.is_reasoning_typed and BUDGET in self.history.variables
+        structure = OutputStructure(form, grammar=grammar, reserves_answer=not has_own_budget)
         answers = self._open(prompt, grammar)
         stop = (*self.options.stop, *self.history.stop)
         reader, marks = OutputParser(form), form.marks(target.tokenizer)

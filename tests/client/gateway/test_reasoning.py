@@ -99,6 +99,22 @@ async def test_the_chat_closes_reasoning_and_then_drops_it_from_a_full_context(r
     assert saved["text"].startswith(f"Effort: xhigh.[user]one[assistant]{first['content']}[user]two")
 
 
+@pytest.mark.faults("commands")
+@pytest.mark.parametrize(
+    ("flags", "command", "is_closed"),
+    [([], "/think", True), (["--reasoning=400"], "/think", False), ([], "/think 400", False)],
+    ids=["saved", "flag", "command"],
+)
+async def test_a_saved_budget_leaves_the_chat_room_to_answer(reasoning_swarm, tmp_path, monkeypatch, flags, command, is_closed):
+    monkeypatch.setattr("dsd_client.session.unclosed_reasoning.MIN_LIMIT", 64)
+    monkeypatch.setenv("DSD_REASONING", "400")  # as `dsd chat` passes on that of `dsd up`
+    addresses, model = reasoning_swarm
+    options = [*(f"--join={each}" for each in addresses), f"--model={model}", f"--data-dir={tmp_path}", "--drafter=none"]
+    arguments = ["chat", *options, "--temperature=0", "--max-new-tokens=64", *flags]
+    done = await asyncio.to_thread(CliRunner().invoke, cli, arguments, input=f"{command}\none\n")
+    assert (done.exit_code, CLOSED_NOTICE in done.stderr) == (0, is_closed), done.stderr
+
+
 @pytest.mark.faults("sessions")
 @pytest.mark.parametrize("truncation", ["auto", "reasoning"])
 async def test_truncation_drops_old_reasoning_and_keeps_every_turn(reasoner, truncation):

@@ -62,6 +62,7 @@ async def test_a_phone_pairs_is_remembered_and_is_locked_out(browser, tmp_path):
             await page.resize(1366, 850)
             await page.click("#pair-phone")
             await until_text(page, "#pairing code", link)
+            assert f"TCP port {httpx.URL(link).port} in this machine" in (await page.texts("#pairing .hint"))[0]
             await assert_fits(page, "pair")
             [found] = zxingcpp.read_barcodes(Image.open(io.BytesIO(await page.screenshot())))
             assert found.text == link

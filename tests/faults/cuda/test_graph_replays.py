@@ -18,7 +18,8 @@ from dsd_core.backends.llama_cpp.source import find
 from dsd_core.gguf import span_files
 from dsd_core.model.interface import TreeRows, compute_alone
 from testbed.emulation.cuda.cards import Cards
-from tests.core.backends.llama_cpp.heads.tiny_heads import TEXT, feed, inputs_of
+from tests.core.backends.llama_cpp.heads import tiny_heads
+from tests.core.backends.llama_cpp.heads.tiny_heads import TEXT, feed, headed_model, inputs_of
 from tests.faults.gguf.test_catch_up import WHOLE_CATCH_UP
 
 HALVES = range(4), range(4, 8)
@@ -136,3 +137,17 @@ def test_a_catch_up_pass_runs_only_the_kernels_that_fill_the_kv_cache(dry_card, 
     whole = kernels()
     print(f"a catch-up pass has {shortened} kernels, of {whole}")
     assert 0 < shortened <= 17 < whole
+
+
+def test_a_head_drafts_the_same_if_the_user_asks_cuda_to_fork_its_streams(gpu, tmp_path, monkeypatch):
+    """CUDA would fork them only in a pass of one row, such as the catch-up pass for a text of three tokens."""
+
+    def logits():
+        with headed_model("mtp-qwen35", tmp_path, deterministic=False) as model:
+            assert (model.whole.graph_fault, model.whole.draft_head.step_fault) == ("", "")
+            return np.array([model.head_logits(TEXT[start : start + 3]) for start in range(3)])
+
+    monkeypatch.setattr(tiny_heads, "PROCESSOR", gpu)
+    expected = logits()
+    monkeypatch.setenv("GGML_CUDA_GRAPH_OPT", "1")
+    np.testing.assert_array_equal(logits(), expected)

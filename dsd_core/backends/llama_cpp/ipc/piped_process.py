@@ -15,6 +15,11 @@ if sys.platform == "win32":
 PIPE_BUFFER_BYTES = 1 << 16
 VENV_HAS_LAUNCHER = sys.platform == "win32"
 """There, a venv's python.exe runs the interpreter as its child, which ends only some time after that launcher."""
+OVERRIDES = {"PYTHONIOENCODING": "utf-8", "GGML_CUDA_GRAPH_OPT": "0"}
+"""The variables that the user's cannot change.
+
+With the second, CUDA computes Q, K and V on three streams. A catch-up pass ends before they join, which aborts the worker.
+"""
 
 
 def spawn(module: str, *arguments: str, stderr: int, defaults: Mapping[str, str]) -> "subprocess.Popen[bytes]":
@@ -27,7 +32,7 @@ def spawn(module: str, *arguments: str, stderr: int, defaults: Mapping[str, str]
         stdout=subprocess.PIPE,
         stderr=stderr,
         bufsize=PIPE_BUFFER_BYTES,
-        env={**defaults, **os.environ, **venv, "PYTHONPATH": os.pathsep.join(paths), "PYTHONIOENCODING": "utf-8"},
+        env={**defaults, **os.environ, **venv, **OVERRIDES, "PYTHONPATH": os.pathsep.join(paths)},
         # It must not get the terminal's Ctrl-C, nor die with its console while the node drains. The first option gives it a
         # hidden console of its own on Windows, and the second detaches it elsewhere.
         creationflags=getattr(subprocess, "CREATE_NO_WINDOW", 0),

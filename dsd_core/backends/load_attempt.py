@@ -56,6 +56,12 @@ def end_if_abandoned(end_worker: Callable[[], None]) -> None:
         attempt.set_worker(end_worker)
 
 
+def raise_if_abandoned() -> None:
+    """Raise LoadAbandoned if that is why this thread's worker has ended, so that no self-test takes the blame."""
+    if attempt := _ending_workers.get():
+        attempt.set_worker(None)
+
+
 @contextmanager
 def abandonable() -> Iterator[None]:
     """Raise LoadAbandoned if this thread's attempt is abandoned during the block, in place of the killed worker's error."""

@@ -8,6 +8,7 @@ import psutil
 import pytest
 
 from dsd_core.backends.find import find_model
+from dsd_core.backends.llama_cpp.heads import head
 from dsd_core.backends.load_attempt import LoadAbandoned, LoadAttempt
 from dsd_core.waiting import Reason
 from dsd_node.node_status import NodeStatus
@@ -17,6 +18,7 @@ from dsd_node.span_loader import SpanLoader
 from testbed.emulation.virtual_gpu.machine import gaming_pc
 from testbed.emulation.virtual_gpu.swarm import START_SECONDS
 from tests.conftest import eventually, time_limit
+from tests.core.backends.llama_cpp.heads.tiny_heads import headed_model
 
 STALL = """
 import os, pathlib, time
@@ -89,3 +91,16 @@ def test_a_complete_load_keeps_its_worker_and_a_later_one_does_not_begin(node, t
     span.close()
     with pytest.raises(LoadAbandoned):
         attempt.run(lambda: runtime.load(range(2)))
+
+
+def test_a_load_that_is_abandoned_during_the_heads_self_test_does_not_blame_the_head(tmp_path, caplog, monkeypatch):
+    attempt, step_fault = LoadAttempt(), head.step_fault
+
+    def abandon_and_check(*arguments):
+        attempt.abandon()
+        return step_fault(*arguments)
+
+    monkeypatch.setattr(head, "step_fault", abandon_and_check)
+    with pytest.raises(LoadAbandoned):
+        attempt.run(headed_model("mtp-qwen35", tmp_path).__enter__)
+    assert "self-test" not in caplog.text

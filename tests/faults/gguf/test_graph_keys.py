@@ -4,7 +4,10 @@ from dataclasses import replace
 
 import pytest
 
+from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
+from dsd_core.backends.llama_cpp.ipc.requests import UseGraphKeys
 from dsd_core.backends.llama_cpp.worker.graph_keys import MAX_SHAPES
+from dsd_core.backends.load_attempt import LoadAbandoned, LoadAttempt
 from tests.faults.gguf.test_decode_work import FULL, ROOMY, Rounds, assert_close, backend, pytestmark, spans  # noqa: F401
 from tests.faults.gguf.test_newer_release import _on_1_0  # noqa: F401
 
@@ -82,3 +85,17 @@ def test_a_span_whose_keys_fail_their_self_test_warns_and_runs_without(spans, ca
         for _ in range(3):
             session.compute(3)
         assert card.counts().passes[-1].is_replayed
+
+
+def test_a_load_that_is_abandoned_during_the_self_test_does_not_blame_the_keys(spans, caplog, monkeypatch):  # noqa: F811
+    attempt, ask = LoadAttempt(), WorkerProcess.ask
+
+    def abandon_and_ask(worker, kind, *arrays, **fields):
+        if kind == UseGraphKeys.KIND:
+            attempt.abandon()
+        return ask(worker, kind, *arrays, **fields)
+
+    monkeypatch.setattr(WorkerProcess, "ask", abandon_and_ask)
+    with pytest.raises(LoadAbandoned):
+        attempt.run(spans("qwen35").__enter__)
+    assert "self-test" not in caplog.text

@@ -14,6 +14,7 @@ from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache
 from dsd_core.backends.llama_cpp.worker.head_context import HeadLogits
 from dsd_core.backends.llama_cpp.worker.head_session import HeadInput, TapLayout
+from dsd_core.backends.load_attempt import raise_if_abandoned
 from dsd_core.decoding.drafting.vocabulary_ranges import TokenRange
 from dsd_core.decoding.frames import HeadInfo
 from dsd_core.errors import DsdError, PeerLost, UnsupportedModel
@@ -69,6 +70,7 @@ class LlamaHead:
             self._ranges = self._usable_ranges()
             self.step_fault = step_fault(self._try_steps, self._ranges)
         except PeerLost as error:
+            raise_if_abandoned()
             self.step_fault = f"its batched or trimmed steps failed ({error.cause})"
             raise StepCheckCrashed(self.step_fault) from error
         finally:

@@ -7,6 +7,7 @@ from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.ipc.requests import Request, UseGraphKeys
 from dsd_core.backends.llama_cpp.planning.devices import Device
+from dsd_core.backends.load_attempt import raise_if_abandoned
 from dsd_core.errors import PeerLost, TimedOut
 from dsd_core.gguf.llama_version import V1_0, LlamaVersion
 from dsd_core.model.output_error import TOLERANCE
@@ -34,6 +35,7 @@ def use_graph_keys(send: Callable[[Request], Message], *, starts: bool) -> str:
             return ""
         fault = f"passes that keep their CUDA graphs differ from plain ones by {error:.0%}"
     except (PeerLost, TimedOut) as failure:
+        raise_if_abandoned()
         fault = f"passes that keep their CUDA graphs failed ({failure.cause})"
     log.warning("in the self-test, %s; %s", fault, ONE_GRAPH)
     return fault

@@ -121,6 +121,7 @@ def test_flash_attention_is_turned_off_on_a_gpu_that_lacks_it(rig, tmp_path, cap
     (tmp_path / "sitecustomize.py").write_text(WITHOUT_FLASH_ATTENTION)
     machine.environment["PYTHONPATH"] = f"{tmp_path}:{machine.environment['PYTHONPATH']}"
     with machine.entered(), closing(beside_cpu_layers(source, range(4), 2)) as span:
+        machine.card.reset_counts()
         hidden_states(span)
     assert [each.cells for each in machine.card.counts().passes] == [0]
     assert "Flash Attention not supported" in caplog.text

@@ -189,11 +189,16 @@ class ContextChoice:
 
 
 class ScoredContextChoice(ContextChoice):
-    """Of the fastest splits for each level of context, chooses the one with the lowest score, as a stage chooses its layout."""
+    """Of the fastest splits for each level of context, chooses the one with the lowest score, as a stage chooses its layout.
+
+    A model that the fastest machine holds without spilling pays less for context, as in 0.11.0, and so keeps about its speed.
+    """
 
     is_scored = True
 
     def _with_whole_target(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool) -> Split:
+        if self._is_unspilled_whole(members, best):
+            return super()._with_whole_target(members, best, in_order=in_order)
         splits = [best]
         for level in sorted(min(level, self._agent_context) for level in CONTEXT_LEVELS):
             if splits[-1].context >= level:
@@ -201,19 +206,23 @@ class ScoredContextChoice(ContextChoice):
             if (longer := self._search.fastest(members, Bounds(level), in_order=in_order)) is None:
                 break
             splits.append(longer)
-        return min(splits, key=lambda split: self._score(members, split))
+        return min(splits, key=self._score)
 
     def fair_seconds(self, members: Sequence[SpanHolder], present: Split, best: Split) -> float:
-        tie = self._score(members, self.for_target(members, best)) / self._price(members, present)
-        return max(tie, super().fair_seconds(members, present, best))
+        fair = super().fair_seconds(members, present, best)
+        if self._is_unspilled_whole(members, best):
+            return fair
+        return max(fair, self._score(self.for_target(members, best)) / context_price(self.firm_context(present)))
 
     def head_contest(self, members: Sequence[SpanHolder], best: Split, with_head: SplitSearch) -> HeadContest | None:
+        if self._is_unspilled_whole(members, best):
+            return super().head_contest(members, best, with_head)
         if (fastest := with_head.fastest(members)) is None:
             return None
         plain = self.for_target(members, best)
         drafting = ScoredContextChoice(with_head, members).for_target(members, fastest)
         bounds = Bounds(min(plain.context, drafting.context, self.target) / MIN_CONTEXT_GAIN)
-        return HeadContest(self._score(members, plain), self._score(members, drafting), bounds)
+        return HeadContest(self._score(plain), self._score(drafting), bounds)
 
     def _evened(self, stages: Sequence[SpanHolder], split: Split, limit: float, *, in_order: bool) -> Split:
         """A faster prefill is worth no snapshot and no q8_0 KV cache, and saving those makes no further spill worth it."""
@@ -227,15 +236,13 @@ class ScoredContextChoice(ContextChoice):
             return shorter.seconds * context_price(self.target) / context_price(self._agent_context)
         return super()._agent_seconds(shorter, split)
 
-    def _score(self, members: Sequence[SpanHolder], split: Split) -> float:
-        return split.seconds * self._price(members, split)
+    def _score(self, split: Split) -> float:
+        return split.seconds * context_price(self.firm_context(split))
 
-    def _price(self, members: Sequence[SpanHolder], split: Split) -> float:
-        price = context_price(self.firm_context(split))
+    def _is_unspilled_whole(self, members: Sequence[SpanHolder], split: Split) -> bool:
         whole = range(self._search.num_layers)
         profiles = (each.profile for each in members if split.spans.get(each.peer) == whole)
-        is_unspilled_whole = any(layer_units(profile, whole, len(whole)) <= len(whole) for profile in profiles)
-        return min(price, TARGET_SLOWDOWN * context_price(self.target)) if is_unspilled_whole else price
+        return any(layer_units(profile, whole, len(whole)) <= len(whole) for profile in profiles)
 
 
 class StrictContextChoice(ContextChoice):

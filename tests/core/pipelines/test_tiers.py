@@ -261,3 +261,11 @@ def test_only_the_scored_rule_gives_layers_away_for_a_stages_snapshots(rule, fas
 
     split = SplitChoice(48).choose([member("a", GPU, 30), member("b", GPU.scaled(1.1), 48)])
     assert len(split.spans["a"]) == fast_layers
+
+
+def test_a_model_that_just_fits_one_machine_takes_a_cheap_hop_for_much_more_context():
+    tight = replace(PC, memory=50_000, kv_bytes=0.04)
+    home = home_of(tight, replace(tight, name="b"), size=SIZE, apart=60)
+    home.run_quickly(1000)
+    assert widths(home) == {"a": 24, "b": 24}
+    assert context(home) < TARGET_CONTEXT

@@ -294,6 +294,7 @@ class DiskPrefixCache:
         needed = prefix.text.tokens[: max(block.stop for block in paths)]
         for attempt in range(COPY_ATTEMPTS):
             await asyncio.sleep(COPY_RETRY_SECONDS if attempt else 0)
+            await self._scheduler.after_late_inputs()
             own = [each for each in (*self._unwritten, *self.in_use()) if each.caller == prefix.caller]
             holders = [each for each in own if np.array_equal(each.text.tokens[: len(needed)], needed)]
             if not holders:
@@ -337,10 +338,12 @@ class DiskPrefixCache:
         """Poll a job on the compute thread. Raises its DsdError, or TimeoutError."""
         now, pause = asyncio.get_running_loop().time, FIRST_POLL_SECONDS
         deadline = now() + DISK_PATIENCE_SECONDS + nbytes / MIN_DISK_BYTES_PER_SECOND
+        await self._scheduler.after_late_inputs()
         while (result := await self._scheduler.run(poll)) is None:
             if now() > deadline:
                 raise TimeoutError("the disk does not answer")
             await asyncio.sleep(pause)
+            await self._scheduler.after_late_inputs()
             pause = min(2 * pause, MAX_POLL_SECONDS)
         return result
 

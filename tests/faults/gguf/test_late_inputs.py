@@ -112,6 +112,25 @@ async def test_other_jobs_release_a_waiting_worker_and_cost_the_session_no_repla
     assert all(after - start <= result.stats.frames + 5 for start, after in zip(before, await rig.passes(), strict=True))
 
 
+async def test_background_jobs_let_a_waiting_frame_get_its_inputs_first(rig, monkeypatch):
+    undisturbed, begin, jobs = await rig.generate(**HEAD, **SAMPLED), late_frames.LateFrames.begin, []
+
+    async def in_background(scheduler):
+        await scheduler.after_late_inputs()
+        await scheduler.run(lambda: None)
+
+    def begin_beside_a_job(self, tree, ahead):
+        if has_begun := begin(self, tree, ahead):
+            jobs.append(asyncio.create_task(in_background(self._scheduler)))
+        return has_begun
+
+    monkeypatch.setattr(late_frames.LateFrames, "begin", begin_beside_a_job)
+    result = await rig.generate(**HEAD, **SAMPLED)
+    await asyncio.gather(*jobs)
+    assert result.token_ids == undisturbed.token_ids
+    assert result.stats.late_frames > result.stats.frames / 2
+
+
 async def test_a_second_request_is_served_while_a_worker_waits_for_inputs_that_never_come(rig, monkeypatch):
     expected = await rig.ordinary(**PLAIN, **SAMPLED)
     other = await rig.ordinary(TEXT[300:310], **PLAIN)

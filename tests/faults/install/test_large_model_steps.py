@@ -8,6 +8,9 @@ import base64
 import json
 import re
 import subprocess
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -35,6 +38,10 @@ README = (ROOT / "README.md").read_text("utf-8")
 ANSWER_TOKENS = 48
 """A hollow model never ends its answer, and the README's call sets no limit."""
 MIN_CONTEXT, CLAUDE_CONTEXT = 32_768, 65_536
+SNAPSHOTS, MIN_LATE_SHARE, MIN_REPLAYED_SHARE = 3, 0.75, 0.8
+"""A quiet host has 90 % of late frames."""
+MEASUREMENT_SECONDS = 2.5
+"""A client keeps a stage's description for two seconds."""
 CARDS = {
     "first": {"gib": 11_909 * MIB / GIB},
     "second": {"foreign_bytes": 12 * GIB - 10_268 * MIB, "spills": True},
@@ -117,11 +124,71 @@ def assert_split_answer(pc, model):
     return response["dsd"]
 
 
-def answer_to(pc, content):
-    request = {"messages": [{"role": "user", "content": content}], "max_tokens": 2}
-    (pc.directory / "request.json").write_text(json.dumps(request))
+def completion_of(pc, request, name="request"):
+    (pc.directory / f"{name}.json").write_text(json.dumps(request))
     url = "http://127.0.0.1:4180/v1/chat/completions"
-    return response_to(pc, f"curl {url} -H 'Content-Type: application/json' -d @request.json")
+    return response_to(pc, f"curl {url} -H 'Content-Type: application/json' -d @{name}.json")
+
+
+def answer_to(pc, content):
+    return completion_of(pc, {"messages": [{"role": "user", "content": content}], "max_tokens": 2})
+
+
+class Chat:
+    """A conversation with the first PC's gateway."""
+
+    def __init__(self, pcs, name):
+        self._pcs, self._name, self._messages = pcs, name, []
+
+    def turn(self, new_tokens, answer_tokens):
+        self._messages.append({"role": "user", "content": words(new_tokens, f"{self._name} {len(self._messages)}")})
+        response = completion_of(self._pcs[0], {"messages": self._messages, "max_tokens": answer_tokens}, self._name)
+        self._messages.append({"role": "assistant", "content": response["choices"][0]["message"]["content"] or ""})
+        return response
+
+    def assert_turn_is_steady(self, after):
+        """Take a short turn, whose frames must be late, and whose passes must replay their graphs with all planned drafts."""
+        for pc in self._pcs:
+            pc.card.reset_counts()
+        response = self.turn(140, 160)
+        usage, stats = response["usage"], response["dsd"]
+        passes = [each for pc in self._pcs for each in pc.card.counts().passes if each.position >= usage["prompt_tokens"] - 1]
+        replayed = sum(each.is_replayed for each in passes) / len(passes)
+        [(rows, _)] = Counter(each.rows for each in passes).most_common(1)
+        cached = usage["prompt_tokens_details"]["cached_tokens"]
+        print(f"after {after}: {stats['late_frames']} of {stats['frames']} frames late, {replayed:.0%} replayed, {rows} rows")
+        assert stats["late_frames"] >= MIN_LATE_SHARE * stats["frames"], after
+        assert replayed >= MIN_REPLAYED_SHARE, after
+        assert rows == 1 + SNAPSHOTS, after
+        assert usage["prompt_tokens"] - cached < 500, after
+
+
+def assert_an_agent_keeps_its_snapshots(pcs):
+    layouts = [peer["layout"] for peer in swarm_of(pcs[0])["peers"]]
+    assert min(int(re.search(r"(\d) snapshots", layout)[1]) for layout in layouts) == SNAPSHOTS
+    assert not any("host memory" in layout for layout in layouts)
+
+    agent = Chat(pcs, "agent")
+    agent.turn(1500, 160)
+    agent.assert_turn_is_steady("the first turn")
+    Chat(pcs, "title").turn(200, 30)
+    agent.assert_turn_is_steady("a title")
+    subagent = Chat(pcs, "subagent")
+    subagent.turn(900, 30)
+    subagent.assert_turn_is_steady("the subagent's first turn")
+    agent.assert_turn_is_steady("a subagent")
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda name: Chat(pcs, name).turn(200, 60), ["one", "two", "three"]))
+    time.sleep(MEASUREMENT_SECONDS)
+    agent.assert_turn_is_steady("three concurrent requests")
+
+
+def assert_all_commands_give_one_context(pc):
+    context = swarm_of(pc)["context_length"]
+    models = response_to(pc, "curl http://127.0.0.1:4180/v1/models")["data"]
+    plan = json.loads(run_in_another_terminal(pc, ["dsd", "plan", "--json"]).splitlines()[-1])
+    assert (models[0]["max_model_len"], plan["swarm"]["context_length"]) == (context, context)
+    assert f"{context:,}" in run_in_another_terminal(pc, ["dsd", "status"]).splitlines()[0]
 
 
 def follow_the_advice_for_claude_code(pcs):
@@ -170,6 +237,8 @@ def test_two_real_cards_of_12_gb_serve_the_readmes_model_to_claude_code_and_then
     assert swarm["context_length"] >= MIN_CONTEXT
     assert sorted(peer["name"] for peer in swarm["peers"] if peer["layout"]) == ["first", "second"]
     assert not any("on cpu" in peer["layout"] for peer in swarm["peers"])
+    assert_all_commands_give_one_context(first)
+    assert_an_agent_keeps_its_snapshots(pcs)
 
     follow_the_advice_for_claude_code(pcs)
     for pc in pcs:

@@ -70,11 +70,16 @@ def choose(members, balances):
     return split and dict(split.spans)
 
 
+@pytest.fixture(scope="module")
+def homes(tmp_path_factory):
+    """The machines of each home for each model."""
+    targets = [HollowTarget(model, tmp_path_factory.mktemp("hollow")) for model in MODELS]
+    return [target.machines(home) for target in targets for home in (*HOMES, "16+12+8", "24+12+12")]
+
+
 @pytest.mark.parametrize(("released", "stated"), STATED.items(), indirect=["released"], ids=["0.9.0", "0.10.0", "0.11.0"])
-@pytest.mark.parametrize("model", MODELS)
-def test_both_releases_choose_the_same_split(released, stated, model, tmp_path):
-    target, draw = HollowTarget(model, tmp_path), random.Random(model)
-    homes = [target.machines(home) for home in (*HOMES, "16+12+8", "24+12+12")]
+def test_both_releases_choose_the_same_split(released, stated, homes):
+    draw = random.Random(0)
     upgraded = [(random_members(machines, draw), draw.random() < 0.2) for machines in homes for _ in range(6)]
     mixed = [(with_one_released(members, draw, stated), balances) for members, balances in upgraded]
 

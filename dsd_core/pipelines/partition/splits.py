@@ -241,15 +241,21 @@ def _compute_table(
 def _surcharge_table(profile: Profile | None, num_layers: int) -> Seconds:
     """Return the layer units that the score adds to each span, shape [first layer, end layer].
 
-    The whole model has none, since what one machine can serve well enough is no reason to take a second.
+    The whole model has none, since what one machine can serve well enough is no reason to take a second. If that
+    machine spills nothing, its parts pay only for what is worse than the whole.
     """
     boundaries = np.arange(num_layers + 1)
     starts, stops = boundaries[:, None], boundaries[None, :]
     percentages = np.zeros((3, num_layers + 1))
     for kind, steps in enumerate((profile or Profile()).surcharges):
         for length, percentage in steps:
-            percentages[kind, length:num_layers] = percentage
+            percentages[kind, length:] = percentage
+    units = span_tables(profile, num_layers)[0]
+    holds_whole = profile is not None and any(point.length == num_layers for point in profile.last)
+    if holds_whole and units[0, num_layers] <= num_layers:
+        percentages = np.maximum(0, percentages - percentages[2, num_layers])
+    percentages[:, num_layers] = 0
     kinds = np.where(stops == num_layers, 2, np.where(starts == 0, 0, 1))
     lengths = np.maximum(0, stops - starts)
-    table: Seconds = percentages[kinds, lengths] / 100 * span_tables(profile, num_layers)[0]
+    table: Seconds = percentages[kinds, lengths] / 100 * units
     return table

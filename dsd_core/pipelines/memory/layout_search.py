@@ -85,7 +85,7 @@ class LayoutSearch:
             if least_units * price >= below:
                 break
             is_least = context <= self._workload.context_length and margin <= 1
-            cells = self.least.tokens if is_least else max(self.least.tokens, self._workload.cells_for(margin * context))
+            cells = self.least.tokens if is_least else max(self.least.tokens, self._workload.cells_for(context, margin))
             # No layout of this context is faster than the one that needs the least memory.
             if (bound := packer.fastest(span, hardware, Demand(cells, self.least.sessions, TILE_ROWS))) is None:
                 continue

@@ -48,9 +48,9 @@ class Workload:
         tokens = self.context_length * self.min_sessions
         return tokens if tokens <= INITIAL_CACHE_TOKENS else max(_whole_steps(tokens), self.cells_for(self.context_length))
 
-    def cells_for(self, context: float) -> int:
-        """Return the cells in which one request may use `context` tokens, or as many as the model has."""
-        return _whole_steps(min(self.max_context, context) / self.request_share)
+    def cells_for(self, context: float, margin: float = 1.0) -> int:
+        """Return the cells in which one request may use `context` tokens, or as many as the model has, times `margin`."""
+        return _whole_steps(margin * min(self.max_context, context) / self.request_share)
 
     def context_in(self, cells: int) -> int:
         """Return the tokens that one request may use of so many cells."""

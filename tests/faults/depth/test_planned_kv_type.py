@@ -13,6 +13,7 @@ from dsd_core.backends.memory_planning import with_workload
 from dsd_core.backends.stated_machine import machine_of
 from dsd_core.model.output_error import relative_error
 from dsd_core.pipelines.memory.objective import TARGET_CONTEXT
+from dsd_core.pipelines.memory.packing import Demand
 from dsd_core.sizes import GIB
 from dsd_node.cut_check import run_spans
 from dsd_node.placement import serving_plan
@@ -27,6 +28,7 @@ from tests.faults.depth.test_graphs import COMPUTING
 
 DENSE, HYBRID = "llama-wide-long", "qwen35-wide-long"
 SAME_SUMS, Q8_0_ROUNDING = 1e-3, 0.1
+SMALL_PASS_ROWS = 256
 ABORTS_WITH_Q8_0 = """
 from dsd_core.backends.llama_cpp.worker import context
 context.GGML_TYPES["q8_0"] = 4  # a type that ggml has removed
@@ -54,6 +56,13 @@ def unspilled_bytes(path, layers, kv_cache_type):
     return plan_for(path, None, kv_cache_type).planner.layout(layers).gpus[0].nbytes
 
 
+def least_unspilled_bytes(path, layers, kv_cache_type):
+    """Return the same with the smallest passes and fewest snapshots, which the planner accepts rather than a spill."""
+    planner = plan_for(path, None, kv_cache_type).planner
+    demand = Demand(TARGET_CONTEXT, sessions=1, pass_rows=SMALL_PASS_ROWS)
+    return planner.search.packers[0].fastest(layers, planner.hardware, demand).gpus[0].nbytes
+
+
 class Recording:
     """A runtime that loads each span with a plan of its own, and notes the layouts."""
 
@@ -76,7 +85,8 @@ def test_two_stages_give_the_logits_of_the_whole_model_on_a_cpu(rig, tiny, famil
     with rig.machine(COMPUTING).entered():
         parts = plan_for(path).planner.parts
         lacking = parts.layers[0].feed_forward // 2 * spills
-        budgets = {half: unspilled_bytes(path, half, kv_cache_type) - lacking for half in halves}
+        needed_bytes = least_unspilled_bytes if spills else unspilled_bytes
+        budgets = {half: needed_bytes(path, half, kv_cache_type) - lacking for half in halves}
         planned = Recording(
             {half: plan_for(path, budgets[half], setting, TARGET_CONTEXT if spills else 4096) for half in halves}
         )
@@ -131,7 +141,7 @@ def test_a_restart_keeps_the_type_although_the_free_memory_differs_a_little(rig,
             return span.layout.quantises_kv
 
     with rig.machine(COMPUTING).entered():
-        enough_for_f16 = unspilled_bytes(path, whole, "f16")
+        enough_for_f16 = least_unspilled_bytes(path, whole, "f16")
         assert [is_quantised(share, None) for share in (0.97, 1.03)] == [True, False]
         assert [is_quantised(share) for share in (1.03, 0.97, 0.85, 1.03, 1.4)] == [False, False, True, True, False]
         assert is_quantised(0.97, context=8192), "with other settings the planner chooses anew"
@@ -155,11 +165,10 @@ def test_a_type_that_a_game_has_forced_does_not_outlast_it(rig, tmp_path):
         assert not is_quantised()
 
 
-def test_a_remembered_type_is_no_sign_of_a_shortage(rig):
-    machine, path = rig.machine(pc(6)), rig.model("Qwen3-30B-A3B", 16)
-    machine.card.set_time_scale(0)
-    with machine.entered():
-        plan = serving_plan.plan_serving(str(path), "auto", "auto", None, ())
+def test_a_remembered_type_is_no_sign_of_a_shortage(rig, tiny):
+    path = tiny(DENSE)
+    with rig.machine(COMPUTING).entered():
+        plan = plan_for(path, int(1.03 * least_unspilled_bytes(path, range(8), "f16")))
         remembering = with_workload(plan.runtime, replace(plan.planner.workload, last_kv_type="q8_0"))
         with closing(remembering.load(plan.all_layers)) as span:
             assert (span.layout.quantises_kv, plan.planner.layout(plan.all_layers).quantises_kv) == (True, False)

@@ -80,7 +80,7 @@ def layouts_with_the_cpus_logits(name, device, memory, border=None):
 
 
 def test_a_dense_model_with_feed_forward_weights_on_the_host(untimed, in_float32):
-    [layout] = layouts_with_the_cpus_logits(DENSE, "vulkan,cpu", 330 * MIB)
+    [layout] = layouts_with_the_cpus_logits(DENSE, "vulkan,cpu", 350 * MIB)
     assert layout.device == "vulkan"
     assert (layout.cpu_layers, layout.host_ffn > 0) == (0, True)
 
@@ -92,7 +92,7 @@ def test_a_mixture_with_some_experts_on_the_host(untimed):
 
 
 def test_both_stages_of_a_pipeline_spill(untimed, in_float32):
-    layouts = layouts_with_the_cpus_logits(DENSE, "vulkan,cpu", 160 * MIB, border=15)
+    layouts = layouts_with_the_cpus_logits(DENSE, "vulkan,cpu", 145 * MIB, border=15)
     assert all(layout.gpus and layout.host_layers for layout in layouts)
 
 
@@ -100,8 +100,7 @@ def test_a_load_that_runs_out_of_gpu_memory_ends_on_a_smaller_plan(untimed, monk
     monkeypatch.setenv("GGML_VK_FORCE_MAX_BUFFER_SIZE", "4096")
     [layout] = layouts_with_the_cpus_logits(TOY, "auto", None)
     assert layout.device == "cpu"
-    [of_llama_cpp] = [line for line in caplog.messages if "trying a smaller plan: " not in line]
-    assert of_llama_cpp.startswith("llama.cpp warns: ggml_vulkan: Failed to allocate pinned memory")
+    assert [line for line in caplog.messages if "trying a smaller plan: " not in line] == []
     assert "0:8 on cpu" in caplog.messages[-1]
 
 

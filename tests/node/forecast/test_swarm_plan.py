@@ -77,8 +77,8 @@ def test_two_real_cards_of_12_gb_get_the_target_context_by_q8_0_and_the_plan_say
     source = model_named("qwen3.8-27b")
     plan = plan_swarm(source, pcs("11.6+11"))
     assert (plan.context_length >= TARGET_CONTEXT, plan.spilled_bytes, plan.draft_head) == (True, 0, "mtp")
-    assert plan_rows(plan)["context"][1].startswith("with a q8_0 KV cache on 11.6 GB PC and 11 GB PC, which adds up to 10 ms")
-    assert plan_swarm(source, pcs("11.6+11", kv_cache_type="f16")).context_length < TARGET_CONTEXT / 2
+    assert plan_rows(plan)["context"][1].startswith("with a q8_0 KV cache on 11.6 GB PC, which adds up to 6 ms")
+    assert plan_swarm(source, pcs("11.6+11", kv_cache_type="f16")).spilled_bytes > 0
 
 
 def test_cards_that_hold_the_target_context_in_f16_quantise_only_for_a_context_that_is_asked_for():
@@ -152,10 +152,10 @@ def test_a_timed_machine_is_not_compared_with_one_whose_speed_is_assumed():
     assert (both[0].endswith("on 24 GB PC alone"), both[1].startswith("so that machine alone")) == (True, True)
 
 
-@pytest.mark.parametrize(("kv_cache_type", "context"), [("auto", 40_960), ("f16", 32_512)])
+@pytest.mark.parametrize(("kv_cache_type", "context"), [("auto", 40_960), ("f16", 31_488)])
 def test_no_second_machine_joins_for_the_last_few_tokens_of_the_target_context(kv_cache_type, context):
-    plan = plan_swarm(model_named("qwen3-8b"), pcs("12+mac16", kv_cache_type=kv_cache_type))
-    assert ([stage.machine for stage in plan.stages], plan.context_length) == (["12 GB PC"], context)
+    plan = plan_swarm(model_named("qwen3-8b"), pcs("11.2+mac16", kv_cache_type=kv_cache_type))
+    assert ([stage.machine for stage in plan.stages], plan.context_length) == (["11.2 GB PC"], context)
 
 
 def test_a_mixture_that_spills_on_one_card_is_faster_on_two():

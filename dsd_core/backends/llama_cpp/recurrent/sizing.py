@@ -139,7 +139,11 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
         if len(occupancy.capacities) > self.layout.sessions or (is_running and not was_crowded):
             return False
         self._offload.update(self.send(AskFree()).fields["free"])
-        return self._fits(self._due(occupancy), occupancy.copied_bytes)
+        due = self._due(occupancy)
+        if any(gpu.shares_host_memory for gpu in self._gpus):
+            # A full Mac would refuse the snapshots after the eviction, or pay with cells that the next turn needs again.
+            return self._is_affordable(replace(due, cells=max(due.cells, self._cells)), occupancy.copied_bytes)
+        return self._fits(due, occupancy.copied_bytes)
 
     def _leaving_for_snapshots(self, allocation: Allocation) -> list[LlamaSessionCache]:
         return [each for each in self._prefixes if not (allocation.replaces_source and each is allocation.source)]

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.embeddings.client import EmbeddingShape, Encoder, Input
-from dsd_core.backends.llama_cpp.embeddings.server import CONTEXT_ROWS, MAX_SEQUENCES
+from dsd_core.backends.llama_cpp.ipc.encoder import CONTEXT_ROWS, MAX_SEQUENCES
 from dsd_core.tasks import TaskSet
 
 Result = TypeVar("Result")

@@ -6,11 +6,11 @@ from functools import partial
 
 import numpy as np
 
+from dsd_core.backends.llama_cpp.ipc.cache_copies import FIRST_HOST_SEQUENCE
 from dsd_core.backends.llama_cpp.kv_cache.branches import NewTokens
 from dsd_core.backends.llama_cpp.kv_cache.sequences import Copy, Pass
 from dsd_core.backends.llama_cpp.recurrent.planner import StatePlanner
 from dsd_core.backends.llama_cpp.recurrent.states import StateTree
-from dsd_core.backends.llama_cpp.worker.recurrent_cache import FIRST_HOST_SEQUENCE
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.frames import Frame
 from dsd_core.pipelines.memory.layout import PASS_ROWS

@@ -18,11 +18,11 @@ from unittest.mock import patch
 import numpy as np
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message
+from dsd_core.backends.llama_cpp.ipc.pass_plan import REMOVE, pack_plan
 from dsd_core.backends.llama_cpp.native.library import CPP_NAMES, SUFFIX, Library, find, open_library
 from dsd_core.backends.llama_cpp.recurrent.pool import SequencePool
 from dsd_core.backends.llama_cpp.source import find as find_model
 from dsd_core.backends.llama_cpp.worker import error_log, fused_ops
-from dsd_core.backends.llama_cpp.worker.batch import REMOVE, pack_plan
 from dsd_core.errors import DsdError, UnsupportedModel
 from dsd_core.gguf import span_files
 from dsd_core.gguf.families import FAMILIES

@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 
 from dsd_core.backends.llama_cpp.drafter.loan import DrafterLoan
+from dsd_core.backends.llama_cpp.ipc import draft_head
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.ipc.requests import (
     AskFree,
@@ -23,7 +24,6 @@ from dsd_core.backends.llama_cpp.planning.devices import Device
 from dsd_core.backends.llama_cpp.planning.offload import Offload
 from dsd_core.backends.llama_cpp.projector.loan import projector_loan, recalled
 from dsd_core.backends.llama_cpp.shared_cache import SharedCacheSpan
-from dsd_core.backends.llama_cpp.worker import head_cells
 from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.membership.record import REQUEST_SHARE
 from dsd_core.model.block_files import fits_in_host_memory
@@ -253,7 +253,7 @@ class ResizingSpan(SharedCacheSpan):
         indices = size.cells * further_sequences * len(self._gpus)
         head_grows = self._file.head is not None and not self._file.head.cells
         if head_grows and self.layout:
-            indices += head_cells.SEQUENCES * max(0, size.cells - self.layout.tokens)
+            indices += draft_head.SEQUENCES * max(0, size.cells - self.layout.tokens)
         return CELL_INDEX_BYTES * indices
 
     def _is_affordable(self, size: CacheSize, copied_bytes: int, needed: CacheSize | None = None) -> bool:

@@ -13,6 +13,7 @@ from functools import reduce
 from itertools import count
 
 from dsd_core.backends.llama_cpp.heads.head import LlamaHead
+from dsd_core.backends.llama_cpp.ipc.cache_copies import MAX_PIECE_TOKENS
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.ipc.requests import Free, Request, SwapIn, SwapOut
 from dsd_core.backends.llama_cpp.kv_cache.archive import Archived, archived_cells
@@ -22,7 +23,6 @@ from dsd_core.backends.llama_cpp.kv_cache.sequences import Pass, Planner
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache, require_open
 from dsd_core.backends.llama_cpp.passes.sampling import BatchSampling
 from dsd_core.backends.llama_cpp.passes.session_frame import SessionFrame
-from dsd_core.backends.llama_cpp.worker.cell_blocks import MAX_PIECE_TOKENS
 from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.block_files import Bytes, fits_in_host_memory

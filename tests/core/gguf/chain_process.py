@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message
+from dsd_core.backends.llama_cpp.ipc.pass_plan import pack_plan
 from dsd_core.backends.llama_cpp.native.library import Library, OnLog, open_library
 from dsd_core.backends.llama_cpp.native.library import find as find_library
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
@@ -22,7 +23,6 @@ from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import GgufModel, find
 from dsd_core.backends.llama_cpp.worker import context
-from dsd_core.backends.llama_cpp.worker.batch import pack_plan
 from dsd_core.errors import DsdError
 from dsd_core.gguf import span_files
 from dsd_core.gguf.span_file import SpanFile

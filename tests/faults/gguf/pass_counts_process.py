@@ -17,13 +17,14 @@ from pathlib import Path
 import numpy as np
 
 from dsd_core.backends.llama_cpp.ipc.messages import Message
+from dsd_core.backends.llama_cpp.ipc.pass_plan import pack_plan
 from dsd_core.backends.llama_cpp.ipc.worker_warnings import ROUTINE
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.native.private_abi import Graph
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.llama_cpp.worker import cpu_fallbacks, error_log, graph_runner
-from dsd_core.backends.llama_cpp.worker.batch import PassPlan, pack_plan
+from dsd_core.backends.llama_cpp.worker.batch import PassPlan
 from dsd_core.backends.llama_cpp.worker.graph_runner import SIZING_NODES, P, known_devices, wrap
 from dsd_core.backends.llama_cpp.worker.plain_passes import reused_graphs
 from dsd_core.gguf import span_files

@@ -4,8 +4,8 @@ from contextlib import closing
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp.heads.bfloat16 import to_bfloat16
-from dsd_core.backends.llama_cpp.worker.head_session import HeadInput
+from dsd_core.backends.llama_cpp.ipc.bfloat16 import to_bfloat16
+from dsd_core.backends.llama_cpp.ipc.draft_head import HeadInput
 from dsd_core.gguf import draft_heads, span_files
 from tests.core.backends.llama_cpp.heads.tiny_heads import BLOCK_TAPS, HeadedModel, block_head_for, tiny_target
 

@@ -8,7 +8,7 @@ from textwrap import dedent
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.heads.bfloat16 import from_bfloat16
+from dsd_core.backends.llama_cpp.ipc.bfloat16 import from_bfloat16
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.model.interface import Taps, TreeRows, compute_alone

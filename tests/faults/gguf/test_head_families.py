@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.heads.bfloat16 import from_bfloat16
+from dsd_core.backends.llama_cpp.ipc.bfloat16 import from_bfloat16
 from dsd_core.gguf.draft_heads import FINAL_TAP_ARCHITECTURES, MTP_ARCHITECTURES
 from dsd_core.model.interface import Taps, compute_alone
 from tests.core.backends.llama_cpp.heads.test_head import *  # noqa: F403

@@ -19,8 +19,6 @@ from dsd_core.backends.llama_cpp.worker.batch import memory_at
 from dsd_core.backends.llama_cpp.worker.graph_runner import GraphRunner, GraphSplit, operation_number
 from dsd_core.gguf.conversion.numbers import F16, F32
 
-ENVIRONMENT = {"OPENBLAS_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
-"""The variables with which the worker must start."""
 MIN_ROWS = 128
 """The smallest pass for BLAS, which first needs all weights converted to float32."""
 TEST_ROWS, TEST_MARGIN = 256, 1.2

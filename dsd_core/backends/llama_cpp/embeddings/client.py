@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.embeddings import blas
 from dsd_core.backends.llama_cpp.embeddings.source import ModelSource, provide
+from dsd_core.backends.llama_cpp.ipc.encoder import ENVIRONMENT
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.native import library
@@ -106,7 +106,7 @@ class Encoder:
         self._stop()
         self._require_open()
         self.shape()
-        worker = WorkerProcess.start(environment=blas.ENVIRONMENT)
+        worker = WorkerProcess.start(environment=ENVIRONMENT)
         try:
             with self._state:
                 self._require_open()

@@ -23,10 +23,12 @@ from numpy.typing import NDArray
 from dsd_core.backends.llama_cpp.embeddings import blas
 from dsd_core.backends.llama_cpp.embeddings.inputs import input_builder
 from dsd_core.backends.llama_cpp.embeddings.token_types import TokenTypes
+from dsd_core.backends.llama_cpp.ipc.encoder import CONTEXT_ROWS, MAX_SEQUENCES
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
+from dsd_core.backends.llama_cpp.ipc.pass_plan import pack_plan
 from dsd_core.backends.llama_cpp.native.library import I32, Library, P
 from dsd_core.backends.llama_cpp.source import find_files
-from dsd_core.backends.llama_cpp.worker.batch import PassPlan, memory_at, pack_plan
+from dsd_core.backends.llama_cpp.worker.batch import PassPlan, memory_at
 from dsd_core.backends.llama_cpp.worker.cpu_turns import CpuTurns, queue_directory
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure
 from dsd_core.errors import OutOfCapacity
@@ -37,10 +39,6 @@ from dsd_core.model.cpu_cores import default_threads, fixed_threads, usable_core
 from dsd_core.model.host_memory import usable_bytes
 from dsd_core.sizes import format_bytes
 
-CONTEXT_ROWS = 512
-"""The rows of the first context, of a shared pass, and of a long input's chunk. A longer input doubles the context."""
-MAX_SEQUENCES = 64
-"""The most inputs of one pass."""
 ACTIVATION_WIDTHS = 24
 """A bound on a row's buffers in a pass, in multiples of the model's width in float32."""
 MASK_BYTES = 6

@@ -9,9 +9,9 @@ from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.heads.head import LlamaHead
 from dsd_core.backends.llama_cpp.heads.taps import BatchTaps
+from dsd_core.backends.llama_cpp.ipc.draft_head import TappedPart
 from dsd_core.backends.llama_cpp.ipc.messages import PARTIAL, Message
 from dsd_core.backends.llama_cpp.kv_cache.branches import Row, SessionTree
-from dsd_core.backends.llama_cpp.worker.sampler import TappedPart
 from dsd_core.decoding.choice.history import History
 from dsd_core.decoding.frames import HeadDrafts
 from dsd_core.decoding.ids import ROOT

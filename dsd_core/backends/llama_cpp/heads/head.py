@@ -8,12 +8,11 @@ from dataclasses import asdict, dataclass
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp.heads.bfloat16 import to_bfloat16
 from dsd_core.backends.llama_cpp.heads.step_check import step_fault
+from dsd_core.backends.llama_cpp.ipc.bfloat16 import to_bfloat16
+from dsd_core.backends.llama_cpp.ipc.draft_head import HeadInput, HeadLogits, TapLayout
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import LlamaSessionCache
-from dsd_core.backends.llama_cpp.worker.head_context import HeadLogits
-from dsd_core.backends.llama_cpp.worker.head_session import HeadInput, TapLayout
 from dsd_core.backends.load_attempt import raise_if_abandoned
 from dsd_core.decoding.drafting.vocabulary_ranges import TokenRange
 from dsd_core.decoding.frames import HeadInfo

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp.worker.head_context import HeadLogits
+from dsd_core.backends.llama_cpp.ipc.draft_head import HeadLogits
 from dsd_core.decoding.drafting.vocabulary_ranges import TokenRange
 from dsd_core.model.output_error import TOLERANCE
 

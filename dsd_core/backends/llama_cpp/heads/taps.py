@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.heads.bfloat16 import to_bfloat16
+from dsd_core.backends.llama_cpp.ipc.bfloat16 import to_bfloat16
 from dsd_core.backends.llama_cpp.kv_cache.branches import Row, SessionTree
 from dsd_core.gguf.span_file import SpanFile
 from dsd_core.model.interface import Output, Taps

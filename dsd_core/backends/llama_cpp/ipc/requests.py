@@ -1,6 +1,6 @@
 """The typed requests that a span sends to its worker (`worker/context.py`, `worker/saved_prefixes.py`).
 
-Forward passes are not among them: they consist of arrays, and are described with `worker/batch.py` and `worker/sampler.py`.
+Forward passes are not among them: they consist of arrays, and are described with `pass_plan.py` and `worker/sampler.py`.
 """
 
 from collections.abc import Sequence
@@ -15,6 +15,9 @@ CELLS, STATE, WHOLE = "cells", "state", "whole"
 """The parts of a sequence that can be saved: the KV cache of some positions, its recurrent state, or all of both."""
 HELD = "held"
 """A block that is in host memory already. It is shared, not copied."""
+
+OPEN_CONTROL = "open control"
+"""The request on the pipe that names the node's loopback port. The reply has the port from which the worker has connected."""
 
 
 @dataclass(frozen=True)

@@ -21,8 +21,6 @@ from dsd_core.backends.llama_cpp.link.links import Links
 from dsd_core.errors import DsdError, NoPeers
 from dsd_core.model.worker_link import CONNECT_SECONDS, LinkKeys
 
-OPEN_CONTROL = "open control"
-"""The request on the pipe that names the node's loopback port. The reply has the port from which the worker has connected."""
 CHECK_SECONDS = 1.0
 """The interval at which idle links are checked. Watching them would wake this thread for every message."""
 PROBE_SECONDS = 0.05

@@ -13,7 +13,7 @@ from typing import Any
 from dsd_core.address import Address
 from dsd_core.backends.llama_cpp.ipc.messages import error_of
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.link.control import OPEN_CONTROL
+from dsd_core.backends.llama_cpp.ipc.requests import OPEN_CONTROL
 from dsd_core.errors import DsdError, NoPeers, PeerLost
 from dsd_core.model.worker_link import CONNECT_SECONDS, LinkKeys
 

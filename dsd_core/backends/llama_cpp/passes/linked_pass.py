@@ -2,9 +2,9 @@
 
 from collections.abc import Callable, Sequence
 
+from dsd_core.backends.llama_cpp.ipc.linked_pass import LinkedPass
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.passes.session_frame import Run, SessionFrame
-from dsd_core.backends.llama_cpp.worker.linked_pass import LinkedPass
 from dsd_core.model.late_inputs import InputsMissing
 from dsd_core.wire.hidden import DType, HiddenStates
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp.worker.tensor_placement import EXPERTS
+from dsd_core.backends.llama_cpp.native.tensor_names import EXPERTS
 from dsd_core.gguf.cuts import Cut, Cutter
 from dsd_core.gguf.format import TENSOR_TYPES, FileLayout, lay_out
 

@@ -9,10 +9,10 @@ from dataclasses import astuple, replace
 from functools import cached_property
 
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS
+from dsd_core.backends.llama_cpp.native.tensor_names import EXPERTS, FEED_FORWARD
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
 from dsd_core.backends.llama_cpp.sliding_window import max_window_tokens
 from dsd_core.backends.llama_cpp.span import INITIAL_SEQUENCES
-from dsd_core.backends.llama_cpp.worker.tensor_placement import EXPERTS, FEED_FORWARD
 from dsd_core.errors import UsageError
 from dsd_core.gguf.cuts import EMBEDDING, HEAD, PER_LAYER_EMBEDDING, WINDOW, Cut, Cutter
 from dsd_core.gguf.format import TENSOR_TYPES

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import count
 
+from dsd_core.backends.llama_cpp.ipc.cache_copies import FIRST_HOST_SEQUENCE
 from dsd_core.backends.llama_cpp.kv_cache.branches import BranchToken, common_ancestor, is_on_path
 from dsd_core.backends.llama_cpp.kv_cache.sequences import Copy, Operation, Remove
 from dsd_core.backends.llama_cpp.recurrent.state_cells import StateCells
-from dsd_core.backends.llama_cpp.worker.recurrent_cache import FIRST_HOST_SEQUENCE
 
 ApplyDue = Callable[[], bool]
 """Applies the pool's due operations, which end with a rollback. Returns False if llama.cpp refuses that."""

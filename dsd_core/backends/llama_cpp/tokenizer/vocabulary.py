@@ -10,10 +10,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from dsd_core.backends.llama_cpp.ipc.byte_strings import unpack
 from dsd_core.backends.llama_cpp.tokenizer.template_process import OWN_TEMPLATE, TemplateProcess
 from dsd_core.backends.llama_cpp.tokenizer.token_table import TokenTable
 from dsd_core.backends.llama_cpp.tokenizer.vocabulary_process import VocabularyProcess
-from dsd_core.backends.llama_cpp.worker.loaded_vocabulary import unpack
 from dsd_core.errors import UsageError
 
 MODEL, PRE_TOKENIZER = "tokenizer.ggml.model", "tokenizer.ggml.pre"

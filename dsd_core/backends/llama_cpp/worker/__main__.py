@@ -28,14 +28,16 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
+from dsd_core.backends.llama_cpp.ipc.linked_pass import LINKED
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler, error_fields, read, write
-from dsd_core.backends.llama_cpp.link.control import OPEN_CONTROL, open_control
+from dsd_core.backends.llama_cpp.ipc.requests import OPEN_CONTROL
+from dsd_core.backends.llama_cpp.link.control import open_control
 from dsd_core.backends.llama_cpp.link.links import Links
 from dsd_core.backends.llama_cpp.native.library import Library, open_library
 from dsd_core.backends.llama_cpp.planning import devices
 from dsd_core.backends.llama_cpp.worker import context, dry_run, error_log, loaded_vocabulary, mtmd
 from dsd_core.backends.llama_cpp.worker.head_sessions import HeadSessions
-from dsd_core.backends.llama_cpp.worker.linked_pass import LINKED, LinkedPasses
+from dsd_core.backends.llama_cpp.worker.linked_pass import LinkedPasses
 from dsd_core.backends.llama_cpp.worker.sampler import WorkerSampler
 from dsd_core.backends.llama_cpp.worker.silent_failures import end_on_callback_errors
 from dsd_core.errors import DsdError

@@ -1,36 +1,20 @@
-"""The plan of a forward pass as one array, and the llama_batch that points into it.
-
-    int32: operations, rows | 5 numbers per operation | a position, a count of sequences and a mark per row | the sequences
-
-A pass runs with cold caches, where each numpy call costs as much as a hundred list operations. So both ends use lists.
-"""
+"""The unpacked plan of a forward pass (`ipc/pass_plan.py`), and the llama_batch that points into it."""
 
 import ctypes as C
 from array import array
-from collections.abc import Sequence
-from itertools import accumulate, chain
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.backends.llama_cpp.ipc.pass_plan import OPERATION_LENGTH
 from dsd_core.backends.llama_cpp.native.layouts import Batch
 
-REMOVE, COPY = 0, 1
-"""KV cache operation codes, packed as (REMOVE, sequence, start, 0, 0) and (COPY, source, target, start, stop)."""
-OPERATION_LENGTH = 5
 INT32_BYTES = 4
 POINTER_CODE = "Q"
 """The `array` type code of a pointer. llama.cpp is built only for 64-bit systems."""
 _AnyBytes = C.c_char * (1 << 40)
-
-
-def pack_plan(
-    operations: Sequence[Sequence[int]], positions: Sequence[int], sequences: Sequence[Sequence[int]], marks: Sequence[bool]
-) -> NDArray[np.int32]:
-    """Pack a pass whose rows have these positions and join these sequences. `marks` selects the rows with an output."""
-    values = [len(operations), len(positions), *chain(*operations), *positions, *map(len, sequences), *marks]
-    return np.array([*values, *chain(*sequences)], np.int32)
 
 
 class PassPlan:

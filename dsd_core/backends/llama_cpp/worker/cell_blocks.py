@@ -7,11 +7,9 @@ and split or joined in host memory.
 from collections.abc import Iterator, Sequence
 from functools import partial
 
+from dsd_core.backends.llama_cpp.ipc.cache_copies import MAX_PIECE_TOKENS
 from dsd_core.backends.llama_cpp.worker import serialised_cells
 from dsd_core.backends.llama_cpp.worker.kv_cache import PARTIAL_ONLY, KvCache, State
-
-MAX_PIECE_TOKENS = 1024
-"""The most tokens of one copy. A piece is briefly in host memory twice."""
 
 Ranges = Sequence[tuple[int, int]]
 

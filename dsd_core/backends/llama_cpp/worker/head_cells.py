@@ -9,10 +9,9 @@ from dataclasses import dataclass, replace
 from itertools import count
 from typing import NamedTuple
 
+from dsd_core.backends.llama_cpp.ipc.draft_head import SEQUENCES
 from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache, State
 
-SEQUENCES = 32
-"""Maximum sessions in the head's KV cache at once."""
 SCRATCH = SEQUENCES
 """The sequence through which cells are saved and restored."""
 ROLLBACK_CELLS = 256

@@ -2,43 +2,15 @@
 
 from bisect import bisect_left
 from collections.abc import Sequence
-from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.heads.bfloat16 import from_bfloat16
-from dsd_core.backends.llama_cpp.worker.head_context import HeadContext, HeadLogits, HeadOutput, HeadRows
+from dsd_core.backends.llama_cpp.ipc.draft_head import HeadInput, HeadLogits, TapLayout
+from dsd_core.backends.llama_cpp.worker.head_context import HeadContext, HeadOutput, HeadRows
 from dsd_core.decoding.drafting.vocabulary_ranges import RangeChoice, TokenRange
 from dsd_core.decoding.images import is_image_token
 from dsd_core.gguf.head_block import Block
-
-
-class HeadInput(NamedTuple):
-    """One row of a head's input: the target's tapped hidden states at `position` in bfloat16, and the token that follows."""
-
-    position: int
-    taps: bytes
-    next_token: int
-
-
-class TapLayout(NamedTuple):
-    """How a row of taps, [layers, parts, width], becomes the head's input."""
-
-    order: list[int]
-    """The index among the tapped layers of each one that the head reads."""
-    streams: int
-    """The leading parts of a tap, whose mean it reads."""
-    width: int
-
-    def states(self, inputs: Sequence[HeadInput]) -> NDArray[np.float32]:
-        """Return the head's input states, [rows, len(order) * width]."""
-        tapped = from_bfloat16(b"".join([row.taps for row in inputs])).reshape(len(inputs), -1)
-        if tapped.shape[1] == self.width and len(self.order) == 1:
-            return tapped
-        parts = tapped.reshape(len(inputs), max(self.order) + 1, -1, self.width)
-        means: NDArray[np.float32] = parts[:, self.order, : self.streams].mean(axis=2)
-        return means.reshape(len(inputs), -1)
 
 
 class HeadSession:

@@ -14,10 +14,11 @@
 import time
 from collections.abc import Sequence
 
+from dsd_core.backends.llama_cpp.ipc.draft_head import HeadInput, TapLayout
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.worker.head_context import HeadContext
 from dsd_core.backends.llama_cpp.worker.head_drafter import Chain, draft_together
-from dsd_core.backends.llama_cpp.worker.head_session import HeadInput, HeadSession, TapLayout
+from dsd_core.backends.llama_cpp.worker.head_session import HeadSession
 from dsd_core.decoding.drafting.vocabulary_ranges import ProductShare, TokenRange
 from dsd_core.gguf.head_block import Block
 

@@ -14,38 +14,23 @@ import struct
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.backends.llama_cpp.ipc.linked_pass import LINKED, MISSING, LinkedPass
 from dsd_core.backends.llama_cpp.ipc.messages import PARTIAL, Message, RequestHandler
+from dsd_core.backends.llama_cpp.ipc.value_range import is_in_range
 from dsd_core.backends.llama_cpp.link.links import Links
-from dsd_core.backends.llama_cpp.worker.value_range import is_in_range
 from dsd_core.model.late_inputs import MAX_WAIT_SECONDS
 
-LINKED, MISSING = "linked", "missing"
 HEADER = struct.Struct("<16sII")
 TOKEN_BYTES = 4
 NEVER_RELEASED = sys.maxsize
 
 NextTokens = Callable[[Message], tuple[int, Sequence[int]] | None]
 """Is `WorkerSampler.next_tokens`."""
-
-
-class LinkedPass(NamedTuple):
-    kind: str
-    session: str
-    """The session's id in hexadecimal."""
-    parent: int
-    rows: int
-    target: int
-    """The link that gets the result, or 0."""
-    source: int = 0
-    """The link from which the inputs come, or 0 if the request has them."""
-    wait: int = 0
-    vocab_size: int = 0
-    end_tokens: Sequence[int] = ()
 
 
 class LinkedPasses:

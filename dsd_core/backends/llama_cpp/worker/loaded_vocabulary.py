@@ -2,7 +2,7 @@
 
 import ctypes as C
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from itertools import repeat
 from pathlib import Path
 from typing import Any, TypeVar
@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.backends.llama_cpp.ipc.byte_strings import pack
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.native.library import Library
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, outdated_library, reason_of
@@ -131,16 +132,6 @@ class LoadedVocabulary:
 def answers(library: Library) -> dict[str, RequestHandler]:
     vocabulary = LoadedVocabulary(library)
     return {"vocabulary": vocabulary.load, "tokenize": vocabulary.tokenize}
-
-
-def pack(texts: Sequence[bytes]) -> list[NDArray[Any]]:
-    """Pack byte strings into two arrays: their end offsets and their concatenation."""
-    return [np.cumsum([len(text) for text in texts], dtype=np.int64), np.frombuffer(b"".join(texts), np.uint8)]
-
-
-def unpack(ends: NDArray[np.int64], joined: NDArray[np.uint8]) -> list[bytes]:
-    data, stops = joined.tobytes(), ends.tolist()
-    return [data[start:stop] for start, stop in zip([0, *stops], stops, strict=False)]
 
 
 def _unusable(path: Path, reason: str) -> ModelNotFound:

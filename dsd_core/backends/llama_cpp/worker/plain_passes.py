@@ -8,7 +8,8 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.worker.batch import PassPlan, pack_plan
+from dsd_core.backends.llama_cpp.ipc.pass_plan import pack_plan
+from dsd_core.backends.llama_cpp.worker.batch import PassPlan
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors
 from dsd_core.backends.llama_cpp.worker.fused_ops import create_context
 from dsd_core.errors import OutOfCapacity

@@ -3,14 +3,13 @@
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 
+from dsd_core.backends.llama_cpp.ipc.cache_copies import FIRST_HOST_SEQUENCE
 from dsd_core.backends.llama_cpp.ipc.requests import RestoreStates, SaveStates
 from dsd_core.backends.llama_cpp.worker.batch_invariance import AppendOnlyCache
 from dsd_core.backends.llama_cpp.worker.cell_blocks import restore_cells, save_cells
 from dsd_core.backends.llama_cpp.worker.kv_cache import PARTIAL_ONLY, KvCache, State
 from dsd_core.model.prefix_archive import block_ranges
 
-FIRST_HOST_SEQUENCE = 256
-"""The first id that llama.cpp cannot give a sequence. Ids from it on name checkpoints."""
 ON_DEVICE = 2
 """The flag that saves a sequence into a buffer on its devices. Each sequence keeps its own until the context ends."""
 

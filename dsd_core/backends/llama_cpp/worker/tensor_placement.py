@@ -12,13 +12,9 @@ from typing import Any
 
 from dsd_core.backends.llama_cpp.native.library import OnProgress
 from dsd_core.backends.llama_cpp.native.private_abi import ALLOC_BUFFER, BUFFER_TYPE_POINTERS, GET_NAME
+from dsd_core.backends.llama_cpp.native.tensor_names import EXPERTS, FEED_FORWARD
 from dsd_core.backends.llama_cpp.planning.devices import CPU, Device
 from dsd_core.model.host_memory import private_block, release_pages
-
-EXPERTS = r"\.ffn_(up|down|gate|gate_up)_(ch)?exps"
-"""A pattern for the names of the routed experts' tensors."""
-FEED_FORWARD = r"\.ffn_(up|down|gate)\."
-"""The same for a dense layer's feed-forward matrices, which llama.cpp's `--n-cpu-ffn` keeps in host memory."""
 
 LAZY_MODE_ON = 2
 """The llama_lazy_mode in which large lookup tables are read from the disk."""

@@ -7,7 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.worker.batch import PassPlan, pack_plan
+from dsd_core.backends.llama_cpp.ipc.pass_plan import pack_plan
+from dsd_core.backends.llama_cpp.worker.batch import PassPlan
 from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache
 from dsd_core.errors import UsageError
 from dsd_core.model.output_error import relative_error

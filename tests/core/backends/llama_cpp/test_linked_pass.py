@@ -6,9 +6,10 @@ from random import Random
 import numpy as np
 import pytest
 
+from dsd_core.backends.llama_cpp.ipc.linked_pass import LINKED, MISSING, LinkedPass
 from dsd_core.backends.llama_cpp.ipc.messages import Message
-from dsd_core.backends.llama_cpp.worker.linked_pass import HEADER, LINKED, MISSING, LinkedPass, LinkedPasses, read_inputs
-from dsd_core.backends.llama_cpp.worker.value_range import MAX_HIDDEN_MAGNITUDE
+from dsd_core.backends.llama_cpp.ipc.value_range import MAX_HIDDEN_MAGNITUDE
+from dsd_core.backends.llama_cpp.worker.linked_pass import HEADER, LinkedPasses, read_inputs
 from tests.scale import count
 
 SESSION, PARENT, VOCABULARY, WIDTH, END = bytes(range(16)), 7, 100, 8, 99

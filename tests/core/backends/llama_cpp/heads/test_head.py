@@ -5,9 +5,9 @@ from contextlib import ExitStack, closing
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.heads.bfloat16 import MAX_TAP_MAGNITUDE, from_bfloat16, to_bfloat16
+from dsd_core.backends.llama_cpp.ipc.bfloat16 import MAX_TAP_MAGNITUDE, from_bfloat16, to_bfloat16
+from dsd_core.backends.llama_cpp.ipc.draft_head import SEQUENCES
 from dsd_core.backends.llama_cpp.span import INITIAL_CELLS
-from dsd_core.backends.llama_cpp.worker.head_cells import SEQUENCES
 from dsd_core.errors import PeerLost
 from dsd_core.model.interface import Taps, compute_alone
 from tests.core.backends.llama_cpp.heads.tiny_heads import (

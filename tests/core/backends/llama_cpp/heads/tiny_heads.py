@@ -15,11 +15,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from dsd_core.backends.llama_cpp.ipc.draft_head import HeadInput
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.llama_cpp.span import LlamaSpan
-from dsd_core.backends.llama_cpp.worker.head_session import HeadInput
 from dsd_core.gguf import span_files
 from dsd_core.gguf.draft_heads import FINAL_TAP_ARCHITECTURES, MASK_TOKEN, plan_head
 from dsd_core.gguf.format import TensorShape, Value, decode, encode, lay_out, read_header

@@ -4,12 +4,12 @@ import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
+from dsd_core.backends.llama_cpp.ipc.cache_copies import FIRST_HOST_SEQUENCE
 from dsd_core.backends.llama_cpp.kv_cache.branches import NewTokens, Row
 from dsd_core.backends.llama_cpp.kv_cache.sequences import Copy, Operation, Pass
 from dsd_core.backends.llama_cpp.recurrent.planner import StatePlanner
 from dsd_core.backends.llama_cpp.recurrent.state_cells import StateCells
 from dsd_core.backends.llama_cpp.recurrent.states import StateTree
-from dsd_core.backends.llama_cpp.worker.recurrent_cache import FIRST_HOST_SEQUENCE
 from tests.core.backends.llama_cpp.recurrent.random_trees import Step
 
 ASKED = 24

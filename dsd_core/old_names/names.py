@@ -192,7 +192,13 @@ NAMES: Final = {
     "dsd_core.backends.llama_cpp.worker.context.READ": "NO_MMAP",
     "dsd_core.backends.llama_cpp.worker.context.part_of": "dsd_core.backends.llama_cpp.ipc.cache_copies:swap_block_tokens",
     "dsd_core.backends.llama_cpp.planning.devices.HELPER": "ACCELERATOR",
-    "dsd_core.backends.llama_cpp.planning.devices.has_helper": "has_accelerator",
+    "dsd_core.backends.llama_cpp.planning.devices.NAMES": "dsd_core.backends.llama_cpp.worker.devices:NAMES",
+    "dsd_core.backends.llama_cpp.planning.devices.answers": "dsd_core.backends.llama_cpp.worker.devices:answers",
+    "dsd_core.backends.llama_cpp.planning.devices.devices_of": "dsd_core.backends.llama_cpp.worker.devices:devices_of",
+    "dsd_core.backends.llama_cpp.planning.devices.has_accelerator": (
+        "dsd_core.backends.llama_cpp.worker.devices:has_accelerator"
+    ),
+    "dsd_core.backends.llama_cpp.planning.devices.has_helper": "dsd_core.backends.llama_cpp.worker.devices:has_accelerator",
     "dsd_core.backends.llama_cpp.worker.loaded_vocabulary.LONGEST_PIECE": "MAX_PIECE_BYTES",
     "dsd_core.backends.llama_cpp.worker.loaded_vocabulary.ONE_PART": "SINGLE_SHARD",
     "dsd_core.backends.llama_cpp.worker.loaded_vocabulary.unpack": "dsd_core.backends.llama_cpp.ipc.byte_strings:unpack",

@@ -9,7 +9,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from dsd_core.backends.llama_cpp.embeddings import blas
 from dsd_core.backends.llama_cpp.native import layouts, private_abi
 from dsd_core.backends.llama_cpp.planning import devices, other_processes
 from dsd_core.backends.llama_cpp.tokenizer import token_table
@@ -25,6 +24,7 @@ from dsd_core.backends.llama_cpp.worker import (
     plain_passes,
     tensor_placement,
 )
+from dsd_core.backends.llama_cpp.worker.embeddings import blas
 from dsd_core.errors import UsageError
 from tests.upstream.functions import SINCE_1_0, called_functions
 from tests.upstream.source import Source

@@ -13,10 +13,10 @@ import pytest
 
 from dsd_client.drafters.local import DraftModelSource, load_drafter
 from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.drafter.server import DraftServer
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.native.linked_stream import can_stream
 from dsd_core.backends.llama_cpp.passes.sampling import sampler_fields
+from dsd_core.backends.llama_cpp.worker.draft_server import DraftServer
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Contexts, compute_seconds

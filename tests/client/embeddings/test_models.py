@@ -15,8 +15,8 @@ import pytest
 from dsd_client import Client, DsdError, InvalidWeights, ModelNotFound, OutOfCapacity, UnsupportedModel
 from dsd_client.embeddings import embedder as embedder_module
 from dsd_client.embeddings.embedder import Embedder
-from dsd_core.backends.llama_cpp.embeddings import server
 from dsd_core.backends.llama_cpp.embeddings.source import ModelSource, provide
+from dsd_core.backends.llama_cpp.worker.embeddings import server
 from testbed.reference.portable_file import write_portable
 from tests.client.embeddings.tiny_encoders import CONTEXT, TEXTS, WIDTH, TinyEncoder, assert_same_vectors
 from tests.conftest import eventually
@@ -175,7 +175,7 @@ async def test_offered_models_are_described_and_an_unreachable_one_only_warns(en
 BOTH_KERNELS = """
 import json, sys
 from pathlib import Path
-from dsd_core.backends.llama_cpp.embeddings.server import EncoderServer
+from dsd_core.backends.llama_cpp.worker.embeddings.server import EncoderServer
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.native import library
 

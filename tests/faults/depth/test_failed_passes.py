@@ -112,7 +112,7 @@ def test_a_failed_copy_is_never_taken_for_a_saved_prefix(machine, tmp_path, patc
 def test_a_card_that_has_disappeared_is_named_and_the_node_learns_that_it_cannot_serve(machine, tmp_path):
     with span_on(machine, tiny_models.write("llama", tmp_path / "llama.gguf"), range(5), context=256) as span:
         machine.patch_workers(
-            "from dsd_core.backends.llama_cpp.planning import devices\n"
+            "from dsd_core.backends.llama_cpp.worker import devices\n"
             "listed = devices.devices_of\n"
             "devices.devices_of = lambda *given: [each for each in listed(*given) if each.kind == devices.CPU]"
         )

@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from dsd_core.address import Address, link_port
-from dsd_core.backends.llama_cpp.link import control, handshake
+from dsd_core.backends.llama_cpp.worker.link import control, handshake
 from dsd_core.errors import NoPeers, Refused
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.links.paths import PunchedAddress, RelayAddress

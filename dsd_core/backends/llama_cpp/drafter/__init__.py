@@ -1,1 +1,1 @@
-"""A draft model that runs whole draft requests inside its worker process: `client.py` asks, and `server.py` drafts."""
+"""The client's side of a draft model that runs whole draft requests in its worker process (`worker/draft_server.py`)."""

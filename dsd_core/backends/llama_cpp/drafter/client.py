@@ -1,4 +1,4 @@
-"""The client's side of a draft model that runs in a worker process. `server.py` describes the requests."""
+"""The client's side of a draft model that runs in a worker process. `worker/draft_server.py` describes the requests."""
 
 import asyncio
 from collections import deque

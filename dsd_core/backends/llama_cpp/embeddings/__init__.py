@@ -1,1 +1,1 @@
-"""Embedding and reranking models, each whole in a worker: `source.py` finds one, `client.py` asks, `server.py` computes."""
+"""Embedding and reranking models, each whole in a worker (`worker/embeddings/`): `source.py` finds one, `client.py` asks."""

@@ -1,4 +1,4 @@
-"""The parent's handle to an embedding or reranking model in a worker process. `server.py` describes the requests."""
+"""The parent's handle to an embedding or reranking model in a worker. `worker/embeddings/server.py` describes the requests."""
 
 import logging
 import threading

@@ -82,7 +82,7 @@ class WorkerProcess:
     """A thread-safe handle to a llama.cpp worker process. Requests run one at a time."""
 
     own_handler: ClassVar[Callable[[Iterator[Message]], RequestHandler] | None] = None
-    """Set in a worker that hosts a span itself (`drafter/server.py`). It makes a handler, given the sequels to come."""
+    """Set in a worker that hosts a span itself (`worker/draft_server.py`). It makes a handler, given the sequels to come."""
 
     def __init__(self, path: Path, environment: Mapping[str, str] = {}) -> None:
         """Spawn the worker without waiting for it to be ready. Callers should use `start`."""

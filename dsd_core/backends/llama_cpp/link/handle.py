@@ -1,4 +1,4 @@
-"""The node's end of the control connection, whose messages are listed in `control.py`."""
+"""The node's end of the control connection, whose messages are listed in `worker/link/control.py`."""
 
 import asyncio
 import json

@@ -31,12 +31,11 @@ from typing import BinaryIO
 from dsd_core.backends.llama_cpp.ipc.linked_pass import LINKED
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler, error_fields, read, write
 from dsd_core.backends.llama_cpp.ipc.requests import OPEN_CONTROL
-from dsd_core.backends.llama_cpp.link.control import open_control
-from dsd_core.backends.llama_cpp.link.links import Links
 from dsd_core.backends.llama_cpp.native.library import Library, open_library
-from dsd_core.backends.llama_cpp.planning import devices
-from dsd_core.backends.llama_cpp.worker import context, dry_run, error_log, loaded_vocabulary, mtmd
+from dsd_core.backends.llama_cpp.worker import context, devices, dry_run, error_log, loaded_vocabulary, mtmd
 from dsd_core.backends.llama_cpp.worker.head_sessions import HeadSessions
+from dsd_core.backends.llama_cpp.worker.link.control import open_control
+from dsd_core.backends.llama_cpp.worker.link.links import Links
 from dsd_core.backends.llama_cpp.worker.linked_pass import LinkedPasses
 from dsd_core.backends.llama_cpp.worker.sampler import WorkerSampler
 from dsd_core.backends.llama_cpp.worker.silent_failures import end_on_callback_errors
@@ -107,8 +106,8 @@ class _Handlers:
 
     def _load_drafter(self, request: Message) -> Message:
         # Other workers need none of these modules.
-        from dsd_core.backends.llama_cpp.drafter.server import DraftServer
         from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
+        from dsd_core.backends.llama_cpp.worker.draft_server import DraftServer
 
         WorkerProcess.own_handler = lambda sequels: _Handlers(self._library, sequels, self._reply).handle
         self._answers |= DraftServer(**request.fields, vocabularies=request.arrays).answers()
@@ -116,7 +115,7 @@ class _Handlers:
         return Message("done")
 
     def _load_encoder(self, request: Message) -> Message:
-        from dsd_core.backends.llama_cpp.embeddings.server import EncoderServer
+        from dsd_core.backends.llama_cpp.worker.embeddings.server import EncoderServer
 
         self._answers |= EncoderServer(self._library, Path(request.fields["path"]), request.fields["name"]).answers()
         return Message("done")

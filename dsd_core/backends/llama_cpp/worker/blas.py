@@ -10,7 +10,7 @@ from typing import Any
 
 from dsd_core.backends.llama_cpp.native.library import Library
 from dsd_core.backends.llama_cpp.native.private_abi import DEVICE_REGISTRY, SUPPORTS_OP
-from dsd_core.backends.llama_cpp.planning.devices import accelerators, has_accelerator
+from dsd_core.backends.llama_cpp.worker.devices import accelerators, has_accelerator
 
 SupportsOp = C.CFUNCTYPE(C.c_bool, C.c_void_p, C.c_void_p)
 _SIGNATURES: dict[str, tuple[Any, ...]] = {

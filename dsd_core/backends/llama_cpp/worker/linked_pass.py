@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from dsd_core.backends.llama_cpp.ipc.linked_pass import LINKED, MISSING, LinkedPass
 from dsd_core.backends.llama_cpp.ipc.messages import PARTIAL, Message, RequestHandler
 from dsd_core.backends.llama_cpp.ipc.value_range import is_in_range
-from dsd_core.backends.llama_cpp.link.links import Links
+from dsd_core.backends.llama_cpp.worker.link.links import Links
 from dsd_core.model.late_inputs import MAX_WAIT_SECONDS
 
 HEADER = struct.Struct("<16sII")

@@ -14,16 +14,8 @@ import pytest
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.native.cpu_kernels import disable_amx
 from dsd_core.backends.llama_cpp.native.layouts import RELEASES
-from dsd_core.backends.llama_cpp.planning.devices import (
-    ACCELERATOR,
-    CPU,
-    GPU,
-    INTEGRATED,
-    Device,
-    _plain_name,
-    choose,
-    devices_of,
-)
+from dsd_core.backends.llama_cpp.planning.devices import ACCELERATOR, CPU, GPU, INTEGRATED, Device, choose
+from dsd_core.backends.llama_cpp.worker.devices import _plain_name, devices_of
 from dsd_core.backends.llama_cpp.worker.gpu_memory import GpuMemory
 from dsd_core.errors import UsageError
 

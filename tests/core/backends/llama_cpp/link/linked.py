@@ -5,9 +5,9 @@ from contextlib import asynccontextmanager, suppress
 
 from dsd_core.address import Address
 from dsd_core.backends.llama_cpp.ipc.messages import Message
-from dsd_core.backends.llama_cpp.link.control import open_control
 from dsd_core.backends.llama_cpp.link.handle import LinkHandle
-from dsd_core.backends.llama_cpp.link.links import Links
+from dsd_core.backends.llama_cpp.worker.link.control import open_control
+from dsd_core.backends.llama_cpp.worker.link.links import Links
 from dsd_core.model.worker_link import LinkKeys
 from dsd_core.network.tls.link_keys import new_link_key
 

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.link import handshake
 from dsd_core.backends.llama_cpp.link.handle import LinkHandle
+from dsd_core.backends.llama_cpp.worker.link import handshake
 from dsd_core.errors import NoPeers, PeerLost, ProtocolError, TimedOut
 from tests.conftest import eventually
 from tests.core.backends.llama_cpp.link.linked import LOOPBACK, key_pair, link, two_workers

@@ -9,7 +9,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.link import control, stream
+from dsd_core.backends.llama_cpp.worker.link import control, stream
 from dsd_core.model.worker_link import MAX_MESSAGE_BYTES
 from tests.conftest import eventually
 from tests.core.backends.llama_cpp.link.linked import link, two_workers

@@ -16,8 +16,8 @@ from typing import Any
 
 from dsd_core.address import Address
 from dsd_core.backends.llama_cpp.ipc.messages import Message, error_fields
-from dsd_core.backends.llama_cpp.link import handshake
-from dsd_core.backends.llama_cpp.link.links import Links
+from dsd_core.backends.llama_cpp.worker.link import handshake
+from dsd_core.backends.llama_cpp.worker.link.links import Links
 from dsd_core.errors import DsdError, NoPeers
 from dsd_core.model.worker_link import CONNECT_SECONDS, LinkKeys
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from dsd_core.backends.llama_cpp.link.stream import MessageStream
+from dsd_core.backends.llama_cpp.worker.link.stream import MessageStream
 from dsd_core.model.worker_link import MAX_MESSAGE_BYTES
 
 

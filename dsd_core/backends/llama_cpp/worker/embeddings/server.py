@@ -20,9 +20,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.embeddings import blas
-from dsd_core.backends.llama_cpp.embeddings.inputs import input_builder
-from dsd_core.backends.llama_cpp.embeddings.token_types import TokenTypes
 from dsd_core.backends.llama_cpp.ipc.encoder import CONTEXT_ROWS, MAX_SEQUENCES
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.ipc.pass_plan import pack_plan
@@ -30,6 +27,9 @@ from dsd_core.backends.llama_cpp.native.library import I32, Library, P
 from dsd_core.backends.llama_cpp.source import find_files
 from dsd_core.backends.llama_cpp.worker.batch import PassPlan, memory_at
 from dsd_core.backends.llama_cpp.worker.cpu_turns import CpuTurns, queue_directory
+from dsd_core.backends.llama_cpp.worker.embeddings import blas
+from dsd_core.backends.llama_cpp.worker.embeddings.inputs import input_builder
+from dsd_core.backends.llama_cpp.worker.embeddings.token_types import TokenTypes
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, load_failure
 from dsd_core.errors import OutOfCapacity
 from dsd_core.gguf.conversion.numbers import F16

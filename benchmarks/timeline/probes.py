@@ -19,7 +19,7 @@ LLAMA = "dsd_core.backends.llama_cpp"
 STEPS = {
     f"{LLAMA}.worker.context": {"_Span._decode": PASS},
     f"{LLAMA}.worker.batch": {"PassPlan.__init__": "unpack the pass"},
-    f"{LLAMA}.worker.head_sessions": {"HeadSessions.draft": "draft with the head"},
+    f"{LLAMA}.worker.heads.sessions": {"HeadSessions.draft": "draft with the head"},
     f"{LLAMA}.ipc.messages": {"write": "write to the pipe"},
     f"{LLAMA}.span": {"LlamaSpan._begin": "begin the batch"},
     f"{LLAMA}.passes.batch_frames": {"BatchFrames.pop_results": "collect the results"},

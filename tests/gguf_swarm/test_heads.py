@@ -8,7 +8,7 @@ import pytest_asyncio
 
 from dsd_client import Client
 from dsd_client.commands import remember
-from dsd_core.backends.llama_cpp.worker.head_drafter import SHORTLIST
+from dsd_core.backends.llama_cpp.worker.heads.drafter import SHORTLIST
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.events import Prune
 from dsd_core.decoding.session import Session

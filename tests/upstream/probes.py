@@ -17,7 +17,6 @@ from dsd_core.backends.llama_cpp.worker import (
     error_log,
     graph_outputs,
     graph_runner,
-    head_context,
     idle_head,
     loaded_vocabulary,
     mtmd,
@@ -25,6 +24,7 @@ from dsd_core.backends.llama_cpp.worker import (
     tensor_placement,
 )
 from dsd_core.backends.llama_cpp.worker.embeddings import blas
+from dsd_core.backends.llama_cpp.worker.heads import context as head_context
 from dsd_core.errors import UsageError
 from tests.upstream.functions import SINCE_1_0, called_functions
 from tests.upstream.source import Source

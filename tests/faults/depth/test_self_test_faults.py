@@ -17,8 +17,9 @@ from tests.faults.gguf.test_graph_keys import FAULTY_WORKER
 ON_GPU = """
 import os
 import numpy as np
-from dsd_core.backends.llama_cpp.worker import context, graph_outputs, head_context, kv_cache, pass_tensors, sampler
-from dsd_core.backends.llama_cpp.worker.trimmed_logits import TrimmedPass
+from dsd_core.backends.llama_cpp.worker.heads import context as head_context
+from dsd_core.backends.llama_cpp.worker import context, graph_outputs, kv_cache, pass_tensors, sampler
+from dsd_core.backends.llama_cpp.worker.heads.trimmed_logits import TrimmedPass
 
 def crash(*_, **__):
     os.abort()

@@ -13,7 +13,7 @@ from testbed.emulation.virtual_gpu.machine import MachineSpec
 from tests.core.backends.llama_cpp.heads.tiny_heads import LAYERS, TEXT, all_logits, feed, headed_model, inputs_of
 
 WHOLE_CATCH_UP = """
-from dsd_core.backends.llama_cpp.worker.catch_up import CatchUpPasses
+from dsd_core.backends.llama_cpp.worker.heads.catch_up import CatchUpPasses
 CatchUpPasses.compute = lambda _, split: split.finish()
 """
 """Makes a worker compute all of a catch-up pass."""

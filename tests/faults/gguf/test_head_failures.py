@@ -11,7 +11,7 @@ from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_m
 
 FAILING_WORKER = """
     import os, pathlib, time
-    from dsd_core.backends.llama_cpp.worker.head_drafter import Chain
+    from dsd_core.backends.llama_cpp.worker.heads.drafter import Chain
     extend, fuse = Chain.extend, pathlib.Path({fuse!r})
 
     def extend_or_fail(chain, logits):

@@ -1,4 +1,4 @@
-"""The parent's handle to a draft head in the worker process (`worker/head_sessions.py`)."""
+"""The parent's handle to a draft head in the worker process (`worker/heads/sessions.py`)."""
 
 import itertools
 import logging

@@ -33,7 +33,7 @@ from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler, er
 from dsd_core.backends.llama_cpp.ipc.requests import OPEN_CONTROL
 from dsd_core.backends.llama_cpp.native.library import Library, open_library
 from dsd_core.backends.llama_cpp.worker import context, devices, dry_run, error_log, loaded_vocabulary, mtmd
-from dsd_core.backends.llama_cpp.worker.head_sessions import HeadSessions
+from dsd_core.backends.llama_cpp.worker.heads.sessions import HeadSessions
 from dsd_core.backends.llama_cpp.worker.link.control import open_control
 from dsd_core.backends.llama_cpp.worker.link.links import Links
 from dsd_core.backends.llama_cpp.worker.linked_pass import LinkedPasses

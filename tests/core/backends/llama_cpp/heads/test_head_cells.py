@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from dsd_core.backends.llama_cpp.worker import head_cells
-from dsd_core.backends.llama_cpp.worker.head_cells import HeadCells
+from dsd_core.backends.llama_cpp.worker.heads import cells as head_cells
+from dsd_core.backends.llama_cpp.worker.heads.cells import HeadCells
 
 CAPACITY = 100
 

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from dsd_core.backends.llama_cpp.ipc.draft_head import HeadInput, HeadLogits, TapLayout
-from dsd_core.backends.llama_cpp.worker.head_context import HeadOutput
-from dsd_core.backends.llama_cpp.worker.head_drafter import MAX_TAPPED_ROWS, Chain, HeadDrafter, TappedRow, draft_together
-from dsd_core.backends.llama_cpp.worker.head_session import HeadSession
+from dsd_core.backends.llama_cpp.worker.heads.context import HeadOutput
+from dsd_core.backends.llama_cpp.worker.heads.drafter import MAX_TAPPED_ROWS, Chain, HeadDrafter, TappedRow, draft_together
+from dsd_core.backends.llama_cpp.worker.heads.session import HeadSession
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import ChoiceRule, verdict
 from dsd_core.decoding.frames import MAX_HEAD_DEPTH, Frame, FrameRow, HeadDrafts

@@ -21,8 +21,8 @@ GREEDY = Sampler(ChoiceRule(SamplingParams()))
 
 FAULTY_WORKER = """
 import os
-from dsd_core.backends.llama_cpp.worker.head_context import HeadContext
-from dsd_core.backends.llama_cpp.worker.trimmed_logits import TrimmedPass
+from dsd_core.backends.llama_cpp.worker.heads.context import HeadContext
+from dsd_core.backends.llama_cpp.worker.heads.trimmed_logits import TrimmedPass
 {}
 """
 FAULTS = {

@@ -1,4 +1,4 @@
-"""The worker side of a draft head: a second llama.cpp context, with one sequence for each session (`head_cells.py`)."""
+"""The worker side of a draft head: a second llama.cpp context, with one sequence for each session (`cells.py`)."""
 
 import ctypes as C
 import math
@@ -15,13 +15,13 @@ from dsd_core.backends.llama_cpp.ipc.requests import LoadWeights
 from dsd_core.backends.llama_cpp.native.layouts import Batch, set_yarn
 from dsd_core.backends.llama_cpp.native.library import Library, setup_advice
 from dsd_core.backends.llama_cpp.worker.batch import memory_at
-from dsd_core.backends.llama_cpp.worker.catch_up import CatchUpPasses
 from dsd_core.backends.llama_cpp.worker.fused_ops import create_context
 from dsd_core.backends.llama_cpp.worker.graph_runner import GraphRunner
-from dsd_core.backends.llama_cpp.worker.head_batch import HeadBatch, PassRows, Run
-from dsd_core.backends.llama_cpp.worker.head_cells import SCRATCH, HeadCells
+from dsd_core.backends.llama_cpp.worker.heads.batch import HeadBatch, PassRows, Run
+from dsd_core.backends.llama_cpp.worker.heads.catch_up import CatchUpPasses
+from dsd_core.backends.llama_cpp.worker.heads.cells import SCRATCH, HeadCells
+from dsd_core.backends.llama_cpp.worker.heads.trimmed_logits import TrimmedPass, token_ids
 from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache
-from dsd_core.backends.llama_cpp.worker.trimmed_logits import TrimmedPass, token_ids
 from dsd_core.decoding.drafting.vocabulary_ranges import TokenRange
 from dsd_core.decoding.frames import MAX_HEAD_DEPTH
 from dsd_core.errors import UnsupportedModel

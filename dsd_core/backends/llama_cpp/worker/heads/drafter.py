@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from dsd_core.backends.llama_cpp.ipc.draft_head import HeadInput, HeadLogits
-from dsd_core.backends.llama_cpp.worker.head_session import HeadSession
+from dsd_core.backends.llama_cpp.worker.heads.session import HeadSession
 from dsd_core.decoding.choice.history import History
 from dsd_core.decoding.choice.one_scan import covers
 from dsd_core.decoding.choice.sampling import MIN_TEMPERATURE

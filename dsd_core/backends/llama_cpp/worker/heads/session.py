@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.backends.llama_cpp.ipc.draft_head import HeadInput, HeadLogits, TapLayout
-from dsd_core.backends.llama_cpp.worker.head_context import HeadContext, HeadOutput, HeadRows
+from dsd_core.backends.llama_cpp.worker.heads.context import HeadContext, HeadOutput, HeadRows
 from dsd_core.decoding.drafting.vocabulary_ranges import RangeChoice, TokenRange
 from dsd_core.decoding.images import is_image_token
 from dsd_core.gguf.head_block import Block

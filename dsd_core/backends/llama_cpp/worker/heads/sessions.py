@@ -1,4 +1,4 @@
-"""The sessions of the worker's draft head, and the requests that manage them. Drafts come with a pass (`sampler.py`).
+"""The sessions of the worker's draft head, and the requests that manage them. Drafts come with a pass (`../sampler.py`).
 
     head open       layout, block, ranges: the fields of `TapLayout`, of `Block` for a head that drafts blocks, and of each
                     `TokenRange`; is_batched: whether sessions share their steps
@@ -16,9 +16,9 @@ from collections.abc import Sequence
 
 from dsd_core.backends.llama_cpp.ipc.draft_head import HeadInput, TapLayout
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
-from dsd_core.backends.llama_cpp.worker.head_context import HeadContext
-from dsd_core.backends.llama_cpp.worker.head_drafter import Chain, draft_together
-from dsd_core.backends.llama_cpp.worker.head_session import HeadSession
+from dsd_core.backends.llama_cpp.worker.heads.context import HeadContext
+from dsd_core.backends.llama_cpp.worker.heads.drafter import Chain, draft_together
+from dsd_core.backends.llama_cpp.worker.heads.session import HeadSession
 from dsd_core.decoding.drafting.vocabulary_ranges import ProductShare, TokenRange
 from dsd_core.gguf.head_block import Block
 

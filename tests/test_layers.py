@@ -24,6 +24,7 @@ CORE = (
     "dsd_core.caller_errors", "dsd_core.activations", "dsd_core.prefix_cache", "numpy",
 )  # fmt: skip
 
+PRODUCT = ("dsd_core", "dsd_node", "dsd_client", "dsd_launcher", "dsd_training")
 DEVELOPMENT = ("tests", "testbed", "benchmarks")
 BACKENDS = (
     "dsd_core.gguf",
@@ -116,6 +117,20 @@ def test_packages_import_only_in_the_allowed_direction(package: str, forbidden: 
     assert wrong == []
 
 
+def test_only_a_llama_cpp_worker_imports_the_code_of_a_worker() -> None:
+    """What a worker shares with its parent belongs in the backend's ipc/ or native/."""
+    worker = ("dsd_core.backends.llama_cpp.worker",)
+    wrong = [
+        f"{path.relative_to(ROOT)} imports {name}"
+        for package in PRODUCT
+        for path in modules(package)
+        if not is_under(packages_of(path), worker)
+        for name in imported(path.read_text("utf-8"), packages_of(path))
+        if is_under(name, worker)
+    ]
+    assert wrong == []
+
+
 def test_only_the_tests_of_the_benchmarks_import_them() -> None:
     """What a test shares with a benchmark belongs in testbed/. tests/documents checks the benchmarks' documented commands."""
     others = [path for path in modules("tests") if path.relative_to(ROOT).parts[1] not in ("benchmarks", "documents")]
@@ -154,7 +169,7 @@ def test_a_relative_import_is_resolved() -> None:
     assert list(imported("from . import a\nfrom .b import c\nfrom .. import d", "x.y")) == ["x.y.a", "x.y.b.c", "x.d"]
 
 
-@pytest.mark.parametrize("package", ["dsd_core", "dsd_node", "dsd_client", "dsd_launcher", "dsd_training"])
+@pytest.mark.parametrize("package", PRODUCT)
 def test_every_package_ships_py_typed(package: str) -> None:
     assert (ROOT / package / "py.typed").exists()
     packaged = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["package-data"]

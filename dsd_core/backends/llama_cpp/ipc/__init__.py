@@ -1,1 +1,1 @@
-"""The parent's side of a worker process: its start, its messages and its timeouts."""
+"""The boundary between a worker process and its parent: the messages and formats that both use, and the parent's handle."""

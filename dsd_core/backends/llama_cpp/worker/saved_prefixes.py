@@ -1,4 +1,4 @@
-"""The prefixes that the worker holds in host memory as blocks, and their way to and from files (`../requests.py`)."""
+"""The prefixes that the worker holds in host memory as blocks, and their way to and from files (`../ipc/requests.py`)."""
 
 from collections.abc import Callable
 from dataclasses import astuple

@@ -188,12 +188,16 @@ class ResizingSpan(SharedCacheSpan):
 
     def preallocate(self, nbytes: int) -> None:
         most = min(PREALLOCATED_CONTEXTS * self._file.max_positions, MAX_PREALLOCATED_CELLS) if self._gpus else 0
-        is_unified = any(gpu.shares_host_memory for gpu in self._gpus)  # Other programs live in the same memory.
-        if self.layout and (is_unified or self.layout.tokens < self._file.max_positions):
+        if self.layout and (self._is_unified or self.layout.tokens < self._file.max_positions):
             most = min(most, self.layout.tokens)
         self._planned_cells = round_cells(bisect_right(range(1, most + 1), nbytes, key=self.kv_bytes))
         if not nbytes:
             self._shrink()
+
+    @property
+    def _is_unified(self) -> bool:
+        """Whether a GPU uses the host's memory, in which other programs live too."""
+        return any(gpu.shares_host_memory for gpu in self._gpus)
 
     @property
     def _allocates_ahead(self) -> bool:
@@ -239,18 +243,25 @@ class ResizingSpan(SharedCacheSpan):
     def _fits(self, size: CacheSize, copied_bytes: int) -> bool:
         """Return whether a KV cache of this size fits in memory, with a temporary host copy of its contents."""
         nbytes, allocated = self._cache_bytes(size), self._allocated_bytes
-        with_lists = nbytes + self._cell_list_bytes(size), allocated + self._cell_list_bytes(self._size)
+        with_buffers = nbytes + self._buffer_bytes(size), allocated + self._buffer_bytes(self._size)
         # The copy is made before a larger cache is freed.
-        return self._offload.fits(*with_lists, copied_bytes) and (
+        return self._offload.fits(*with_buffers, copied_bytes) and (
             nbytes >= allocated or not self._offload.counts_host or fits_in_host_memory(copied_bytes)
         )
+
+    def _buffer_bytes(self, size: CacheSize) -> int:
+        """Return what a KV cache of this size adds to the GPUs' compute buffers beyond the plan."""
+        return self._cell_list_bytes(size)
+
+    def _unplanned_sequences(self, size: CacheSize) -> int:
+        planned = max(self._initial_sequences, self.layout.sequences if self.layout else 0)
+        return max(0, size.sequences - planned)
 
     def _cell_list_bytes(self, size: CacheSize) -> int:
         """Return what kv_rows adds to the GPUs' compute buffers beyond the plan, whose headroom covers the first lists."""
         if not (self._has_kv_rows and self._gpus):
             return 0
-        further_sequences = max(0, size.sequences - max(self._initial_sequences, self.layout.sequences if self.layout else 0))
-        indices = size.cells * further_sequences * len(self._gpus)
+        indices = size.cells * self._unplanned_sequences(size) * len(self._gpus)
         head_grows = self._file.head is not None and not self._file.head.cells
         if head_grows and self.layout:
             indices += draft_head.SEQUENCES * max(0, size.cells - self.layout.tokens)
@@ -260,16 +271,21 @@ class ResizingSpan(SharedCacheSpan):
         """Return whether a KV cache of this size may be allocated, although only a smaller one is `needed`, or none yet."""
         budget, nbytes = self._options.budget, self._cache_bytes(size)
         is_near_need = needed is not None and nbytes <= MAX_DISPLACING_FACTOR * self._cache_bytes(needed)
-        if not is_near_need and self._offload.displaces_programs(nbytes, self._allocated_bytes):
+        if not is_near_need and self._displaces(size):
             return False
         is_within_budget = budget is None or self.weight_bytes + nbytes <= budget - self._options.reserved
         return is_within_budget and self._loan.allows(nbytes) and self._fits(size, copied_bytes)
+
+    def _displaces(self, size: CacheSize) -> bool:
+        return self._offload.displaces_programs(self._cache_bytes(size), self._allocated_bytes)
 
     def _grow_for(self, allocation: Allocation) -> None:
         occupancy = self._occupancy(allocation)
         self._require_fit(allocation, occupancy)
         needed = self._needs_after_resize(occupancy)
-        size, self._is_shrunk = self._ample(needed, occupancy.copied_bytes), False
+        due = self._due(occupancy)
+        size = self._ample(needed, due, occupancy.copied_bytes)
+        self._is_shrunk = False
         # The driver may have promised more than it has. Each attempt copies the contents.
         attempts, min_rows = (2, self._pass_limit.min_rows) if self._kv_caches else (PREALLOCATION_ATTEMPTS, self._max_rows)
         for _ in range(attempts):
@@ -279,15 +295,15 @@ class ResizingSpan(SharedCacheSpan):
                 return self._rebuild(size)
             self._offload.update(self.send(AskFree()).fields["free"])  # Or a game has started since it was asked.
             fewer = needed.cells + (size.cells - needed.cells) * 3 // 4 // CELL_STEP * CELL_STEP
-            size = replace(size, cells=min(fewer, self._ample(needed, occupancy.copied_bytes).cells))
+            size = replace(size, cells=min(fewer, self._ample(needed, due, occupancy.copied_bytes).cells))
         self._rebuild(needed)
 
-    def _ample(self, needed: CacheSize, copied_bytes: int) -> CacheSize:
+    def _ample(self, needed: CacheSize, due: CacheSize, copied_bytes: int) -> CacheSize:
         """Return the size to allocate: the planned one, or else twice the present one, as far as memory allows."""
 
-        def widest(size: CacheSize, cells: int, *, is_needed: bool = True) -> CacheSize | None:
+        def widest(size: CacheSize, cells: int) -> CacheSize | None:
             def is_too_large(step: int) -> bool:
-                return not self._is_affordable(replace(size, cells=step), copied_bytes, size if is_needed else None)
+                return not self._is_affordable(replace(size, cells=step), copied_bytes, size)
 
             steps = range(size.cells, max(size.cells, cells) + 1, CELL_STEP)
             count = bisect_left(steps, True, key=is_too_large)
@@ -297,10 +313,12 @@ class ResizingSpan(SharedCacheSpan):
             cells = max(2 * self._cells, needed.cells * 3 // 2) if needed.cells > self._cells else self._cells
             return widest(self._with_headroom(needed), cells) or widest(needed, cells) or needed
         alone = widest(self._with_headroom(needed, 1), self._planned_cells) or needed
-        # Beyond the plan, windows and states come from what one request could not use, and never from other programs.
+        # Beyond the plan, windows and states come from what one request could not use. Only due ones displace other programs.
         usable = self._options.request_share * self.layout.tokens if self.layout else REQUEST_SHARE * alone.cells
         context = min(self._file.max_positions, usable, alone.cells)
-        sizes = (widest(size, alone.cells, is_needed=False) for size in self._roomier(needed))
+        roomier = self._roomier(needed)
+        allowed = (size for size in roomier if size == due or not self._displaces(replace(size, cells=alone.cells)))
+        sizes = (widest(size, alone.cells) for size in allowed)
         return next((size for size in sizes if size and (size.cells >= context or self._is_planned(size))), alone)
 
     def _shrink(self) -> None:

@@ -101,4 +101,7 @@ async def test_a_next_turn_near_the_planned_context_stays_on_the_gpus(rig, spec)
 
 def test_a_later_stage_of_a_hybrid_can_reserve_its_planned_cache_since_its_saved_inputs_lie_on_the_host(rig):
     with span_on(rig.machine(pc(5, ram_gib=60)), rig.model("Qwen3.5-27B", 12), range(4, 12), context=4096) as span:
-        assert span.free_bytes() == pytest.approx(span.kv_bytes(span.layout.tokens), rel=0.05)
+        # Concurrent sessions may have the memory of the planned snapshots too.
+        cells = (span._planned_bytes(span.layout) - span.kv_bytes(0)) // span._file.position_bytes
+        assert cells >= span.layout.tokens
+        assert span.free_bytes() == pytest.approx(span.kv_bytes(cells), rel=0.01)

@@ -75,7 +75,8 @@ async def test_on_a_full_mac_a_conversation_grows_in_few_steps_and_is_never_pref
             await chat.turn(10)
             needed = replace(span._size, cells=len(agent.prompt))  # A hybrid's states count too.
             assert span._cache_bytes(span._size) < 2 * span._cache_bytes(needed)
-            sizes.add(span._cells)
+            assert span._size.snapshots == span.layout.snapshots
+            sizes.add(span._size)
         assert 1 < len(sizes) <= 6
 
 

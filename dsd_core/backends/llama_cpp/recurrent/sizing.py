@@ -63,7 +63,7 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
     @property
     def _is_in_host(self) -> bool:
         """Whether the KV cache lies in the same memory as the checkpoints."""
-        return not self._gpus or any(gpu.shares_host_memory for gpu in self._gpus)
+        return not self._gpus or self._is_unified
 
     def preallocate(self, nbytes: int) -> None:
         self._is_serving = nbytes > 0
@@ -139,11 +139,7 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
         if len(occupancy.capacities) > self.layout.sessions or (is_running and not was_crowded):
             return False
         self._offload.update(self.send(AskFree()).fields["free"])
-        due = self._due(occupancy)
-        if any(gpu.shares_host_memory for gpu in self._gpus):
-            # A full Mac would refuse the snapshots after the eviction, or pay with cells that the next turn needs again.
-            return self._is_affordable(replace(due, cells=max(due.cells, self._cells)), occupancy.copied_bytes)
-        return self._fits(due, occupancy.copied_bytes)
+        return self._fits(self._due(occupancy), occupancy.copied_bytes)
 
     def _leaving_for_snapshots(self, allocation: Allocation) -> list[LlamaSessionCache]:
         return [each for each in self._prefixes if not (allocation.replaces_source and each is allocation.source)]
@@ -164,13 +160,14 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
         for further in range(spare - self._is_serving, 0, -1):
             yield replace(needed, sequences=(count + further) * SEQUENCES_PER_SESSION)
 
-    def _ample(self, needed: CacheSize, copied_bytes: int) -> CacheSize:
+    def _ample(self, needed: CacheSize, due: CacheSize, copied_bytes: int) -> CacheSize:
         if needed.cells <= self._planned_cells:
-            return super()._ample(needed, copied_bytes)
+            return super()._ample(needed, due, copied_bytes)
         # Snapshots come before spare cells, and spare cells before spare sequences.
-        with_snapshots = (each for each in self._roomier(needed) if each.snapshots and self._is_affordable(each, copied_bytes))
-        size = super()._ample(next(with_snapshots, needed), copied_bytes)
-        roomier = (replace(each, cells=size.cells) for each in self._roomier(needed))
+        with_snapshots = (each for each in self._roomier(needed) if each.snapshots)
+        least = next((each for each in with_snapshots if self._is_affordable(each, copied_bytes, due)), needed)
+        size = super()._ample(least, due, copied_bytes)
+        roomier = (replace(each, cells=size.cells) for each in self._roomier(needed) if each.snapshots >= size.snapshots)
         return next((each for each in roomier if self._is_affordable(each, copied_bytes)), size)
 
     def _cache_bytes(self, size: CacheSize) -> int:
@@ -181,14 +178,14 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
         checkpoints = self._is_in_host * sessions * MAX_CHECKPOINTS
         return super()._cache_bytes(replace(size, cells=cells)) + checkpoints * self._file.state_bytes
 
-    def _fits(self, size: CacheSize, copied_bytes: int) -> bool:
-        """Each state widens a GPU's compute buffers. Beyond the initial sequences, that counts against the KV cache."""
-        further = max(0, size.sequences * (1 + size.snapshots) - INITIAL_SEQUENCES) if self._gpus else 0
-        logit_bytes = 4 * self.vocab_size if self.ends else 0
-        buffers = further * (logit_bytes + BUFFERED_LAYER_STATES * self._file.state_bytes // len(self._file.layers))
-        if buffers and not self._offload.fits(self._cache_bytes(size) + buffers, self._allocated_bytes, copied_bytes):
-            return False
-        return super()._fits(size, copied_bytes)
+    def _buffer_bytes(self, size: CacheSize) -> int:
+        """Each state beyond the plan widens a GPU's compute buffers. The plan has rows of logits for INITIAL_SEQUENCES."""
+        if not self._gpus:
+            return 0
+        states = self._unplanned_sequences(size) * (1 + size.snapshots)
+        state_bytes = states * BUFFERED_LAYER_STATES * self._file.state_bytes // len(self._file.layers)
+        logit_rows = max(0, size.sequences * (1 + size.snapshots) - INITIAL_SEQUENCES) if self.ends else 0
+        return super()._buffer_bytes(size) + state_bytes + logit_rows * 4 * self.vocab_size
 
     def _refusal(self, tokens: int, size: CacheSize) -> OutOfCapacity:
         if size.sequences > self._size.sequences and size.cells <= self._cells:

@@ -60,6 +60,7 @@ class Household:
         """The founder's latest backup. The first is from before any invitation."""
         self.restores = 0
         self.revoked_at: dict[Machine, float] = {}
+        self.readdressed_at: dict[Machine, float] = {}
         self.awaited_until: dict[Machine, float] = {}
         """Until when requests must wait for each machine, if it is away. Nobody waits for a paused or revoked one."""
         self.defiant: set[str] = set()

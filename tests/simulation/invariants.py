@@ -129,11 +129,11 @@ class Invariants:
                 request.is_hit |= any(each not in home.healthy or each.moves > moves for each, moves in request.route.items())
                 request.must_wait &= user.must_wait(request)
             if home.is_disturbed or user.trusted != home.machines:  # Placement knows nothing of a user's trust.
-                user.unserved_at = user.unserved_at if home.has_pipeline(home.model, user.trusted, 0) else now
+                user.unserved_at = user.unserved_at if home.has_pipeline(home.model, user.findable, 0) else now
                 for request in user.requests:
                     # Stages that no fault has hit must finish their answer, even if they are to load another model.
                     is_excusable = request.is_hit or not request.received
-                    if is_excusable and not home.has_pipeline(request.model, user.trusted, request.tokens):
+                    if is_excusable and not home.has_pipeline(request.model, user.findable, request.tokens):
                         request.outage_seconds += elapsed
 
     def _observe_presence(self, machine: Machine, now: float) -> None:

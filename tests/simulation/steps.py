@@ -414,6 +414,7 @@ async def change_address(home, user, machine):
     """Move any machine but the second, at which clients that have been idle find the others again."""
     if machine is not home.machines[1] and _all_know_each_other(home):
         machine.change_address()
+        home.readdressed_at[machine] = time.monotonic()
         home.note_fault()
         return machine
 

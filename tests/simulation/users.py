@@ -85,6 +85,14 @@ class User:
     def __repr__(self) -> str:
         return self.name
 
+    @property
+    def findable(self) -> list[Machine]:
+        """The trusted machines whose addresses it has used, or can learn from the second machine. There is no DNS or mDNS."""
+        home = self._home
+        if home.machines[1] in home.healthy:
+            return self.trusted
+        return [each for each in self.trusted if each.prompted_at.get(self.mark, 0.0) >= home.readdressed_at.get(each, 0.0)]
+
     def wants_to_ask(self) -> bool:
         """Return False for most requests that would wait in vain, which costs much CPU time and shows little."""
         home = self._home
@@ -245,7 +253,7 @@ class User:
         if home.switching_at >= since or request.model != home.model:
             return "to start in a switch"
         # An outage that has only just begun has not been observed yet.
-        is_unserved = home.is_disturbed and not home.has_pipeline(request.model, self.trusted, request.tokens)
+        is_unserved = home.is_disturbed and not home.has_pipeline(request.model, self.findable, request.tokens)
         if may_give_up and (request.outage_seconds or is_unserved or self.unserved_at >= since):
             return "to start without a pipeline"
         if isinstance(error, PromptTooLong) and (request.layout != home.layout or home.moved_at >= since):

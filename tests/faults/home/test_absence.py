@@ -207,7 +207,7 @@ def test_a_restarted_gateway_finds_each_conversation_on_its_replica(start):
 
 @pytest.mark.waits
 def test_without_a_spare_requests_wait_for_an_outage_and_for_a_restart(start):
-    chat = Chat(swarm := start(["0:6", "6:12"]))
+    chat = Chat(swarm := start(["0:6", "6:12"], ("--memory", "7MB", "--context-length", "3200")))
     last = swarm.nodes[1]
     for seconds in (10, 75):
         with no_second_prefill(swarm):

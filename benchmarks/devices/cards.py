@@ -50,7 +50,7 @@ class Cards:
     def planned(cls, name: str, demand: Demand) -> "Cards":
         """Plan as `dsd up` does, and with `--context-length` only if the default is too short for the race.
 
-        Raises UsageError if the race does not fit that plan, or the bed cannot emulate it.
+        Raises UsageError if the race does not fit that plan, or the test bed cannot emulate it.
         """
         with hub_of_this_process():
             plan = _plan(name, SESSION_POSITIONS, has_head=demand.has_head)

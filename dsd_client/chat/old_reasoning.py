@@ -21,7 +21,7 @@ MESSAGE_TOKENS, IMAGE_TOKENS = 5, 512
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
+class TokenLimits:
     """The lengths, in tokens, to which a chat is fitted."""
 
     context: int
@@ -32,30 +32,30 @@ class Room:
     """See `truncate`."""
 
 
-def shorten(history: ChatHistory, room: Room) -> ChatHistory:
+def shorten(history: ChatHistory, limits: TokenLimits) -> ChatHistory:
     """Drop old reasoning, and then old turns if the prompt is too long without any."""
-    lean = without_old_reasoning(history, room)
-    shorter = truncate(lean, room.max_prompt, room.context, fills_context=room.fills_context)
+    lean = without_old_reasoning(history, limits)
+    shorter = truncate(lean, limits.max_prompt, limits.context, fills_context=limits.fills_context)
     if len(shorter.messages) == len(lean.messages) or lean is history:
         return shorter
     # A model needs its reasoning between tool calls, so the latest turn may use the space that has become free.
     latest_turn = _last_question(shorter) if _keeps_earlier_turns(history) else 0
-    return without_old_reasoning(replace(shorter, reasoning_from=latest_turn), room)
+    return without_old_reasoning(replace(shorter, reasoning_from=latest_turn), limits)
 
 
-def without_old_reasoning(history: ChatHistory, room: Room) -> ChatHistory:
+def without_old_reasoning(history: ChatHistory, limits: TokenLimits) -> ChatHistory:
     """Return `history` itself, or a copy with a later `reasoning_from`. A message that is being continued keeps its own."""
     end = len(history.messages) - (history.ending is not Ending.NEW_TURN)
     start = max(history.dropped, history.reasoning_from)
     holders = [index for index in range(start, end) if REASONING in history.messages[index]]
-    wanted = min(room.max_new_tokens or room.context, room.context // 2)
-    if not holders or fits(replace(history), min(room.max_prompt, room.context - wanted)):
+    wanted = min(limits.max_new_tokens or limits.context, limits.context // 2)
+    if not holders or fits(replace(history), min(limits.max_prompt, limits.context - wanted)):
         return history
     first = holders[0] if _keeps_earlier_turns(history) else max(holders[0], _last_question(history))
     if first > holders[-1]:
         return history
-    lean = replace(history, reasoning_from=_latest_cut(history, first, end, room.context))
-    if not fits(lean, room.max_prompt):
+    lean = replace(history, reasoning_from=_latest_cut(history, first, end, limits.context))
+    if not fits(lean, limits.max_prompt):
         return replace(history, reasoning_from=end)
     return lean if lean.reasoning_from > history.reasoning_from else history
 

@@ -10,7 +10,7 @@ from typing import Any
 from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.messages import FunctionTool, InvalidRequest, Message, has_image, to_template_messages
-from dsd_client.chat.old_reasoning import Room, shorten, without_old_reasoning
+from dsd_client.chat.old_reasoning import TokenLimits, shorten, without_old_reasoning
 from dsd_client.chat.output_format import OutputFormat, tag_ids
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
@@ -115,7 +115,7 @@ async def prepare_chat(
     template: Mapping[str, Any] | None = None,
     *,
     ending: Ending = Ending.NEW_TURN,
-    room: Room | None = None,
+    limits: TokenLimits | None = None,
     context: int | None = None,
     token_cache: TokenCache | None = None,
     drops_turns: bool = True,
@@ -126,7 +126,7 @@ async def prepare_chat(
     `answer` is the JSON schema of a completion without tool calls, and `template` holds extra chat template variables.
     Unless the request `has_own_budget` of reasoning, room is reserved for the answer.
 
-    Old reasoning is dropped to fit a `room`, and if `drops_turns`, then old turns; see `shorten`. Raises PromptTooLong for a
+    Old reasoning is dropped to fit `limits`, and if `drops_turns`, then old turns; see `shorten`. Raises PromptTooLong for a
     prompt of far more than `context` tokens, InvalidRequest with the field at fault, or a DsdError.
     """
     if not messages:
@@ -145,8 +145,8 @@ async def prepare_chat(
     try:
         if images is not None:
             await history.read_images()
-        if room is not None:
-            history = await asyncio.to_thread(shorten if drops_turns else without_old_reasoning, history, room)
+        if limits is not None:
+            history = await asyncio.to_thread(shorten if drops_turns else without_old_reasoning, history, limits)
         prompt, boundaries, settings = await asyncio.to_thread(_tokenize, history, context)
     except UsageError as error:
         raise InvalidRequest(ErrorText.of(error), "messages") from None

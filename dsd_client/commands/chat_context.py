@@ -7,7 +7,7 @@ import click
 
 from dsd_client.capacity import prompt_too_long, with_longer_context
 from dsd_client.chat.history import REASONING, ChatHistory
-from dsd_client.chat.old_reasoning import Room, without_old_reasoning
+from dsd_client.chat.old_reasoning import TokenLimits, without_old_reasoning
 from dsd_client.chat.truncation import COMPLETION_DIVISOR, truncate
 from dsd_client.documents.files import Document
 from dsd_core.errors import PromptTooLong
@@ -44,7 +44,7 @@ def drop_old_reasoning(history: ChatHistory, context_length: Callable[[], int], 
         return None
     context = context_length()  # This may take a round trip.
     reserve = min(max_new_tokens or context, context // COMPLETION_DIVISOR)
-    lean = without_old_reasoning(history, Room(context, context - reserve, max_new_tokens))
+    lean = without_old_reasoning(history, TokenLimits(context, context - reserve, max_new_tokens))
     return None if lean is history else history.shorter_prompt(history.dropped, lean.reasoning_from)
 
 

@@ -11,7 +11,7 @@ from functools import partial
 
 from dsd_client.capacity import prompt_too_long
 from dsd_client.chat.messages import InvalidRequest
-from dsd_client.chat.old_reasoning import Room
+from dsd_client.chat.old_reasoning import TokenLimits
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.reasoning_setting import with_default
 from dsd_client.chat.request import PreparedChat, ToolChoice, prepare_chat
@@ -137,7 +137,7 @@ class Preprocessor:
         tokenizer, asked = self._client.target.tokenizer, chat.template_variables
         variables = await asyncio.to_thread(lambda: with_default(tokenizer, asked, self._config.reasoning()))
         limit = request.max_tokens if request.max_tokens is not None and request.max_tokens >= 0 else None
-        room = Room(context, _truncated_length(request, context), limit, request.fills_context)
+        limits = TokenLimits(context, _truncated_length(request, context), limit, request.fills_context)
         counted_up_to = context if chat.truncate else self._max_positions
         return await prepare_chat(
             self._client,
@@ -146,7 +146,7 @@ class Preprocessor:
             request.schema,
             variables,
             ending=chat.ending,
-            room=room if chat.truncate or chat.drops_reasoning else None,
+            limits=limits if chat.truncate or chat.drops_reasoning else None,
             context=None if allow_oversized else counted_up_to,
             token_cache=self._client.token_cache(caller),
             drops_turns=chat.truncate,

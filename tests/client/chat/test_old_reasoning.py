@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 from dsd_client.chat.history import ChatHistory
-from dsd_client.chat.old_reasoning import Room, shorten, without_old_reasoning
+from dsd_client.chat.old_reasoning import TokenLimits, shorten, without_old_reasoning
 from dsd_client.chat.prompt_settings import prompt_settings
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.truncation import truncate
@@ -17,7 +17,7 @@ from tests.client.chat.reasoning_templates import SWITCHED, THREE_EFFORTS
 from tests.client.chat.test_templates import target_with
 
 CONTEXT = 4000
-ROOM = Room(CONTEXT, CONTEXT - CONTEXT // 8)
+LIMITS = TokenLimits(CONTEXT, CONTEXT - CONTEXT // 8)
 KEEPING = (
     "{% for m in messages %}[{{ m.role[0] }}]{% if m.reasoning_content and (preserve_thinking is not false "
     "or 'user' not in messages[loop.index:] | map(attribute='role')) %}<think>{{ m.reasoning_content }}</think>{% endif %}"
@@ -50,11 +50,11 @@ def text_of(history):
 
 
 def test_reasoning_stays_until_it_takes_more_than_is_free(target):
-    def kept(reasoning, room=ROOM):
+    def kept(reasoning, room=LIMITS):
         return text_of(shorten(ChatHistory(target, messages=[question(), reply(reasoning), question()]), room)).count("7")
 
     assert (kept(1900), kept(2100), kept(100_000)) == (1900, 0, 0)
-    assert kept(3000, Room(CONTEXT, CONTEXT - 500, max_new_tokens=500)) == 3000, "the completion needs no more room"
+    assert kept(3000, TokenLimits(CONTEXT, CONTEXT - 500, max_new_tokens=500)) == 3000, "the completion needs no more room"
 
 
 @pytest.mark.sampled("sessions")
@@ -62,7 +62,7 @@ def test_reasoning_stays_until_it_takes_more_than_is_free(target):
 def test_a_drop_takes_all_reasoning_and_the_next_turns_extend_their_prompts(target, seed):
     chance, history, prompts = random.Random(seed), ChatHistory(target, messages=[question()]), []
     for _ in range(24):
-        lean = shorten(history, ROOM)
+        lean = shorten(history, LIMITS)
         assert len(lean.messages) == len(history.messages)
         prompts.append(lean.whole_prompt())
         history.messages += [reply(chance.randrange(200, 400)), question()]
@@ -77,33 +77,33 @@ def test_a_drop_takes_all_reasoning_and_the_next_turns_extend_their_prompts(targ
 def test_the_turns_that_stay_are_those_of_the_chat_without_reasoning(target, turns, fills_context):
     messages = [*(message for _ in range(turns) for message in (question(200), reply(900, 200))), question()]
     bare = [{"role": message["role"], "content": message["content"]} for message in messages]
-    expected = truncate(ChatHistory(target, messages=bare), ROOM.max_prompt, CONTEXT, fills_context=fills_context)
-    lean = shorten(ChatHistory(target, messages=messages), replace(ROOM, fills_context=fills_context))
+    expected = truncate(ChatHistory(target, messages=bare), LIMITS.max_prompt, CONTEXT, fills_context=fills_context)
+    lean = shorten(ChatHistory(target, messages=messages), replace(LIMITS, fills_context=fills_context))
     assert lean.whole_prompt() == expected.whole_prompt()
     assert lean.dropped_reasoning == len(lean.messages) // 2
 
 
 def test_the_steps_of_a_tool_loop_lose_their_reasoning_before_any_goes(target):
     messages = [question(), *(message for number in range(12) for message in step(number, 400))]
-    lean = shorten(ChatHistory(target, messages=messages), ROOM)
+    lean = shorten(ChatHistory(target, messages=messages), LIMITS)
     assert (len(lean.messages), 0 < lean.dropped_reasoning <= 12) == (len(messages), True)
 
 
 def test_the_latest_tool_loop_keeps_its_reasoning_after_old_turns_have_gone(target):
     earlier = [message for _ in range(10) for message in (question(200), reply(900, 200))]
-    lean = shorten(ChatHistory(target, messages=[*earlier, question(), *step(0, 50), *step(1, 50)]), ROOM)
+    lean = shorten(ChatHistory(target, messages=[*earlier, question(), *step(0, 50), *step(1, 50)]), LIMITS)
     assert (len(lean.messages) < len(earlier), text_of(lean).count("7")) == (True, 100)
 
 
 def test_reasoning_that_the_template_omits_takes_no_room(target):
     messages = [question(2500), reply(3000), question(), *step(0, 100)]
     history = ChatHistory(target, messages=messages, variables={"preserve_thinking": False})
-    assert shorten(history, ROOM) is history
+    assert shorten(history, LIMITS) is history
 
 
 def test_a_thought_that_is_being_continued_stays(target):
     messages = [question(), reply(1500), question(), reply(2400, 0)]
-    lean = without_old_reasoning(ChatHistory(target, messages=messages, ending=Ending.CONTINUED), ROOM)
+    lean = without_old_reasoning(ChatHistory(target, messages=messages, ending=Ending.CONTINUED), LIMITS)
     assert (text_of(lean).count("7"), lean.dropped_reasoning) == (2400, 1)
 
 

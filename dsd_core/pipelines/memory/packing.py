@@ -172,7 +172,8 @@ class Packer:
     def _working_bytes(self, span: range, hardware: Hardware, demand: Demand) -> int:
         """Return the host memory that a span needs besides weights, activations and KV cache."""
         parts = self.parts
-        saved = parts.saved_input_bytes(demand.tokens, demand.sessions)
+        saves_only_ids = span.start == 0 and parts.max_saved_inputs is None  # A hybrid's first stage replays its tokens.
+        saved = 0 if saves_only_ids else parts.saved_input_bytes(demand.tokens, demand.sessions)
         saved += self._sum(span.start, span.stop).host_session_bytes * demand.sessions
         if not hardware.counts_transients:  # A budget for weights and KV cache still pays for a pass beyond the usual.
             return saved + self.mask_bytes(demand) * (demand.pass_rows > PASS_ROWS or parts.bias_bytes > 0)

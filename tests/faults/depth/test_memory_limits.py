@@ -8,6 +8,7 @@ from dsd_core.backends.shared_models import with_any_head
 from dsd_core.errors import OutOfCapacity
 from dsd_core.model import host_memory
 from dsd_core.model.memory_options import MemoryOptions
+from dsd_core.pipelines.memory.objective import AGENT_CONTEXT
 from testbed.emulation.virtual_gpu.card import MIB
 from testbed.emulation.virtual_gpu.machine import mac, pc, strix_halo
 from testbed.emulation.virtual_gpu.placement import placement_of
@@ -105,3 +106,14 @@ def test_a_later_stage_of_a_hybrid_can_reserve_its_planned_cache_since_its_saved
         cells = (span._planned_bytes(span.layout) - span.kv_bytes(0)) // span._file.position_bytes
         assert cells >= span.layout.tokens
         assert span.free_bytes() == pytest.approx(span.kv_bytes(cells), rel=0.01)
+
+
+@pytest.mark.parametrize(("layers", "reaches_agent_context"), [(range(8), True), (range(4, 12), False)])
+def test_on_a_cpu_only_a_later_stage_of_a_hybrid_pays_for_saved_hidden_states(rig, layers, reaches_agent_context):
+    """A first stage saves token ids."""
+    budget = 3800 * MIB
+    with rig.machine(pc(8, ram_gib=60)).entered():
+        model = Planned(rig.model("Qwen3.5-27B", 12), 4096)
+        with closing(model.runtime("cpu").with_memory(MemoryOptions(budget=budget)).load(layers)) as span:
+            assert (span.layout.tokens >= AGENT_CONTEXT) == reaches_agent_context
+            assert span.weight_bytes + span.kv_bytes(span.layout.tokens) <= budget

@@ -147,15 +147,19 @@ class ResizingSpan(SharedCacheSpan):
         if self._holds(occupancy):
             return
         size = self._needs_after_resize(occupancy)
+        self._reclaim_loan_for(occupancy)
+        with self._without_projector():
+            if not self._fits(self._as_planned(size), occupancy.copied_bytes):
+                self._loan.lend_beside(self._allocated_bytes)
+                raise self._refusal(allocation.tokens, size)
+
+    def _reclaim_loan_for(self, occupancy: Occupancy) -> None:
+        """Unload the draft model if it has memory that is due to `occupancy`."""
         due_bytes = self._cache_bytes(self._due(occupancy))
         if not self._loan.allows(due_bytes):
             with self._copying(self._allocated_bytes):  # The wait is the beginning of a resize.
                 self._loan.reclaim_for(due_bytes, self._free_gpu_bytes if self._gpus else None)
             self._offload.update(self.send(AskFree()).fields["free"])
-        with self._without_projector():
-            if not self._fits(self._as_planned(size), occupancy.copied_bytes):
-                self._loan.lend_beside(self._allocated_bytes)
-                raise self._refusal(allocation.tokens, size)
 
     @contextmanager
     def _without_projector(self) -> Iterator[None]:
@@ -269,12 +273,15 @@ class ResizingSpan(SharedCacheSpan):
 
     def _is_affordable(self, size: CacheSize, copied_bytes: int, needed: CacheSize | None = None) -> bool:
         """Return whether a KV cache of this size may be allocated, although only a smaller one is `needed`, or none yet."""
-        budget, nbytes = self._options.budget, self._cache_bytes(size)
+        nbytes = self._cache_bytes(size)
         is_near_need = needed is not None and nbytes <= MAX_DISPLACING_FACTOR * self._cache_bytes(needed)
         if not is_near_need and self._displaces(size):
             return False
-        is_within_budget = budget is None or self.weight_bytes + nbytes <= budget - self._options.reserved
-        return is_within_budget and self._loan.allows(nbytes) and self._fits(size, copied_bytes)
+        return self._is_within_budget(size) and self._loan.allows(nbytes) and self._fits(size, copied_bytes)
+
+    def _is_within_budget(self, size: CacheSize) -> bool:
+        budget = self._options.budget
+        return budget is None or self.weight_bytes + self._cache_bytes(size) <= budget - self._options.reserved
 
     def _displaces(self, size: CacheSize) -> bool:
         return self._offload.displaces_programs(self._cache_bytes(size), self._allocated_bytes)

@@ -122,6 +122,7 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
         if self._regains_snapshots(allocation):
             for prefix in self._leaving_for_snapshots(allocation):
                 self._evict(prefix)
+            self._reclaim_loan_for(self._occupancy(allocation))
             with suppress(OutOfCapacity), self._without_projector():
                 self._grow_for(allocation)
         super()._ensure_capacity(allocation)
@@ -139,7 +140,8 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
         if len(occupancy.capacities) > self.layout.sessions or (is_running and not was_crowded):
             return False
         self._offload.update(self.send(AskFree()).fields["free"])
-        return self._fits(self._due(occupancy), occupancy.copied_bytes)
+        due = self._due(occupancy)
+        return self._is_within_budget(due) and self._fits(due, occupancy.copied_bytes)
 
     def _leaving_for_snapshots(self, allocation: Allocation) -> list[LlamaSessionCache]:
         return [each for each in self._prefixes if not (allocation.replaces_source and each is allocation.source)]

@@ -87,11 +87,11 @@ class User:
 
     @property
     def findable(self) -> list[Machine]:
-        """The trusted machines whose addresses it has used, or can learn from the second machine. There is no DNS or mDNS."""
+        """The trusted machines whose addresses it has used, or can learn from one such. There is no DNS or mDNS."""
         home = self._home
-        if home.machines[1] in home.healthy:
-            return self.trusted
-        return [each for each in self.trusted if each.prompted_at.get(self.mark, 0.0) >= home.readdressed_at.get(each, 0.0)]
+        known = [each for each in home.machines if each.prompted_at.get(self.mark, 0.0) >= home.readdressed_at.get(each, 0.0)]
+        has_informant = any(each in home.healthy for each in known)
+        return [each for each in self.trusted if has_informant or each in known]
 
     def wants_to_ask(self) -> bool:
         """Return False for most requests that would wait in vain, which costs much CPU time and shows little."""

@@ -1,6 +1,6 @@
 """Logs when the steps of a round begin and end. Each process of an emulated machine runs this file as it starts.
 
-It imports nothing of DSD, so it also works on an older checkout, whose missing functions it skips.
+It imports nothing of DSD, so it also works on an older checkout, but skips the functions that are missing there or have moved.
 """
 
 import gc

@@ -30,6 +30,7 @@ from testbed.emulation.virtual_gpu.hollow_hub import hub_of_this_process
 ROOT = Path(__file__).parents[2]
 SIZING, README = "docs/SIZING.md", "README.md"
 README_MODEL, README_HOME = "qwen3.8-27b", "11.6+11"
+LINUX_HOME, WINDOWS_HOME = "11.6+11.6", "11+11"
 SMALLER_FILE = f"{README_MODEL}:{CATALOGUE[README_MODEL].smaller_quantisation}"
 
 
@@ -153,6 +154,15 @@ class Passage:
         return page[: found.start(1)] + self.text() + page[found.end(1) :]
 
 
+def _headline() -> str:
+    homes = LINUX_HOME, WINDOWS_HOME
+    linux, windows = (plan_for(README_MODEL, home) for home in homes)
+    thousands = min(linux.context_length, windows.context_length) // 1000
+    agent_rates = " and ".join(_rate(plan_for(README_MODEL, home, AGENT_CONTEXT)) for home in homes)
+    usual = f"{_rate(linux)} tokens/s on Linux and {_rate(windows)} on Windows, with {thousands},000 tokens of context"
+    return f"{usual}. Claude Code's {AGENT_CONTEXT:,} tokens slow that to {agent_rates}"
+
+
 def _example() -> str:
     plan = plan_for(README_MODEL, README_HOME)
     return "\n".join([f"With `dsd up` on {' and '.join(plan.machines)}:", *plan_lines(plan)])
@@ -171,7 +181,7 @@ def _passage_of(table: Table) -> Passage:
 
 
 FIGURES = (
-    Passage(README, r"predicts\]\(docs/SIZING\.md\S*\)\s+(\d+) tokens/s", lambda: _rate(plan_for(README_MODEL, README_HOME))),
+    Passage(README, r"predicts\]\(docs/SIZING\.md\S*\)\s+(.* slow that to \d+ and \d+)", _headline),
     Passage(SIZING, r"(?s)```text\n(.*?)\n```", _example),
     Passage(SIZING, r"(\S+ ms for each machine and \S+ ms for each draft)", _host_times),
     _rows_below(REPORTS_HEADING, lambda: [report.row for report in REPORTS]),

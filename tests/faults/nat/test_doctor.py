@@ -9,6 +9,7 @@ import pytest
 
 from tests.faults.home.machines import MEMORY_GIB, MODEL, Machine
 from tests.faults.nat.network import UPNP_IP
+from tests.faults.nat.programs import wait_until
 
 
 @pytest.fixture
@@ -57,6 +58,7 @@ def test_each_port_that_the_founder_has_not_forwarded_is_found(add):
     expect(east, "the founder", "its port is not forwarded")
     home.forward(4100, north.host)
     joining.wait_for("^waiting: this node is unreachable")
+    wait_until(lambda: "this node is unreachable" in east.state["detail"])  # The doctor reads this file, which lags by 0.2 s.
     expect(east, "north", f"{home.router.ip}:5100 does not forward")
 
 

@@ -84,7 +84,7 @@ def throttled(node):
 class Swarm:
     """Nodes with `spans` and prefix caches on disk, and a gateway on a host of its own."""
 
-    def __init__(self, internet, programs, model, spans, options=("--memory", "6MB", "--context-length", "2800")):
+    def __init__(self, internet, programs, model, spans, options=("--memory", "7MB", "--context-length", "3200")):
         self.nodes, origin = [], ("--private", "--model", str(model))
         for index, span in enumerate(spans):
             own = ("--name", "abc"[index], "--metrics", f"127.0.0.1:{METRICS_PORT}", *(("--layers", span) if span else ()))
@@ -207,7 +207,7 @@ def test_a_restarted_gateway_finds_each_conversation_on_its_replica(start):
 
 @pytest.mark.waits
 def test_without_a_spare_requests_wait_for_an_outage_and_for_a_restart(start):
-    chat = Chat(swarm := start(["0:6", "6:12"], ("--memory", "7MB", "--context-length", "3200")))
+    chat = Chat(swarm := start(["0:6", "6:12"]))
     last = swarm.nodes[1]
     for seconds in (10, 75):
         with no_second_prefill(swarm):

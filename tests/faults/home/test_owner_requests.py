@@ -48,7 +48,7 @@ async def test_new_settings_apply_by_a_reload_for_which_requests_wait(started, m
         await eventually(lambda: (report := control.read_report(swarm.directory / "desktop")) and report.step == Step.LOADING)
         assert await swarm.answer(SMALL) == before
         assert (await asking).step == Step.DONE
-        assert granted[1] > granted[0]
+        assert granted[1].total > granted[0].total
         assert (await ask(swarm, Reload(2 * MEMORY, {"context_length": 512}, 3600.0))).step == Step.DONE
         assert swarm.loads("desktop") == [SMALL, SMALL], "the last request needed no reload"
 

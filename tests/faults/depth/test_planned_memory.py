@@ -1,6 +1,7 @@
 """A stage allocates what its layout names, and a lone session has that whatever came before. The models have true sizes."""
 
 from contextlib import closing, contextmanager
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -87,6 +88,18 @@ def test_the_snapshots_that_concurrent_sessions_have_taken_return(hybrid, surviv
         hybrid.resume(first, PROMPT_TOKENS, 2 * PROMPT_TOKENS)
     assert hybrid._size == planned_size(hybrid)
     assert not any(session.closed for session in others)
+
+
+def test_no_prefix_is_evicted_for_snapshots_that_the_memory_limit_would_refuse(hybrid):
+    sessions = [prefilled(hybrid, hybrid.layout.tokens // 4) for _ in range(3)]
+    for session in sessions:
+        hybrid.keep(session, range(1, PROMPT_TOKENS + 1))
+    crowded = hybrid._size
+    assert crowded.snapshots < hybrid.layout.snapshots
+    hybrid._options = replace(hybrid._options, budget=hybrid.weight_bytes + hybrid._file.state_bytes)
+    hybrid.resume(sessions[0], PROMPT_TOKENS, 2 * PROMPT_TOKENS)
+    assert hybrid._size == crowded
+    assert all(map(hybrid.is_resident, sessions))
 
 
 def test_a_copy_that_outgrows_the_planned_cells_beside_its_source_keeps_the_snapshots(rig, default_library):

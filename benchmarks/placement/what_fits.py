@@ -159,8 +159,8 @@ def _headline() -> str:
     linux, windows = (plan_for(README_MODEL, home) for home in homes)
     thousands = min(linux.context_length, windows.context_length) // 1000
     agent_rates = " and ".join(_rate(plan_for(README_MODEL, home, AGENT_CONTEXT)) for home in homes)
-    usual = f"{_rate(linux)} tokens/s on Linux and {_rate(windows)} on Windows, with {thousands},000 tokens of context"
-    return f"{usual}. Claude Code's {AGENT_CONTEXT:,} tokens slow that to {agent_rates}"
+    usual = f"{_rate(linux)} tokens/s on Linux and {_rate(windows)} on Windows, with a context of {thousands},000 tokens"
+    return f"{usual}. Reserving Claude Code's {AGENT_CONTEXT:,} slows that to {agent_rates}"
 
 
 def _example() -> str:
@@ -181,7 +181,7 @@ def _passage_of(table: Table) -> Passage:
 
 
 FIGURES = (
-    Passage(README, r"predicts\]\(docs/SIZING\.md\S*\)\s+(.* slow that to \d+ and \d+)", _headline),
+    Passage(README, r"predicts\]\(docs/SIZING\.md\S*\)\s+(.* slows that to \d+ and \d+)", _headline),
     Passage(SIZING, r"(?s)```text\n(.*?)\n```", _example),
     Passage(SIZING, r"(\S+ ms for each machine and \S+ ms for each draft)", _host_times),
     _rows_below(REPORTS_HEADING, lambda: [report.row for report in REPORTS]),

@@ -116,7 +116,7 @@ class LayoutSearch:
         span, plain_price = plain.layout.span, plain.context_price
         if drafting.layout.spills and self._unspilled_units(span, hardware):
             plain_price = min(plain_price, objective.AGENT_SLOWDOWN)
-        others = (len(self._parts.layers) - len(span)) * self._layer_share
+        others = span.start + self._fixed_units(range(span.start))
         return (drafting.units + others) * drafting.context_price < objective.HEAD_GAIN * (plain.units + others) * plain_price
 
     def surcharge_units(self, layout: MemoryLayout, hardware: Hardware) -> float:

@@ -261,7 +261,8 @@ class MemoryPlanner:
         if not (layout.snapshots or (layout.gpus and self.parts.window_tokens)):
             return alone
         context = self.context_tokens(alone)
-        kept = max(objective.context_level(context) or context, (1 - CONVERSATIONS_SHARE) * alone.tokens)
+        usable = workload.request_share * alone.tokens
+        kept = max(objective.context_level(context) or context, (1 - CONVERSATIONS_SHARE) * usable)
         least = min(alone.tokens, max(workload.cells_for(kept), self._least.tokens))
         counts = range(GPU_CONVERSATIONS if layout.gpus else CPU_CONVERSATIONS, alone.sessions, -1)
         return next(filter(None, (widest(sessions, least) for sessions in counts)), alone)

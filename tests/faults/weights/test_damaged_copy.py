@@ -41,6 +41,8 @@ async def test_a_damaged_file_is_never_served_and_an_intact_one_is(files, expect
             assert (await generate(tmp_path / "client", token))["text"] == expected
             (warning,) = complaints(unnamed)
             assert warning.endswith("this node takes its layers from its peers instead")
+            unnamed.process.terminate()  # A killed node stays listed, and the next one would rightly warn of it.
+            assert await asyncio.wait_for(unnamed.process.wait(), 60) == 0
 
         async with run(shutil.copytree(files, tmp_path / "intact"), *node_command(*join, "--model", NAME)) as intact:
             await intact.result()

@@ -3,6 +3,7 @@
 import time
 
 from tests.faults.home.machines import MODEL, lan
+from tests.faults.nat.programs import wait_until
 
 __all__ = ["lan"]
 
@@ -16,5 +17,6 @@ def test_a_machine_that_joins_with_a_code_outside_its_hours_chats_with_the_other
     up = laptop.up("--join", code, f"--hours={hour}-{hour + 1}")
     up.wait_for(f"it serves from {hour:02}:00")
     up.wait_for("^ready: ")
+    wait_until(lambda: laptop.state["model"])  # The chat reads this file, which lags by 0.2 s.
     assert "3 + 4 = 7" in laptop.dsd("chat", QUESTION, "--max-new-tokens", "40").stdout
     assert laptop.peers() == ["desktop"]

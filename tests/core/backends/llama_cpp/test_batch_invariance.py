@@ -67,9 +67,8 @@ def test_prefill_decode_and_speculation_agree(tmp_path, name):
 
 @pytest.mark.faults("gguf")
 def test_the_default_kernels_are_not_batch_invariant(tmp_path):
-    with closing(Chain(quantised(tmp_path, "Q4_K_M"))) as chain:
-        with pytest.raises(UsageError, match="not batch-invariant"):
-            chain.spans[0]._ask("check", starts=True)  # As at a load, the KV cache is still empty.
+    with closing(Chain(quantised(tmp_path, "Q4_K_M"))) as chain, pytest.raises(UsageError, match="not batch-invariant"):
+        chain.spans[0]._ask("check", starts=True)  # As at a load, the KV cache is still empty.
     with closing(Chain(quantised(tmp_path, "Q4_K_M"))) as chain:
         assert not np.array_equal(speculated(chain, 30), in_frames(chain, 0, 30))
 

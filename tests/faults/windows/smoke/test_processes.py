@@ -66,13 +66,12 @@ def run_in_loop(coroutine):
 def test_a_frozen_worker_times_out_and_is_killed():
     with closing(WorkerProcess.start()) as worker:
         assert worker.ask("devices", patience=60).fields["devices"]
-        launcher = psutil.Process(worker.pid)
-        # On Windows, a virtual environment's python.exe only launches the interpreter, which is its newest child.
-        interpreter = max([launcher, *launcher.children()], key=psutil.Process.create_time)
+        interpreter = psutil.Process(worker.pid)  # No launcher comes between, also in a virtual environment on Windows.
+        processes = [interpreter, *interpreter.children()]
         interpreter.suspend()
         with pytest.raises(TimedOut, match="did not answer for 1 seconds"):
             worker.ask("devices", patience=1, padding="x" * 1_000_000)  # More than a pipe holds, so the write blocks.
-        eventually(lambda: have_ended([launcher, interpreter]), 30)
+        eventually(lambda: have_ended(processes), 30)
 
 
 def test_a_busy_worker_dies_with_its_parent():

@@ -1,5 +1,7 @@
 """The plans for the README's model on cards of about 12 GB, and for a model that one card holds. The headers are true."""
 
+from dataclasses import replace
+
 import pytest
 
 from dsd_core.backends.find import find_model
@@ -43,6 +45,13 @@ def test_two_cards_hold_the_context_with_the_head_and_snapshots_and_spill_nothin
     assert (plan.spilled_bytes, plan.draft_head) == (0, "mtp")
     assert context <= plan.context_length == min(stage.cells for stage in plan.stages)
     assert min(stage.snapshots for stage in plan.stages) == snapshots
+
+
+def test_spare_memory_holds_a_further_conversations_state_in_a_public_swarm_too():
+    private = parse_machines("15.6+15.6", Sizing(drafter=AUTO))
+    public = [replace(each, resources=replace(each.resources, grants_all_cells=False)) for each in private]
+    plans = [plan_swarm(find_model(MODEL), machines) for machines in (private, public)]
+    assert [min(stage.sequences for stage in plan.stages) for plan in plans] == [3, 3]
 
 
 @pytest.mark.rotating

@@ -110,6 +110,7 @@ async def test_the_founders_second_model_serves_editors_and_never_switches_the_s
                 assert await answering(http, CODER) == CODER
                 await asyncio.sleep(0.3)
             assert ((await switching).stdout.endswith(f"the swarm serves {SMALL}\n"), state_of(home).pids) == (True, pids)
+            await eventually(lambda: state_of(home).model == SMALL)  # `dsd use` waits for the nodes, and the gateway follows.
 
             os.kill(pids[SECOND], signal.SIGKILL)
             await printed(output, r"second model: the second node stopped, (.*)")

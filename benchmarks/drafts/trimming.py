@@ -8,8 +8,11 @@ taking turns. The time per token is a prediction: a draft is accepted with a fix
 """
 
 import argparse
+import ctypes
 import os
+import sys
 import tempfile
+import time
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import closing
@@ -52,9 +55,9 @@ def step_table(model: HollowModel, repeats: int) -> Table:
             for sessions, kept in cases * repeats:
                 for session in range(sessions):
                     head.extend(session, [HeadInput(0, to_bfloat16(np.ones(model.width, np.float32)).tobytes(), 0)])
-                before = _cpu_seconds(workers)
+                before = sum(map(cpu_seconds, workers))
                 head.step([(session, None) for session in range(sessions)], kept)
-                seconds[sessions, kept] += _cpu_seconds(workers) - before
+                seconds[sessions, kept] += sum(map(cpu_seconds, workers)) - before
             check = head.step_fault or "batched and trimmed steps agree with plain ones"
     table = Table("sessions", "logits", "CPU ms", "over all logits", title="A head's step on one core", caption=check)
     for (sessions, kept), total in seconds.items():
@@ -63,8 +66,12 @@ def step_table(model: HollowModel, repeats: int) -> Table:
     return table
 
 
-def _cpu_seconds(processes: Sequence[psutil.Process]) -> float:
-    return float(sum(sum(process.cpu_times()[:2]) for process in processes))
+def cpu_seconds(process: psutil.Process) -> float:
+    """Return the CPU time of `process`. On Linux psutil counts in ticks of 10 ms, which a narrow model's step can miss."""
+    clock = ctypes.c_int()
+    if sys.platform == "linux" and ctypes.CDLL(None).clock_getcpuclockid(process.pid, ctypes.byref(clock)) == 0:
+        return time.clock_gettime(clock.value)
+    return float(sum(process.cpu_times()[:2]))
 
 
 def predicted_time(tokens: Sequence[int], ranges: Sequence[TokenRange], seed: int) -> float:

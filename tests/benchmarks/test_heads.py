@@ -1,8 +1,11 @@
 """The benchmarks of draft heads run, on the toy model's head and on random weights."""
 
 import re
+import sys
+import time
 
 import numpy as np
+import psutil
 import pytest
 
 from benchmarks.devices import agent_models
@@ -29,6 +32,12 @@ async def test_trimming_times_a_step_for_each_range_of_a_real_vocabulary(capsys)
     printed = capsys.readouterr().out
     assert re.findall(r"\d+,\d+", printed) == ["248,320", "98,816", "150,016", "200,192", "98,816"]
     assert "agree with plain" in " ".join(printed.split())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux offers another process's CPU clock")
+def test_trimming_reads_cpu_time_without_rounding_it_to_ticks():
+    process = psutil.Process()
+    assert time.process_time() <= trimming.cpu_seconds(process) <= time.process_time()
 
 
 async def test_trimming_predicts_a_gain_inside_the_first_range_and_no_loss_outside_all(tmp_path, capsys):

@@ -5,7 +5,7 @@ Everything but the errors is imported lazily to keep `--help` fast.
 
 from typing import TYPE_CHECKING, Any
 
-from dsd_core.errors import (  # Importing dsd_core also makes old module paths importable.
+from dsd_core.errors import (
     AddressInUse,
     DsdError,
     InvalidSpan,

@@ -224,8 +224,8 @@ class PromptTooLong(DsdError):
     longer_context = ""
     """The remedy that makes the swarm's context long enough, if the model allows that."""
 
-    def __init__(self, *args: object, prompt_tokens: int | None = None, limit: int | None = None, message: str = "") -> None:
-        super().__init__(*args, *([message] if message else []))
+    def __init__(self, *args: object, prompt_tokens: int | None = None, limit: int | None = None) -> None:
+        super().__init__(*args)
         self.prompt_tokens = prompt_tokens
         self.limit = limit
 

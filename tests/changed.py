@@ -41,7 +41,6 @@ TOUCHED = {
     "dsd_core/membership/": "core simulation home releases",
     "dsd_core/model/": "core sessions gguf",
     "dsd_core/network/": "core failover load nat home releases",
-    "dsd_core/old_names/": "releases",
     "dsd_core/pipelines/": "core simulation home",
     "dsd_core/pipelines/memory/": "core cuda depth",
     "dsd_core/pipelines/switch/": "core simulation weights week",

@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from dsd_core.old_names import MODULES
-
 ROOT = Path(__file__).resolve().parent.parent
 IMPURE = {
     "_thread", "asyncio", "concurrent", "ctypes", "datetime", "importlib", "io", "locale", "logging", "mmap",
@@ -193,7 +191,3 @@ def test_there_is_no_import_cycle(imports: dict[str, set[str]], depth: int | Non
                 graph.add(user, used)
     order = list(graph.static_order())  # raises CycleError
     assert order.index("dsd_core.errors") < order.index("dsd_client.client")
-
-
-def test_no_module_is_imported_by_an_old_path(imports: dict[str, set[str]]) -> None:
-    assert [name for names in imports.values() for name in names if {name, name.rpartition(".")[0]} & MODULES.keys()] == []

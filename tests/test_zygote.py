@@ -87,7 +87,7 @@ def test_each_command_of_the_long_tests_gets_a_zygote_that_can_imitate_it(tmp_pa
         (command_of(*node, cwd=release), Kind.LIBRARIES),
         (command_of(*node, HF_HOME="another"), None),
         (command_of("-s", *node), None),
-        (command_of("-c", "import dsd_core.cleanup"), Kind.LIBRARIES),
+        (command_of("-c", "import dsd_core.home_files"), Kind.LIBRARIES),
         (command_of("-c", "from dsd_client import Client; print(sys.modules)"), Kind.LIBRARIES),
         (command_of(*worker), Kind.WORKER),
         (command_of(*worker, PYTHONPATH=str(release)), None),

@@ -1,6 +1,6 @@
 """A swarm and its client in a process of their own, which generates on request and reports what that cost.
 
-The file is run by its path, with any checkout from 4ee3588 on as the working directory. It imports only what all of them have.
+The file is run by its path, with the checkout as the working directory. It imports only what the latest release has too.
 """
 
 import asyncio
@@ -21,13 +21,8 @@ from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.target_model import TargetModel
 from dsd_core.backends.find import find_model
 from dsd_core.model.compute_thread import ComputeThread
-
-try:
-    from testbed.emulation.link_process import LinkProcess
-    from testbed.emulation.wrong_drafter import WrongDrafts
-except ModuleNotFoundError:  # a checkout before 0.7.0
-    from benchmarks.emulation.link_process import LinkProcess  # type: ignore[import-not-found,no-redef]
-    from benchmarks.emulation.wrong_drafter import WrongDrafts  # type: ignore[import-not-found,no-redef]
+from testbed.emulation.link_process import LinkProcess
+from testbed.emulation.wrong_drafter import WrongDrafts
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ def test_prompt_too_long_takes_positional_arguments_like_any_exception(arguments
 
 
 def test_prompt_too_long_keeps_its_keywords_through_a_pickle():
-    error = pickle.loads(pickle.dumps(PromptTooLong(message="too long", prompt_tokens=5000, limit=4096)))
+    error = pickle.loads(pickle.dumps(PromptTooLong("too long", prompt_tokens=5000, limit=4096)))
     assert (str(error), error.prompt_tokens, error.limit) == ("too long", 5000, 4096)
 
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from dsd_core.old_names import MODULES
 from tests.faults import public_api
 from tests.releases import PYTHON, QUESTION, RELEASES, ROOT, answer, environment, node
 
@@ -66,13 +65,6 @@ def test_current_code_reuses_the_data_directories_of_a_release(released: Path, t
         assert again.returncode == 0, again.stderr
         assert json.loads(again.stdout)["token_ids"] == asked["token_ids"]
     assert stored <= {path.relative_to(at_client) for path in at_client.rglob("*")}, "nothing of it is lost"
-
-
-@pytest.mark.rotating
-@pytest.mark.parametrize("old", MODULES)
-def test_an_old_path_works_as_the_first_import_of_a_process(old: str) -> None:
-    done = subprocess.run([sys.executable, "-c", f"import {old}"], cwd=ROOT, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize("released", ROTATING_BUT_THE_LATEST, indirect=True)

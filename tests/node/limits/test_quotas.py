@@ -8,7 +8,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from dsd_core.errors import OutOfCapacity, UsageError
 from dsd_core.membership.ids import PeerId
-from dsd_node.limits.quotas import MAX_KNOWN_PEERS, RETRY_SECONDS, Limits, Quotas, QuotaShare
+from dsd_node.limits.quotas import MAX_KNOWN_PEERS, Limits, Quotas, QuotaShare
+from dsd_node.limits.retry_hints import RETRY_SECONDS
 
 ALICE, BOB = PeerId("alice"), PeerId("bob")
 LIMITS = Limits(kv_bytes=8000, sessions=16, calls=32)

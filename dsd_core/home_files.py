@@ -17,6 +17,7 @@ from dsd_core.errors import UsageError
 from dsd_core.file_lock import lock_file
 from dsd_core.network import private_file
 from dsd_core.network.access.founder import founders_invitation
+from dsd_core.network.access.owner_key import owner_key
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.private_json import MAX_FILE_BYTES, read_json
 from dsd_core.network.seeds import Seeds
@@ -162,6 +163,10 @@ class HomeFiles:
             except (BlockingIOError, PermissionError):
                 return True
         return False
+
+    def owner_key(self) -> str:
+        """Return this machine's owner's key. Raises StorageFull or UsageError."""
+        return owner_key(self.node_dir, self.require_setup().seeds.secret)
 
     def client_options(self) -> dict[str, Any]:
         """Return the `join`, `data_dir`, `model` and any `trust` with which a client reaches the swarm. Raises UsageError."""

@@ -1,6 +1,5 @@
 """Opens the page in the user's browser, and keeps the owner's key off its command line, which every local user can read."""
 
-import html
 import os
 import sys
 import threading
@@ -9,12 +8,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from dsd_core.errors import StorageFull, UsageError
-from dsd_core.network import private_file
+from dsd_core.network.access.owner_key import owners_link, write_redirect
 from dsd_launcher.home import Home
-from dsd_launcher.members import owners_link
 
-REDIRECT_FILE = "open-page.html"
-REDIRECT = '<!doctype html><title>DSD</title><meta http-equiv="refresh" content="0;url={link}"><a href="{link}">Open DSD</a>\n'
 SNAP_BROWSERS = ("firefox", "chromium")
 
 
@@ -30,10 +26,8 @@ def open_page(home: Home, url: str, wait_seconds: float = 0.0) -> None:
 def _address_to_open(home: Home, url: str) -> str:
     """Return a private file that redirects to the owner's link, or else `url`, whose page can do all but manage members."""
     with suppress(StorageFull, UsageError):
-        if (link := owners_link(home, url)) != url and not _is_browser_confined():
-            path = home.directory / REDIRECT_FILE
-            private_file.replace(path, REDIRECT.format(link=html.escape(link)).encode())
-            return path.as_uri()
+        if not _is_browser_confined():
+            return write_redirect(home.directory, owners_link(url, home.owner_key())).as_uri()
     return url
 
 

@@ -1,9 +1,8 @@
-"""The founder's invitations, for the commands and the page, and the link that lets the owner's browser manage them."""
+"""The founder's invitations, for the commands and the page."""
 
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from dsd_core.network.access.owner_key import owner_key
 from dsd_launcher.home import Home
 from dsd_launcher.saved_setup import chosen
 from dsd_node.__main__ import cli as node_cli
@@ -19,8 +18,8 @@ class HomeMembers:
     def __init__(self, home: Home) -> None:
         self._home = home
 
-    def owner_key(self) -> str | None:
-        return owner_key(self._home.node_dir, self._home.require_setup().seeds.secret)
+    def owner_key(self) -> str:
+        return self._home.owner_key()
 
     def invite(self, name: str, *, may_serve: bool) -> "Invited":
         issued = invitations_of(self._home).issue(name, may_serve=may_serve)
@@ -34,8 +33,8 @@ class HomeMembers:
         invitations = await asyncio.to_thread(invitations_of, self._home)
         message, *notes = await invitations.withdraw([] if name is None else [name], shared_code=shared_code)
         revoked: Revoked = {"message": message, "notes": notes}
-        if shared_code and (key := await asyncio.to_thread(self.owner_key)):
-            revoked["owner_key"] = key
+        if shared_code:
+            revoked["owner_key"] = await asyncio.to_thread(self.owner_key)
         return revoked
 
 
@@ -47,12 +46,3 @@ def invitations_of(home: Home) -> "Invitations":
     home.wait_for_founding()
     setup = home.require_setup()
     return Invitations(home.node_dir, setup.seeds.secret, published_name(chosen(setup, node_cli, "name"), is_private=True))
-
-
-def owners_link(home: Home, url: str) -> str:
-    """Return the page's `url`, on the founder with the owner's key. Raises UsageError if that is damaged.
-
-    Browsers never send a fragment, so the key is in no log.
-    """
-    key = HomeMembers(home).owner_key()
-    return f"{url}/#owner={key}" if key else url

@@ -16,13 +16,13 @@ from dsd_core.errors import ProcessFailed, StorageFull, UsageError
 from dsd_core.home_files import Setup, State
 from dsd_core.installed_release import installed_release
 from dsd_core.network import private_file
+from dsd_core.network.access.owner_key import owners_link
 from dsd_launcher.backup import advise_backup
 from dsd_launcher.browser import open_page
 from dsd_launcher.child import Program
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.invitation import introduction, invitation
 from dsd_launcher.live_settings import change_settings, live_variables
-from dsd_launcher.members import owners_link
 from dsd_launcher.output import Output, printable, show
 from dsd_launcher.ports import Ports, choose_ports
 from dsd_launcher.preflight import require_device, require_drafter, require_memory, require_servable
@@ -139,8 +139,8 @@ def _show_running(home: Home, setup: Setup, presentation: Presentation) -> None:
     if state.url:
         show(f"page: {state.describe_page()}")
     if not presentation.is_service:
-        if state.url and (link := owners_link(home, state.url)) != state.url:
-            show(f"your own link, which also manages the members: {link}")
+        if state.url:
+            show(f"your own link, with this machine's controls: {owners_link(state.url, home.owner_key())}")
         _show_invitation(home, setup, state)
     if state.url and presentation.opens_browser:
         open_page(home, state.url, wait_seconds=2.0)

@@ -28,6 +28,8 @@ from dsd_client.gateway.web.status_page import StatusPage
 from dsd_core.address import Address
 from dsd_core.cli.events import Events
 from dsd_core.cli.interpreter import prepare_to_serve
+from dsd_core.errors import StorageFull, UsageError
+from dsd_core.network.access.owner_key import owner_key, owners_link, write_redirect
 from dsd_core.network.http_server import listening
 from dsd_core.network.links.local_host import require_local
 from dsd_core.reporting.swarm_wait import SwarmWait
@@ -75,6 +77,7 @@ async def serve(
         options=cast(ConversationOptions, options.conversation),
         admission=admission,
         controls=controls,
+        owner_key=controls.owner_key if controls else partial(owner_key, options.client["data_dir"]),
         embedding_models=embedding_models,
         reasoning=lambda: (controls.reasoning() if controls else None) or options.reasoning,
     )
@@ -95,6 +98,8 @@ async def serve(
             gateway.open(await open_default(options.client, first_client), first_client)
             report()
         await cleanup.enter_async_context(in_background(_track_swarm(gateway, options, first_client, report)))
+        if controls is None:  # `dsd up` hands the key to the browser itself.
+            await asyncio.to_thread(_offer_owners_link, options.client["data_dir"], url, as_json)
         if status_address:
             await _show_status(gateway, status_address, options.client["join"], events, cleanup)
         if controls is not None:
@@ -187,6 +192,18 @@ def _url(host: str, port: int) -> str:
     """Return the gateway's URL. `localhost` becomes 127.0.0.1, because clients differ in how they resolve it."""
     name = "127.0.0.1" if host == "localhost" else f"[{host}]" if ":" in host else host
     return f"http://{name}:{port}"
+
+
+def _offer_owners_link(data_dir: Path, url: str, as_json: bool) -> None:
+    """Store the link with the owner's key in a private file. Only a terminal is shown the link itself, never a log."""
+    try:
+        link = owners_link(url, owner_key(data_dir))
+        redirect = write_redirect(data_dir, link)
+    except (StorageFull, UsageError) as error:
+        log.warning("the page has no owner's key: %s", error)
+        return
+    if not as_json:
+        print(f"your own link to the page: {link if sys.stderr.isatty() else redirect.absolute().as_uri()}", file=sys.stderr)
 
 
 def _print_listening(events: Events, url: str, as_json: bool) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 from dsd_client.conversation_options import ConversationOptions
 from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.http.keys import Keys
+from dsd_client.gateway.http.owner import OwnerKey
 from dsd_client.gateway.web.controls import Controls
 
 
@@ -32,6 +33,8 @@ class GatewayConfig:
     admission: AdmissionConfig = field(default_factory=AdmissionConfig)
     controls: Controls | None = None
     """The owner's controls of this machine, which `dsd up` supplies. With None, their routes do not exist."""
+    owner_key: OwnerKey = field(default_factory=lambda: lambda: None)
+    """Returns the key of this machine's owner, for `bears_owner_key`. By default no request is the owner's."""
     embedding_models: Sequence[str] = ()
     """Embedding and reranking models that requests may name, besides the defaults and those on this machine's disks."""
     reasoning: Callable[[], str | None] = field(default_factory=lambda: lambda: None)

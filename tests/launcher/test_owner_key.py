@@ -10,7 +10,6 @@ from dsd_core.network import private_file
 from dsd_core.network.access import control, owner_key
 from dsd_launcher.backup import read_backup
 from dsd_launcher.browser import open_page
-from dsd_launcher.members import HomeMembers
 from tests.launcher.test_backup import FROZEN, dsd, file, found, new, north  # noqa: F401
 
 # ruff: noqa: F811
@@ -19,7 +18,7 @@ URL = "http://127.0.0.1:4180"
 
 
 def key_of(home):
-    return HomeMembers(home).owner_key()
+    return home.owner_key()
 
 
 @pytest.fixture
@@ -44,6 +43,13 @@ def test_a_browser_that_cannot_read_the_file_gets_the_page_without_the_key(north
     (tmp_path / "snap" / "firefox").mkdir(parents=True)
     open_page(north, URL, wait_seconds=5)
     assert opened == [URL]
+
+
+def test_a_member_and_a_plain_gateway_have_lasting_keys_of_their_own(north, new, tmp_path):
+    new.save_setup(Setup(north.read_setup().join))
+    keys = [key_of(north), key_of(new), owner_key.owner_key(tmp_path / "client")]
+    assert len(set(keys)) == 3
+    assert keys[1:] == [key_of(new), owner_key.owner_key(tmp_path / "client")]
 
 
 def test_only_retiring_the_shared_code_and_asking_for_it_replace_the_key(north):

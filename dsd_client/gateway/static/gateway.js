@@ -1,6 +1,7 @@
 // The gateway's HTTP interface. Failures are Errors with the gateway's message, and its `code` and HTTP `status` if any.
 // Paths are relative to the page, which a proxy may serve under a sub-path.
 
+import { ownerKey } from "./owner_key.js";
 import { apiKey } from "./settings.js";
 
 const TIMEOUT_MILLISECONDS = 30000; // longer than the gateway waits for a frozen node
@@ -39,7 +40,8 @@ export async function* streamChat(body, signal) {
 }
 
 async function request(path, options) {
-  const headers = { "Content-Type": "application/json", ...(apiKey() && { Authorization: `Bearer ${apiKey()}` }), ...options.headers };
+  const keys = { ...(apiKey() && { Authorization: `Bearer ${apiKey()}` }), ...(ownerKey() && { "X-DSD-Owner-Key": ownerKey() }) };
+  const headers = { "Content-Type": "application/json", ...keys, ...options.headers };
   const response = await fetch(path, { ...options, headers }).catch(() => {
     throw new Error("the gateway does not respond; check that DSD is running on its machine");
   });

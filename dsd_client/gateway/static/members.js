@@ -3,28 +3,12 @@
 import { button, byId, command, create } from "./dom.js";
 import { get, post } from "./gateway.js";
 import { facts } from "./machines.js";
-import { loadOwnerKey, saveOwnerKey } from "./storage.js";
+import { keepOwnerKey } from "./owner_key.js";
 
 const ROUTE = "v1/dsd/machine/members";
 
-let unsavedKey = null; // for a browser that stores nothing
-
-const asOwner = () => ({ "X-DSD-Owner-Key": unsavedKey ?? loadOwnerKey() });
 const hints = (notes) => notes.map((note) => create("p", "hint", `Note: ${note}.`));
 const machines = (names) => names.map((name) => create("bdi", "machine-name", name));
-
-function keepKey(key) {
-  saveOwnerKey(key);
-  unsavedKey = loadOwnerKey() === key ? null : key;
-}
-
-function takeKeyFromLink() {
-  const key = /^#owner=([0-9a-f]+)$/.exec(location.hash)?.[1];
-  if (!key) return;
-  history.replaceState(null, "", location.pathname + location.search);
-  keepKey(key);
-  if (byId("members").open) act(refresh);
-}
 
 /** Open the dialog. With `toServe`, its form is set to add a machine. */
 export function openMembers(toServe) {
@@ -50,7 +34,7 @@ function showOutcome(...elements) {
 }
 
 async function refresh() {
-  const { invitations, shared_code: shared } = await get(ROUTE, asOwner());
+  const { invitations, shared_code: shared } = await get(ROUTE);
   const people = invitations.toSorted((one, other) => one.is_revoked - other.is_revoked);
   byId("member-list").replaceChildren(...people.map(personItem), sharedItem(shared));
   byId("member-fields").hidden = false;
@@ -86,22 +70,21 @@ function confirm(label, whom, ...question) {
 }
 
 async function revoke(whom) {
-  const { message, notes, owner_key: newKey } = await post(`${ROUTE}/revoke`, whom, asOwner());
-  if (newKey) keepKey(newKey);
+  const { message, notes, owner_key: newKey } = await post(`${ROUTE}/revoke`, whom);
+  if (newKey) keepOwnerKey(newKey);
   showOutcome(create("p", "", `${message[0].toUpperCase()}${message.slice(1)}.`), ...hints(notes));
   await refresh();
 }
 
 async function invite() {
   const wanted = { name: byId("member-name").value.trim(), may_serve: byId("member-serves").checked };
-  const { name, command: text, notes } = await post(`${ROUTE}/invite`, wanted, asOwner());
+  const { name, command: text, notes } = await post(`${ROUTE}/invite`, wanted);
   byId("member-form").reset();
   showOutcome(create("p", "", "Send this privately to ", create("bdi", "", name), ", who installs DSD and runs it:"), command(text), ...hints(notes));
   await refresh();
 }
 
-takeKeyFromLink();
-addEventListener("hashchange", takeKeyFromLink);
+document.addEventListener("ownerchange", () => byId("members").open && act(refresh));
 byId("open-members").addEventListener("click", () => openMembers(false));
 byId("close-members").addEventListener("click", () => byId("members").close());
 byId("members").addEventListener("close", () => showOutcome());

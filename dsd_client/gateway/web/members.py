@@ -73,8 +73,8 @@ class RevokeRequest(Body):
 class MemberControls(Protocol):
     """The launcher's side of these routes. The methods may raise DsdError, and those that are not async may block."""
 
-    def owner_key(self) -> str | None:
-        """Return the key in the link of `dsd up`, or None if this machine did not create the swarm."""
+    def owner_key(self) -> str:
+        """Return the key in the link of `dsd up`."""
 
     def invite(self, name: str, *, may_serve: bool) -> Invited: ...
 

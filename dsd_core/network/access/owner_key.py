@@ -1,10 +1,11 @@
-"""The key with which the founder's browser manages the members.
+"""The owner's key, by which a gateway tells its machine's owner from other accounts and devices, and the link that carries it.
 
-It is derived from the founder's key and a random salt. Until it is first replaced there is no salt, as in 0.6.0, so the keys
-that browsers have saved from that release stay valid.
+It is derived from a random salt in a private file. On a founder it is derived from the founder's key too, and there is no salt
+until it is first replaced, so the keys that browsers have saved since 0.6.0 stay valid.
 """
 
 import hashlib
+import html
 import json
 import secrets
 from contextlib import suppress
@@ -13,24 +14,49 @@ from pathlib import Path
 from dsd_core.errors import UsageError
 from dsd_core.network import private_file
 from dsd_core.network.access.founder import founders_key
-from dsd_core.network.private_json import write_json
 
 FILE, VERSION = "owner-salt.json", 1
 KEY_BYTES = 16
+REDIRECT_FILE = "open-page.html"
+_REDIRECT = '<!doctype html><title>DSD</title><meta http-equiv="refresh" content="0;url={link}"><a href="{link}">Open DSD</a>\n'
 _DOMAIN = b"dsd-owner-key-v1"
 
 
-def owner_key(node_dir: Path, secret: bytes | None) -> str | None:
-    """Return the key in hex, or None unless this node created the swarm. Raises UsageError if a file is damaged."""
-    if (found := founders_key(node_dir, secret)) is None:
-        return None
-    identity, proof = found
-    return hashlib.sha256(identity.sign(_DOMAIN, proof + _salt(node_dir / FILE))).digest()[:KEY_BYTES].hex()
+def owner_key(directory: Path, secret: bytes | None = None) -> str:
+    """Return the key of a data directory in hex, and create it if needed. Raises StorageFull or UsageError.
+
+    `directory` is the node's under `dsd up`, with the `secret` of its swarm, and otherwise the client's.
+    """
+    path = directory / FILE
+    if found := founders_key(directory, secret):
+        identity, proof = found
+        material = identity.sign(_DOMAIN, proof + _salt(path))
+    else:
+        if not path.exists():
+            private_file.create(path, _new_salt())
+        material = _DOMAIN + _salt(path)
+    return hashlib.sha256(material).digest()[:KEY_BYTES].hex()
 
 
-def replace_owner_key(node_dir: Path) -> None:
+def replace_owner_key(directory: Path) -> None:
     """Make every earlier key invalid. Raises StorageFull or UsageError."""
-    write_json(node_dir / FILE, {"version": VERSION, "salt": secrets.token_hex(KEY_BYTES)})
+    private_file.replace(directory / FILE, _new_salt())
+
+
+def owners_link(url: str, key: str) -> str:
+    """Return the link that hands `key` to the page at `url`. Browsers never send a fragment, so the key is in no log."""
+    return f"{url}/#owner={key}"
+
+
+def write_redirect(directory: Path, link: str) -> Path:
+    """Write a private page that leads to `link`, and return its path. Raises StorageFull or UsageError."""
+    path = directory / REDIRECT_FILE
+    private_file.replace(path, _REDIRECT.format(link=html.escape(link)).encode())
+    return path
+
+
+def _new_salt() -> bytes:
+    return json.dumps({"version": VERSION, "salt": secrets.token_hex(KEY_BYTES)}, indent=2).encode() + b"\n"
 
 
 def _salt(path: Path) -> bytes:

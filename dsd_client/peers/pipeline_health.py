@@ -6,7 +6,7 @@ a conversation from the KV cache.
 
 import asyncio
 
-from grpc_health.v1 import health_pb2, health_pb2_grpc
+from grpc_health.v1 import health_pb2
 
 from dsd_client.peers.contact import PeerName
 from dsd_client.peers.pipeline_choice import RouteConstraints
@@ -14,6 +14,7 @@ from dsd_client.peers.stage import CALL_SECONDS, Stage
 from dsd_client.peers.swarm import Swarm
 from dsd_core.errors import DsdError, Refused
 from dsd_core.model.shape import ModelShape
+from dsd_core.network.rpc.stubs import health_stub
 from dsd_core.network.status import errors_of, unreachable
 
 
@@ -38,7 +39,7 @@ async def require_healthy_pipeline(swarm: Swarm, model: ModelShape) -> None:
 async def health_error_of(stage: Stage) -> DsdError | None:
     try:
         with stage.channel as channel, errors_of(f"the peer at {stage.address}"):
-            answer = await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=CALL_SECONDS)
+            answer = await health_stub(channel).Check(health_pb2.HealthCheckRequest(), timeout=CALL_SECONDS)
     except DsdError as error:
         return unreachable(error)
     if answer.status != health_pb2.HealthCheckResponse.SERVING:

@@ -100,4 +100,5 @@ async def wait_for_disconnect(channel: grpc.aio.Channel) -> None:
     """
     with suppress(TimeoutError):
         async with asyncio.timeout(NOTICE_SECONDS):
-            await channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
+            if (state := channel.get_state()) is grpc.ChannelConnectivity.READY:  # A closed channel cannot be watched.
+                await channel.wait_for_state_change(state)

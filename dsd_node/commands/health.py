@@ -3,10 +3,11 @@
 from collections.abc import Sequence
 
 import grpc.aio
-from grpc_health.v1 import health_pb2, health_pb2_grpc
+from grpc_health.v1 import health_pb2
 
 from dsd_core.errors import Refused, UsageError
 from dsd_core.network.joining.first_contact import meet, one_address_each
+from dsd_core.network.rpc.stubs import health_stub
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.status import error_of, unreachable
 from dsd_core.network.transport import transport
@@ -29,7 +30,7 @@ async def require_healthy(peer: str, *, insecure_loopback: bool, join: Sequence[
     met = expected or await meet(ends, address, seeds.code or Seeds.parse(join).code)
     async with ends.channel(address, met) as channel:
         try:
-            answer = await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=SECONDS)
+            answer = await health_stub(channel).Check(health_pb2.HealthCheckRequest(), timeout=SECONDS)
         except grpc.aio.AioRpcError as failure:
             raise unreachable(error_of(failure, f"the node at {address}")) from None
     if answer.status != health_pb2.HealthCheckResponse.SERVING:

@@ -1,9 +1,17 @@
-"""Constructors for the generated gRPC stubs, typed for asyncio."""
+"""Constructors for all gRPC stubs, typed for asyncio.
 
-from typing import TYPE_CHECKING, cast
+Another task may close a channel at any await. So making a stub never touches its channel, and a call on a closed one raises
+PeerLost.
+"""
+
+from collections.abc import Callable
+from functools import partialmethod
+from typing import TYPE_CHECKING, Any, cast
 
 import grpc.aio
+from grpc_health.v1 import health_pb2_grpc
 
+from dsd_core.errors import PeerLost
 from dsd_core.wire.v1 import drafter_pb2_grpc, peer_pb2_grpc, relay_pb2_grpc, stage_pb2_grpc, switch_pb2_grpc, weights_pb2_grpc
 
 if TYPE_CHECKING:
@@ -15,31 +23,71 @@ if TYPE_CHECKING:
     from dsd_core.wire.v1.weights_pb2_grpc import WeightServiceAsyncStub
 
 
+class ChannelClosed(PeerLost, grpc.aio.UsageError):
+    """A call was made on a closed channel. It is also gRPC's error for that, to which `errors_of` adds the peer's name."""
+
+
+class _CheckedChannel:
+    """The part of a channel that a generated stub uses."""
+
+    def __init__(self, channel: grpc.aio.Channel) -> None:
+        self._channel = channel
+
+    def _method(self, kind: str, path: str, *, _registered_method: bool = False, **codecs: Any) -> Callable[..., Any]:
+        """Return the function that starts a call.
+
+        The method is not registered, since gRPC would do that in a closed channel's freed memory, and crash.
+        """
+
+        def start_call(*request: Any, **options: Any) -> Any:
+            if self._channel.get_state() is grpc.ChannelConnectivity.SHUTDOWN:
+                raise ChannelClosed("the connection to a peer was given up", "try again")
+            method = getattr(self._channel, kind)(path, **codecs)
+            return method(*request, **options)
+
+        return start_call
+
+    unary_unary = partialmethod(_method, "unary_unary")
+    unary_stream = partialmethod(_method, "unary_stream")
+    stream_unary = partialmethod(_method, "stream_unary")
+    stream_stream = partialmethod(_method, "stream_stream")
+
+
+def _stub(generated: Callable[[Any], object], channel: grpc.aio.Channel) -> Any:
+    """Return a stub on `channel`. At run time, the sync and async stubs are the same class."""
+    return generated(_CheckedChannel(channel))
+
+
+def health_stub(channel: grpc.aio.Channel) -> Any:
+    """Return a stub of gRPC's standard health service."""
+    return _stub(health_pb2_grpc.HealthStub, channel)
+
+
 def stage_stub(channel: grpc.aio.Channel) -> "StageServiceAsyncStub":
-    """Return a StageService stub typed for asyncio. At run time, the sync and async stubs are the same class."""
-    return cast("StageServiceAsyncStub", stage_pb2_grpc.StageServiceStub(channel))
+    """Return a StageService stub typed for asyncio."""
+    return cast("StageServiceAsyncStub", _stub(stage_pb2_grpc.StageServiceStub, channel))
 
 
 def peer_stub(channel: grpc.aio.Channel) -> "PeerServiceAsyncStub":
     """Return a PeerService stub typed for asyncio."""
-    return cast("PeerServiceAsyncStub", peer_pb2_grpc.PeerServiceStub(channel))
+    return cast("PeerServiceAsyncStub", _stub(peer_pb2_grpc.PeerServiceStub, channel))
 
 
 def switch_stub(channel: grpc.aio.Channel) -> "SwitchServiceAsyncStub":
     """Return a SwitchService stub typed for asyncio."""
-    return cast("SwitchServiceAsyncStub", switch_pb2_grpc.SwitchServiceStub(channel))
+    return cast("SwitchServiceAsyncStub", _stub(switch_pb2_grpc.SwitchServiceStub, channel))
 
 
 def relay_stub(channel: grpc.aio.Channel) -> "RelayServiceAsyncStub":
     """Return a RelayService stub typed for asyncio."""
-    return cast("RelayServiceAsyncStub", relay_pb2_grpc.RelayServiceStub(channel))
+    return cast("RelayServiceAsyncStub", _stub(relay_pb2_grpc.RelayServiceStub, channel))
 
 
 def draft_stub(channel: grpc.aio.Channel) -> "DraftServiceAsyncStub":
     """Return a DraftService stub typed for asyncio."""
-    return cast("DraftServiceAsyncStub", drafter_pb2_grpc.DraftServiceStub(channel))
+    return cast("DraftServiceAsyncStub", _stub(drafter_pb2_grpc.DraftServiceStub, channel))
 
 
 def weight_stub(channel: grpc.aio.Channel) -> "WeightServiceAsyncStub":
     """Return a WeightService stub typed for asyncio."""
-    return cast("WeightServiceAsyncStub", weights_pb2_grpc.WeightServiceStub(channel))
+    return cast("WeightServiceAsyncStub", _stub(weights_pb2_grpc.WeightServiceStub, channel))

@@ -7,7 +7,8 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
-from dsd_client import Client, Result
+from dsd_client import Result
+from dsd_client.client import Client
 from dsd_client.emulation.link import Link
 from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_core.address import Address

@@ -11,7 +11,8 @@ from typing import Any
 
 import uvloop
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_core.errors import DsdError
 
 

@@ -20,8 +20,9 @@ from unittest.mock import patch
 from rich.console import Console
 from rich.table import Table
 
-from dsd_client import ChatAnswer, Client, Result, SamplingParams, image_part
+from dsd_client import ChatAnswer, Result, SamplingParams, image_part
 from dsd_client.chat.history import ChatHistory
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.model import GgufModel

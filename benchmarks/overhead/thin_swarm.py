@@ -15,7 +15,8 @@ from pathlib import Path
 
 import psutil
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_client.drafters.local import DrafterSource, load_drafter
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.target_model import TargetModel

@@ -26,7 +26,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.placement.staying import busy_processes
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.cli.child_process import start_child, stop_child
 from dsd_core.tasks import cancel_all
 

@@ -22,7 +22,8 @@ import numpy as np
 
 from benchmarks.option_types import positive
 from benchmarks.serving import counting_node
-from dsd_client import Client, Result
+from dsd_client import Result
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core.backends.find import find_model
 from dsd_node.stage.disk.cache import SAVE_AFTER_SECONDS

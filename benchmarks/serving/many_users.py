@@ -28,7 +28,8 @@ from benchmarks.devices.requests import random_prompt
 from benchmarks.option_types import positive
 from benchmarks.overhead.gateway import gateway
 from benchmarks.serving.device_node import device_nodes
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_core.errors import DsdError
 from dsd_core.tasks import cancel_all
 from testbed.emulation.device_time import Gpus

@@ -26,7 +26,8 @@ from unittest import mock
 from rich.console import Console
 from rich.table import Table
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_client.session.warm_start import WarmStartCache
 from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE, Estimates
 from dsd_core.decoding.lookahead.streaming import Streaming, WarmState

@@ -25,7 +25,7 @@ from unittest.mock import patch
 import psutil
 from huggingface_hub import constants
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.conversation_options import ConversationOptions
 from dsd_client.emulation.link import Link, Way
 from dsd_client.peers.model_choice import find_target

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.peers import stage
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.lookahead import schedule

@@ -4,7 +4,8 @@ import os
 
 import pytest
 
-from dsd_client import Client, NoPeers
+from dsd_client import NoPeers
+from dsd_client.client import Client
 from dsd_core import data_dirs
 from dsd_core.home_files import Setup, State
 from dsd_launcher.home import Home

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.peers.swarm import Swarm
 from dsd_core.address import Address
 from dsd_core.backends.pytorch.span import Span

@@ -6,7 +6,8 @@ from dataclasses import replace
 import httpx
 import pytest
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_core.decoding.choice.target import ChoiceRule, Grammar
 from dsd_core.wire.codec import protocol_of, rule_from_wire, rule_to_wire
 from tests.client.gateway.conftest import served

@@ -1,6 +1,6 @@
 """A swarm without TLS, where peers cannot be authenticated."""
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.network.transport import Plaintext
 from tests.conftest import InProcessSwarm, TinyModel
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.prompt_length import PIECE_CHARACTERS, refuse_oversized
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import PromptTooLong

@@ -12,7 +12,8 @@ import pytest
 import pytest_asyncio
 from tokenizers import Tokenizer, models
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_client.session import setup
 from dsd_core.address import Address
 from dsd_core.errors import (

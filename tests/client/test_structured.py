@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from dsd_client import Client, FinishReason, SamplingParams
+from dsd_client import FinishReason, SamplingParams
+from dsd_client.client import Client
 from dsd_client.session import lane_link
 from dsd_core.decoding.drafting.guide import Guide
 from dsd_core.errors import Refused, UsageError

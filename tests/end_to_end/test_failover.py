@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalNode
 from dsd_core.errors import NoPeers
 from tests.conftest import TinyModel

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId

@@ -12,8 +12,8 @@ from itertools import count
 
 import pytest
 
-from dsd_client import Client
 from dsd_client.bench import deep_turns, timed_run
+from dsd_client.client import Client
 from dsd_client.commands.bench_report import bench_report
 from dsd_client.commands.options import GenerationOptions
 from dsd_client.emulation.local_swarm import LocalSwarm

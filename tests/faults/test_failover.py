@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.link import Way
 from dsd_client.emulation.local_swarm import LocalNode
 from tests import blockable_node

@@ -5,7 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_core import toy_model
 from dsd_core.backends.pytorch.model import resolve
 from tests.client.session.test_auditing import heard

@@ -12,7 +12,7 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
 from testbed.processes import KILL, spawn_async
 from tests.conftest import TinyModel, eventually

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.link import Link, Way
 from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_core.address import Address

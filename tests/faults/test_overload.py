@@ -12,7 +12,7 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_core import toy_model
 from dsd_core.backends.pytorch.model import resolve

@@ -4,8 +4,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from dsd_client import Client
 from dsd_client.capacity import prompt_too_long
+from dsd_client.client import Client
 from dsd_client.peers.peer_view import PeerView, Survey
 from tests.client.gateway.chat_page import (
     IS_IDLE,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.errors import DsdError
 from tests.client.gateway.test_constrained_families import ASKED, NOTE, VALID
 from tests.releases import node

@@ -3,7 +3,7 @@
 import httpx
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from tests.client.gateway.conftest import served
 from tests.releases import QUESTION, ROOT, node
 

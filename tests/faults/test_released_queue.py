@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core import toy_model
 from dsd_core.backends.pytorch.model import resolve
 from dsd_core.backends.pytorch.span import Span

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_core.network.channels import SERVER_OPTIONS
 from testbed.processes import run_to_end

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_node.stage import downstream, inbox
 from dsd_node.stage.downstream import Downstream
 from tests.client.session.test_long_prompts import slow_down

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core.errors import StorageFull
 from dsd_core.network.banned_peers import StruckPeers

@@ -5,7 +5,7 @@ from itertools import count, permutations
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.session.lane_link import LaneLink
 from dsd_core.address import Address
 from dsd_core.decoding.choice.sampling import SamplingParams

@@ -4,7 +4,8 @@ from typing import Any
 
 import pytest
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from tests.conftest import InProcessSwarm, TinyModel
 from tests.core.gguf.twin import Twin
 

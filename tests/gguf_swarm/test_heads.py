@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.commands import remember
 from dsd_core.backends.llama_cpp.worker.heads.drafter import SHORTLIST
 from dsd_core.decoding.choice.sampling import SamplingParams

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.address import Address
 from dsd_core.backends.llama_cpp.ipc import process
 from dsd_core.backends.llama_cpp.span import LlamaSpan

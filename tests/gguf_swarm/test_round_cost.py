@@ -15,7 +15,7 @@ import pytest
 import pytest_asyncio
 
 import dsd_core
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.backends.llama_cpp.ipc import process
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.lookahead import replanning

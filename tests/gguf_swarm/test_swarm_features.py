@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.errors import Refused
 from testbed.simulation.world import in_real_time
 from tests.client.drafters import test_remote_drafter as drafting

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import grpc.aio
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.session.lane_source import LaneSource
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.disk import sweeping

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.errors import Refused
 from dsd_core.network.access.control import AccessControl

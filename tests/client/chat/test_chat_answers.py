@@ -9,7 +9,8 @@ import pytest
 import pytest_asyncio
 from pydantic import BaseModel, Field, PydanticUserError, ValidationError, field_validator
 
-from dsd_client import Call, Client, FinishReason, SamplingParams, image_part
+from dsd_client import Call, FinishReason, SamplingParams, image_part
+from dsd_client.client import Client
 from dsd_client.conversation_options import MAX_NEW_TOKENS
 from dsd_core.errors import UsageError
 from tests.conftest import build_model, build_tokenizer, save, swarm_of

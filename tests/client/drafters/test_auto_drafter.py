@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from tokenizers import Tokenizer, models
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.drafters.auto import drafter_candidates
 from dsd_client.drafters.stored import stored_drafter
 from dsd_core.backends import drafter_download, siblings

@@ -5,7 +5,8 @@ import copy
 import pytest
 import torch
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_core.errors import OutOfCapacity
 from tests.conftest import save
 from tests.core.gguf.twin import Twin

@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_client.commands.remember import remember
 from dsd_client.drafters.choice import draft_model_in
 from dsd_client.drafters.recall import MAX_CALLERS, DraftCaches

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_client.drafters import remote as module
 from dsd_client.drafters.local import NgramSource
 from dsd_client.drafters.recall import RecallSource

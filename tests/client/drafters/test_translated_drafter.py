@@ -8,7 +8,8 @@ from dataclasses import replace
 import pytest
 import torch
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_client.drafters.local import load_drafter
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.drafting.contexts import Contexts

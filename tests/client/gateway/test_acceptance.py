@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 import httpx
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.session import relaxation
 from dsd_client.session.output_stream import NO_GUARANTEE
 from dsd_core.decoding.choice.acceptance import SAFE_MODES

@@ -8,8 +8,8 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client
 from dsd_client.chat.output_structure import CLOSED_REASONING
+from dsd_client.client import Client
 from dsd_client.session import unclosed_reasoning
 from dsd_client.session.unclosed_reasoning import answer_reserve
 from tests.client.gateway.conftest import served

@@ -7,8 +7,9 @@ import pytest
 from openai import AsyncOpenAI
 from openai.types.chat import ChatCompletionChunk
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
 from dsd_client.chat.history import ChatHistory
+from dsd_client.client import Client
 from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.protocol.telemetry import _json_safe
 from tests.client.gateway.conftest import ServedGateway, served

@@ -5,7 +5,8 @@ import json
 import pytest
 from openai import APIError
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_core.errors import ProtocolError, UsageError
 from dsd_core.grammar.matcher import Matcher
 from tests.client.gateway.conftest import served

@@ -9,8 +9,8 @@ import pytest
 import pytest_asyncio
 from click.testing import CliRunner
 
-from dsd_client import Client
 from dsd_client.__main__ import cli
+from dsd_client.client import Client
 from dsd_client.peers.stage import Stage
 from dsd_core.errors import OutOfCapacity, PromptTooLong
 from dsd_node.limits.quotas import Limits

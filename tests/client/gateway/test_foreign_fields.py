@@ -7,7 +7,7 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.gateway.openai.requests import ChatRequest, CompletionRequest
 from dsd_client.gateway.openai.routes import translate_chat, translate_completion
 from dsd_client.gateway.openai_responses.requests import ResponseRequest

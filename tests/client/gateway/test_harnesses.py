@@ -7,7 +7,7 @@ import httpx
 import pytest
 import torch
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.gateway.engine import preprocessor, score_cache
 from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.engine.score_cache import ScoreCache

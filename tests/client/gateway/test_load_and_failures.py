@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 from openai import AsyncOpenAI
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.gateway.engine import generation
 from dsd_client.gateway.engine.admission import Admission, AdmissionConfig
 from dsd_client.gateway.engine.generation import CompletionGroup, GenerationRequest

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.gateway.engine import generation
 from tests.client.gateway.conftest import served
 from tests.client.session.test_long_prompts import PROMPT, caching, slow_down  # noqa: F401  # a fixture

@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 from openai import AsyncOpenAI
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.gateway import server
 from dsd_client.gateway.http.edge import MAX_BODY_BYTES
 from dsd_client.gateway.http.keys import read_keys

@@ -9,9 +9,9 @@ import openai as sdk
 import pytest
 from openai import AsyncOpenAI
 
-from dsd_client import Client
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.output_parser import OutputParser
+from dsd_client.client import Client
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities
 from dsd_client.gateway.openai_responses import store as response_store
 from dsd_client.gateway.openai_responses.items import Item, MessageItem, OutputItem

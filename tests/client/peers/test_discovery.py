@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.peers import peer_list
 from dsd_client.peers.contact import Contact
 from dsd_client.peers.model_choice import find_target

@@ -7,7 +7,7 @@ from unittest.mock import NonCallableMock
 import grpc.aio
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.link import Link
 from dsd_client.peers.pipeline_choice import RouteConstraints, links_of
 from dsd_client.peers.stage import Stage

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.commands.status import status
 from dsd_client.peers.roster import PEER_CACHE_SECONDS
 from dsd_core.address import Address

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.peers.trust_list import trusted_nodes
 from dsd_core.cli.settings import config_file
 from dsd_core.errors import NotCovered, UsageError

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.commands.status import status
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, NotCovered, Refused, UsageError

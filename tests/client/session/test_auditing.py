@@ -12,7 +12,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from dsd_client import Client, Origin, SamplingParams
+from dsd_client import Origin, SamplingParams
+from dsd_client.client import Client
 from dsd_client.peers.contact import Contact
 from dsd_client.peers.stage import Stage
 from dsd_client.session.auditing import Auditor, Claim

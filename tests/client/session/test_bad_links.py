@@ -12,7 +12,7 @@ import grpc.aio
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.link import Link, Way
 from dsd_client.peers import pipeline_finder
 from dsd_client.peers.swarm import Swarm

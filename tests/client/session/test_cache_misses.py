@@ -5,7 +5,7 @@ import asyncio
 import numpy as np
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.commands.generate import summary
 from dsd_client.gateway.engine.admission import Admission, AdmissionConfig
 from dsd_client.gateway.monitoring.metrics import Metrics

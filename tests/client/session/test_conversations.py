@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from dsd_client import Chunk, Client, FinishReason, SamplingParams
+from dsd_client import Chunk, FinishReason, SamplingParams
+from dsd_client.client import Client
 from dsd_client.drafters.local import DraftModelSource, LocalDrafter
 from dsd_client.peers import stage
 from dsd_client.peers.swarm import Swarm

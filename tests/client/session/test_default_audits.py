@@ -7,7 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_client.commands.options import AuditRate
 from dsd_client.session import audit_lane, auditing
 from dsd_core.decoding.events import LanePrefilled

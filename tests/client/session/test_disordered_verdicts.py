@@ -9,7 +9,7 @@ from typing import NoReturn
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.session import lane_source
 from dsd_client.session.lane_link import LaneEvent, LaneLink
 from dsd_core.decoding.events import VerdictsArrived

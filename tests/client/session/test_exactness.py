@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from dsd_client import Client, FinishReason, Origin, Result, SamplingParams
+from dsd_client import FinishReason, Origin, Result, SamplingParams
+from dsd_client.client import Client
 from tests.client.conftest import Clients
 from tests.conftest import POSITIONS, InProcessSwarm, TinyModel
 

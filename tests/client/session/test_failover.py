@@ -9,7 +9,8 @@ import grpc.aio
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client, Result
+from dsd_client import Result
+from dsd_client.client import Client
 from dsd_client.session.lane_source import LaneSource
 from dsd_client.session.output_stream import AnswerStream
 from dsd_core.address import Address

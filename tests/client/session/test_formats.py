@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_client.commands.generate import summary
 from dsd_client.peers import transfer
 from dsd_core.backends.find import find_model

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.session import lane_failures, lane_link, lane_source
 from dsd_core.errors import OutOfCapacity
 from dsd_node.rpc import stage

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, suppress
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.errors import DsdError
 from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
 from dsd_core.tasks import in_background

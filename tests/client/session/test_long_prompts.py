@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.session import lane_link
 from dsd_core.errors import NoPeers, PeerLost, TimedOut
 from dsd_core.tasks import first_of

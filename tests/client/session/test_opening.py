@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.peers.stage import Stage
 from dsd_client.session import lane_link
 from dsd_core.errors import OutOfCapacity, UsageError

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client, Result
+from dsd_client import Result
+from dsd_client.client import Client
 from dsd_client.gateway.openai.choices import usage
 from dsd_client.gateway.protocol.events import Finished
 from dsd_client.session import prefix_index, prefix_lookup

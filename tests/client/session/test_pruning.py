@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.session.lane_link import LaneLink
 from dsd_core.decoding.events import VerdictsArrived
 from dsd_core.decoding.frames import Frame, FrameRow

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import httpx
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.gateway.engine import generation
 from dsd_client.session import lane_failures, lane_link, lane_source, queueing
 from dsd_core.errors import OutOfCapacity

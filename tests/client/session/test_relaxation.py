@@ -10,7 +10,8 @@ import pytest
 import pytest_asyncio
 import torch
 
-from dsd_client import Client, Origin, Result, SamplingParams
+from dsd_client import Origin, Result, SamplingParams
+from dsd_client.client import Client
 from dsd_client.drafters.local import DraftModelSource
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.session import lane_link as lane_link_module

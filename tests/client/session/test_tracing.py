@@ -11,7 +11,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
 from opentelemetry.trace import StatusCode
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_client.commands.telemetry import exporter_name
 from dsd_client.session import tracing
 from dsd_core.errors import DsdError

@@ -1,6 +1,6 @@
 """The warm-start state that one session leaves to the next."""
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.session.warm_start import MAX_PIPELINES, MAX_WARM_STARTS, WarmStartCache
 from dsd_core.decoding.frames import ComputeTime
 from dsd_core.decoding.ids import TokenId, TreeTokenId

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.peers.stage import require_model
 from dsd_core.address import Address
 from dsd_core.backends.find import find_model

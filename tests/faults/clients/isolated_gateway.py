@@ -11,7 +11,7 @@ from typing import Any
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.server import serve

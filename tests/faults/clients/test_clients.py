@@ -15,7 +15,7 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.gateway.protocol.inference import InferenceRequest
 from testbed.processes import run_to_end, spawn_async

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.backends.llama_cpp.heads.source import find_head
 from dsd_core.decoding.drafting import vocabulary_ranges
 from dsd_core.model.memory_options import MemoryOptions

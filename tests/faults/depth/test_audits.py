@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from testbed.emulation.virtual_gpu.machine import pc
 from tests.client.session.test_auditing import heard
 from tests.client.session.test_default_audits import draw, pin_route  # noqa: F401

@@ -4,7 +4,7 @@
 import numpy as np
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core import toy_model
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.heads.source import find_head

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.gguf.recurrent import MAX_SNAPSHOTS
 from dsd_core.model import host_memory
 from testbed.emulation.virtual_gpu.card import MIB, CardSpec

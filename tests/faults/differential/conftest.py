@@ -7,7 +7,7 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core.backends.llama_cpp.embeddings.catalogue import DEFAULT_EMBEDDER
 from dsd_core.backends.llama_cpp.embeddings.source import ModelSource, provide

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from tests.conftest import eventually
 from tests.releases import QUESTION, RELEASES, ROOT, answer, node
 

@@ -4,7 +4,7 @@ import asyncio
 import os
 from contextlib import closing
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.gpu_check.serving_check import SAMPLE_GGUF

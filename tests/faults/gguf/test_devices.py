@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client, Result, SamplingParams
+from dsd_client import Result, SamplingParams
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.planning.devices import CPU, devices_in

@@ -6,7 +6,7 @@ import sys
 import numpy as np
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core import toy_model
 from dsd_core.errors import InvalidWeights, ModelNotFound, UnsupportedModel, UsageError

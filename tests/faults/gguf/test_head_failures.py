@@ -5,7 +5,7 @@ from textwrap import dedent
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.decoding.lane import Lane
 from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
 

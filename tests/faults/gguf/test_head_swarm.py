@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.commands.bench import Bench, bench
 from dsd_client.commands.options import GenerationOptions
 from dsd_core.activations.formats import Activations

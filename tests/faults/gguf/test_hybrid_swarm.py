@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.peers.pipeline_costs import pipeline_costs
 from dsd_core.decoding.choice.audit import AUDIT_TOLERANCE_NATS
 from dsd_core.errors import OutOfCapacity

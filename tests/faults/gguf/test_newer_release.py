@@ -10,7 +10,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.backends.llama_cpp.native import library
 from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
 from dsd_core.backends.llama_cpp.planning.footprint import Footprint

@@ -7,7 +7,7 @@ from contextlib import closing, suppress
 import numpy as np
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.session import prefix_lookup
 from dsd_core.backends.llama_cpp import shared_cache
 from dsd_core.backends.llama_cpp.span import LlamaSpan

@@ -7,7 +7,8 @@ import pytest
 from huggingface_hub import hf_hub_download
 from tokenizers import Tokenizer
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.gguf import span_files

@@ -6,7 +6,7 @@ from random import Random
 import numpy as np
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 from tests.faults.gguf.test_disk_prefixes import TEXT
 from tests.releases import ROOT, node, released  # noqa: F401  # a fixture

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client, Result, SamplingParams
+from dsd_client import Result, SamplingParams
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.session.setup import NEAR_TIE_NATS
 from tests.conftest import Reference

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find

@@ -8,7 +8,7 @@ from dataclasses import replace
 import httpx
 import psutil
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.errors import DsdError, OutOfCapacity, UsageError
 from dsd_core.tasks import in_background

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.session import speed_check
 from dsd_core.address import Address
 from dsd_core.network.banned_peers import BannedPeers

@@ -16,7 +16,7 @@ import pytest
 import pytest_asyncio
 from PIL import Image
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_client.gateway.engine import generation
 from dsd_client.images.files import MAX_IMAGES

@@ -13,8 +13,9 @@ import pytest
 import pytest_asyncio
 from huggingface_hub import constants
 
-from dsd_client import Client, SamplingParams, image_part
+from dsd_client import SamplingParams, image_part
 from dsd_client.chat.history import ChatHistory
+from dsd_client.client import Client
 from dsd_client.images.prompt import tiles_of, without_images
 from dsd_client.peers.stage import Stage
 from dsd_core.decoding.choice.audit import AUDIT_TOLERANCE_NATS, QUANTISED

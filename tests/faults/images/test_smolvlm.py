@@ -4,7 +4,8 @@ import sys
 
 import pytest
 
-from dsd_client import Client, SamplingParams, image_part
+from dsd_client import SamplingParams, image_part
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core.backends.find import find_model
 from dsd_core.errors import ModelNotFound

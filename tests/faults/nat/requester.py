@@ -5,7 +5,8 @@ import json
 import sys
 import time
 
-from dsd_client import Client, SamplingParams
+from dsd_client import SamplingParams
+from dsd_client.client import Client
 from dsd_core.cli import command
 from dsd_core.errors import DsdError
 

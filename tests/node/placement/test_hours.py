@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.errors import UsageError
 from dsd_core.reporting.missing_machines import describe_departure
 from dsd_node.commands.start import serve

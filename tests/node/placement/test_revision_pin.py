@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.backends.find import find_model, find_pinned, find_wanted
 from dsd_core.errors import ModelUnavailable, UsageError
 from dsd_core.pipelines.needs import SwarmModel

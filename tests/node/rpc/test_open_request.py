@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.session import lane_link
 from dsd_core.errors import DsdError
 from testbed.simulation.world import simulated

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.session import lane_link, prefix_lookup
 from dsd_node.rpc import stage
 from dsd_node.stage import scheduler

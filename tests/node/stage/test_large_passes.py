@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.session import lane_link, setup
 from dsd_core.tasks import cancel_all
 from dsd_node.rpc import stage as stage_service

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.peers.pipeline_costs import pipeline_costs
 from dsd_core.decoding.costs import CostCurve
 from dsd_core.network import cpu_tag

@@ -6,7 +6,7 @@
 import numpy as np
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.session import prefix_index, prefix_lookup
 from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_core.membership.ids import PeerId

@@ -4,7 +4,7 @@ import asyncio
 import shutil
 from contextlib import asynccontextmanager, suppress
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core.network.transport import Secure
 from dsd_core.tasks import cancel_all

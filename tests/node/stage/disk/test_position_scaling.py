@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.session import prefix_lookup
 from dsd_core.backends.find import find_model
 from dsd_core.errors import Refused

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.session import prefix_lookup
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_core.backends.find import find_model

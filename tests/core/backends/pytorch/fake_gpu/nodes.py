@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.peers.stage import coarsest_dtype
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, OutOfCapacity

@@ -33,7 +33,7 @@ def test_a_path_selects_its_groups(paths, groups):
         ("tests/faults/nat/enter.py", "faults/nat/test_club.py", "faults/test_failover.py"),
         ("tests/faults/nat/test_club.py", "faults/nat/test_club_recipes.py", "faults/nat/test_status.py"),
         ("tests/virtual_gpu.py", "faults/depth/test_failover.py", "faults/test_failover.py"),
-        ("tests/releases.py", "core/membership/test_released_members.py", "faults/test_failover.py"),
+        ("tests/releases.py", "faults/test_releases.py", "faults/test_failover.py"),
         ("tests/stored_formats/51a1bf0e/browser.json", "faults/test_page_documents.py", "faults/test_failover.py"),
         ("tests/runner/durations.json", "runner/test_plan.py", "documents/test_documents.py"),
     ],

@@ -1,4 +1,4 @@
-"""`dsd-node invite` and `revoke` with whole processes on loopback, also beside the last release."""
+"""`dsd-node invite` and `revoke` with whole processes on loopback, also in a swarm that an earlier release has founded."""
 
 import asyncio
 import json
@@ -27,9 +27,9 @@ class Club:
         node = await self._stack.enter_async_context(run(self.directory / name, *node_command(*MODEL, *options), **source))
         return node, await node.result()
 
-    async def command(self, name, *words, **source):
+    async def command(self, name, *words):
         """Return the exit code, stdout and the lines of stderr."""
-        async with run(self.directory / name, *words, **source) as program, asyncio.timeout(120):
+        async with run(self.directory / name, *words) as program, asyncio.timeout(120):
             stdout, _ = await program.process.communicate()
             return program.process.returncode, stdout.decode(), program.log.splitlines()
 
@@ -41,8 +41,8 @@ class Club:
     async def invite(self, *words):
         return json.loads(await self.as_founder("invite", *words, "--json"))["join"]
 
-    async def readers(self, name, join, **source):
-        code, stdout, log = await self.command(name, *GENERATE, "--join", join, **source)
+    async def readers(self, name, join):
+        code, stdout, log = await self.command(name, *GENERATE, "--join", join)
         assert code == 0, log
         return [node["invitation"] for node in json.loads(stdout)["stats"].get("seen_by", ())]
 
@@ -92,34 +92,28 @@ async def test_an_earlier_releases_swarm_gets_invitations_and_its_token_works_un
     founder.process.kill()
     await founder.process.wait()
     await club.start("founder", "--private", "--listen", ready["address"])
-    _, old = await club.start("old node", "--join", ready["join"], source=released)
+    _, old = await club.start("old node", "--join", ready["join"])
     invitation = await club.invite("east", "--serve")
     await club.as_founder("invite", "guest")
     await club.as_founder("revoke", "guest")
-    await club.readers("old client", ready["join"], source=released)
+    await club.readers("old client", ready["join"])
     code, stdout, log = await club.command("east", *GENERATE, "--join", invitation, "--trust", old["peer_id"])
     assert code == 0, log
     assert [node["peer_id"] for node in json.loads(stdout)["stats"]["seen_by"]] == [old["peer_id"]]
-    code, _, log = await club.command("old client", *GENERATE, "--join", invitation, source=released)
-    assert code == 2
-    assert "update DSD" in log[-1]
 
     await club.as_founder("revoke", "--shared")
     assert await club.readers("east", invitation) == ["founder"]
-    for source in ({}, {"source": released}):
-        code, _, log = await club.command(f"latecomer {len(source)}", *GENERATE, *MODEL[:2], "--join", ready["join"], **source)
-        assert code != 0
-        assert "the founder has retired this swarm's shared code" in log[-1]
+    code, _, log = await club.command("latecomer", *GENERATE, *MODEL[:2], "--join", ready["join"])
+    assert code != 0
+    assert "the founder has retired this swarm's shared code" in log[-1]
 
 
-@pytest.mark.usefixtures("wheel")
-@pytest.mark.parametrize("released", ["60bcc9ec"], indirect=True)
-async def test_an_earlier_release_joins_through_a_paused_founder_and_is_named_before_it_is_expelled(club, released):
+async def test_a_node_joins_through_a_paused_founder_and_is_named_before_it_is_expelled(club):
     founder, ready = await club.start("founder", "--private", "--pause-dir", str(club.directory))
     (club.directory / "pause").touch()
     await eventually(lambda: "draining" in founder.log, 60)
-    await club.start("old node", "--join", ready["join"], "--name", "attic", source=released)
-    code, stdout, log = await club.command("old client", *GENERATE, "--join", ready["join"], source=released)
+    await club.start("attic", "--join", ready["join"], "--name", "attic")
+    code, stdout, log = await club.command("client", *GENERATE, "--join", ready["join"])
     assert code == 0, log
     assert [node["name"] for node in json.loads(stdout)["stats"]["seen_by"]] == ["attic"]
 

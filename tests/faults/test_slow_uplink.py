@@ -1,4 +1,4 @@
-"""Node processes on a link of 10 Mbit/s, and compressed activations beside released peers."""
+"""Node processes on a link of 10 Mbit/s."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -12,9 +12,8 @@ from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core import toy_model
 from dsd_core.address import Address
 from dsd_core.wire.activations import Activations
-from tests.releases import ROOT, answer, node
 
-pytestmark = [pytest.mark.faults("releases"), pytest.mark.rotating]
+pytestmark = [pytest.mark.faults("sessions"), pytest.mark.rotating]
 
 TEN_MBITS = 1.25e6
 DELAY_SECONDS = 0.01
@@ -68,42 +67,3 @@ async def test_a_swarm_measures_its_link_and_gives_the_same_text_in_every_mode(t
         texts = [(await client.generate(prompt, max_new_tokens=24, speculation=mode)).token_ids for mode in modes]
     assert len(texts[0]) == 24
     assert texts[0] == texts[1] == texts[2]
-
-
-@pytest.mark.parametrize(
-    ("released", "activations"), [("4dd0394", "int8"), ("a4d195b", "int8"), ("5111c3e3", "rot4")], indirect=["released"]
-)
-@pytest.mark.parametrize("is_new_first", [True, False], ids=["released last stage", "released first stage"])
-def test_a_stage_older_than_a_format_gets_uncompressed_activations(released, activations, tmp_path, is_new_first):
-    def start(is_new, *options):
-        flags = ("--activations", activations) if is_new else ()
-        return node(ROOT if is_new else released, tmp_path / str(is_new), *flags, *options)
-
-    with node(released, tmp_path / "whole") as whole:
-        expected = answer(released, tmp_path / "reference", whole)["token_ids"]
-    with start(is_new_first, "--layers", "0:4") as seed, start(not is_new_first, "--layers", "4:8", "--join", seed):
-        assert [answer(source, tmp_path / source.name, seed)["token_ids"] for source in (released, ROOT)] == [expected] * 2
-
-
-@pytest.mark.parametrize("released", ["4ee3588"], indirect=True)
-@pytest.mark.parametrize("is_new_first", [True, False], ids=["released last stage", "released first stage"])
-def test_compressed_activations_pass_between_a_release_and_today(released, tmp_path, is_new_first):
-    def tokens(first, last, home):
-        with (
-            node(first, home / "first", "--layers", "0:4", "--activations", "int8") as seed,
-            node(last, home / "last", "--layers", "4:8", "--activations", "int8", "--join", seed),
-        ):
-            return answer(ROOT, home / "client", seed)["token_ids"]
-
-    sources = (ROOT, released) if is_new_first else (released, ROOT)
-    assert tokens(*sources, tmp_path / "mixed") == tokens(released, released, tmp_path / "released")
-
-
-def test_a_released_client_uses_a_swarm_that_compresses(released, tmp_path):
-    with node(released, tmp_path / "whole") as whole:
-        expected = answer(released, tmp_path / "reference", whole)["token_ids"]
-    with (
-        node(ROOT, tmp_path / "first", "--layers", "0:4", "--activations", "int8") as seed,
-        node(ROOT, tmp_path / "second", "--layers", "4:8", "--join", seed),
-    ):
-        assert answer(released, tmp_path / "client", seed)["token_ids"] == expected

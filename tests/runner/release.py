@@ -24,7 +24,6 @@ LIST = {
     ],
     "the previous release": [
         _job("faults/test_releases.py", "releases", PREVIOUS),
-        _job("faults/gguf/test_released_hybrids.py", "gguf", PREVIOUS),
     ],
     "stored formats": [
         _job("stored_formats", "test"),

@@ -18,7 +18,7 @@ from dsd_core.gguf.rope_scaling import FACTOR, ORIGINAL_LENGTH, TYPE, YARN_ARCHI
 from dsd_core.model.interface import Output, TreeRows, compute_alone
 from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
 from tests.core.gguf.tiny_models import write
-from tests.releases import ROOT, answer, node
+from tests.releases import ROOT, node
 
 ORIGINAL, TOKENS = 32, 100
 
@@ -93,18 +93,3 @@ def test_a_public_swarm_passes_both_settings_on_but_no_template_to_a_client_that
         for name in (None, re.findall(r"if you trust them, name (\S+)", caplog.text)[0]):
             monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / f"data-of-client-{bool(name)}"))
             assert asyncio.run(ask(seed, name)) == ("[tide]", 1024, 2)
-
-
-@pytest.mark.usefixtures("wheel")  # A tiny model has every tensor that the library which writes it knows.
-@pytest.mark.parametrize("released", ["187da2ea"], indirect=True)
-def test_released_peers_never_take_a_scaled_model_for_the_plain_one(released, tmp_path):
-    model = ("--model", str(write("qwen3", tmp_path / "tiny.gguf", chat=True)))
-    with (
-        node(ROOT, tmp_path / "0", *model, "--layers", "0:2", "--yarn", "4") as seed,
-        node(released, tmp_path / "1", *model, "--layers", "2:5", "--join", seed),
-    ):
-        for source, name in ((ROOT, f"{model[1]}+yarn=4"), (ROOT, model[1]), (released, model[1])):
-            with pytest.raises(AssertionError, match=r"layers|serves another model"):
-                answer(source, tmp_path / source.name, seed, "--model", name)
-        with node(ROOT, tmp_path / "2", *model, "--layers", "0:2", "--join", seed, "--yarn", "off"):
-            assert answer(released, tmp_path / "old", seed, *model)["token_ids"]

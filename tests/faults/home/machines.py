@@ -84,8 +84,12 @@ class Machine:
             "DSD_MEMORY": memory,
             "DSD_SESSIONS": "4",
             "DSD_NAME": directory.name,
-            "PYTHONPATH": f"{directory}:{ROOT}",
         }
+        self.install(ROOT)
+
+    def install(self, source):
+        """Run later commands from the checkout `source`."""
+        self.environment["PYTHONPATH"] = f"{self.directory}:{source}"
 
     def script(self, name, line):
         path = self.directory / name

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from tests.faults.nat.network import internet_or_skip
-from tests.faults.nat.programs import MODEL, ROOT, Programs
+from tests.faults.nat.programs import MODEL, Programs
 from tests.releases import QUESTION
 
 FIRST_HALF = (*MODEL, "--layers", "0:4")
@@ -53,10 +53,10 @@ def block_multicast(host):
     host.filter("udp dport 5353 drop")
 
 
-def generate(programs, host, *options, source=ROOT, user=None):
+def generate(programs, host, *options, user=None):
     """Run `dsd-client generate`, and return its token ids and the addresses of its stages."""
     arguments = ("generate", *options, "--json-lines", "--max-new-tokens", "8", QUESTION)
-    done = programs.run(host, "dsd_client", *arguments, source=source, user=user)
+    done = programs.run(host, "dsd_client", *arguments, user=user)
     assert done.returncode == 0, done.stderr
     chunks = [chunk for chunk in map(json.loads, done.stdout.splitlines()) if "route" in chunk]
     tokens = [token for chunk in chunks for token in chunk["token_ids"]]

@@ -1,8 +1,6 @@
 """Founders whose first address is not the one that their peers can dial."""
 
-import time
 
-import pytest
 
 from dsd_core.network.joining.join_token import JoinToken
 from tests.faults.home.networks import (
@@ -92,35 +90,3 @@ def test_a_node_serves_clients_on_its_lan_if_the_founder_has_no_relay(internet, 
     founder = programs.node(a, *FIRST_HALF, *EVERYWHERE, "--announce", f"{home.router.ip}:4100", "--relay", "off")
     assert programs.node(b, "--join", founder.ready["join"], *SECOND_HALF).ready["reachability"] == "untested"
     assert generate(programs, b, "--join", founder.ready["join"])[1][1] == f"{b.ip}:4100"
-
-
-@pytest.mark.rotating
-@pytest.mark.usefixtures("wheel")
-@pytest.mark.parametrize("released", ["4dd0394", "4ee3588"], indirect=True)
-def test_a_released_node_and_client_accept_a_founder_with_many_addresses(internet, programs, released):
-    lan = Link(internet)
-    a, b = lan.host("192.168.7.2/24"), lan.host("192.168.7.3/24")
-    for number, address in enumerate(("10.1.0.2/24", "10.2.0.2/24", "100.64.0.1/10", "2001:db8::1/64"), 1):
-        Link(internet).plug(a, f"eth{number}", address)
-    founder = programs.node(a, *MODEL, *SECOND_HALF, *EVERYWHERE, "--private")
-    assert addresses_in(founder.ready["join"]) == ["192.168.7.2:4100", "100.64.0.1:4100", "[2001:db8::1]:4100"]
-    assert programs.node(b, "--join", founder.ready["join"], *FIRST_HALF, *EVERYWHERE, source=released).ready
-    tokens, route = generate(programs, b, "--join", founder.ready["join"], *MODEL, source=released)
-    assert route == ["192.168.7.3:4100", "192.168.7.2:4100"]
-    assert generate(programs, b, "--join", founder.ready["join"])[0] == tokens
-
-
-@pytest.mark.rotating
-@pytest.mark.usefixtures("wheel")
-@pytest.mark.parametrize("released", ["4dd0394", "4ee3588"], indirect=True)
-def test_the_address_that_reached_a_released_founder_stays_in_use(internet, programs, released):
-    a, b, c = tailnet(internet)
-    founder = programs.node(a, *FIRST_HALF, *EVERYWHERE, source=released)
-    assert addresses_in(founder.ready["join"]) == ["192.168.1.2:4100"]
-    second = programs.node(b, "--join", "100.64.0.1", *SECOND_HALF)
-    assert "100.64.0.1:4100" in addresses_in(second.ready["join"])
-    began_at = time.monotonic()
-    tokens, _ = generate(programs, c, "--join", "100.64.0.1", user="you")
-    assert generate(programs, c, user="you")[0] == tokens
-    time.sleep(max(0.0, began_at + 12 - time.monotonic()))  # Long enough for failure detection.
-    assert "out of the swarm" not in second.log + founder.log

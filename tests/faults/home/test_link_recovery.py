@@ -3,14 +3,11 @@
 import json
 import sys
 
-import pytest
-
 from tests.core.backends.llama_cpp.heads.tiny_heads import tiny_target
 from tests.faults.home.machines import lan  # noqa: F401
 from tests.faults.home.test_links import connect
 from tests.faults.home.test_worker_link import output_of
 from tests.faults.nat.programs import wait_until
-from tests.releases import released  # noqa: F401
 
 # ruff: noqa: F811
 
@@ -28,18 +25,14 @@ FIREWALL = "table inet wall { chain input { type filter hook input priority filt
 
 
 class Pair:
-    """Two PCs with a tiny model. `old` names the one that runs the source in `released`."""
+    """Two PCs with a tiny model."""
 
-    def __init__(self, lan, folder, old=None, released=None):
+    def __init__(self, lan, folder):
         self._model = str(tiny_target("glm4moe", folder).write(folder / "tiny-F32.gguf"))
         self.first, self.last = self.machines = lan.machine("first", "0.3"), lan.machine("last", "0.3")
         for machine, layers in (self.first, "0:4"), (self.last, "4:6"):
             machine.environment |= {"DSD_LAYERS": layers, "DSD_DETERMINISTIC": "1", "OMP_NUM_THREADS": "1"}
             machine.environment |= {"HF_HUB_OFFLINE": "1", "HF_HOME": str(machine.directory / "hf")}
-        if old:
-            machine = getattr(self, old)
-            machine.environment["PYTHONPATH"] = f"{machine.directory}:{released}"
-        self._user = self.last if old == "first" else self.first
         self._expected = None
 
     def start(self):
@@ -51,13 +44,13 @@ class Pair:
 
     def late_frames(self):
         """Ask the same question again, and return how many frames of its answer have had late inputs."""
-        tokens, late_frames = json.loads(output_of(self._user, sys.executable, "-c", ASK, self._code, self._model))
+        tokens, late_frames = json.loads(output_of(self.first, sys.executable, "-c", ASK, self._code, self._model))
         self._expected = self._expected or tokens
         assert tokens == self._expected
         return late_frames
 
     def status(self):
-        return " ".join(self._user.dsd("status", "--details").stdout.split())
+        return " ".join(self.first.dsd("status", "--details").stdout.split())
 
     def link_hosts(self):
         """Return the hosts of the link's two ends, once both PCs have the same connection and no other."""
@@ -123,21 +116,3 @@ def test_the_link_moves_to_a_cable_and_back(lan, tmp_path):
     pcs.late_frames()
     wait_until(lambda: pcs.link_hosts() == [machine.host.ip for machine in pcs.machines])
     assert pcs.late_frames() > 20
-
-
-@pytest.mark.parametrize("released", ["71a823b3"], indirect=True)
-@pytest.mark.parametrize("old", ["first", "last"])
-def test_a_stage_of_0_11_links_with_ours_and_again_after_either_has_lost_the_link(lan, tmp_path, released, old):
-    pcs = Pair(lan, tmp_path, old, released).start()
-    pcs.require_link_by_second_answer()
-    assert "late inputs are on: " in pcs.status()
-    for machine in pcs.machines:
-        pcs.lose_link_silently(machine)
-        pcs.require_link_by_second_answer()
-
-
-@pytest.mark.parametrize("released", ["8752fe44"], indirect=True)
-def test_the_status_names_a_release_without_late_inputs(lan, tmp_path, released):
-    pcs = Pair(lan, tmp_path, "last", released).start()
-    assert not pcs.late_frames()
-    assert "late inputs are off: last runs an older release; run `dsd upgrade` there" in pcs.status()

@@ -1,4 +1,4 @@
-"""A founder moves to a new machine by `dsd backup` and `dsd restore`, while its only member runs 0.5.0."""
+"""A founder moves to a new machine by `dsd backup` and `dsd restore`, from a backup that the latest release has written."""
 
 # ruff: noqa: F811
 
@@ -7,6 +7,7 @@ import pytest
 from dsd_node.commands.invitations import Invitations
 from tests.faults.home.machines import MODEL, lan  # noqa: F401
 from tests.faults.nat.programs import wait_until
+from tests.releases import RELEASES, ROOT
 
 pytestmark = pytest.mark.faults("home")
 
@@ -24,14 +25,15 @@ def invite(founder, name, *, may_serve=False):
 
 
 @pytest.mark.usefixtures("wheel")
-@pytest.mark.parametrize("released", ["60bcc9ec"], indirect=True)
+@pytest.mark.parametrize("released", RELEASES[-1:], indirect=True)
 def test_a_founder_is_restored_at_a_new_address_from_a_backup_of_its_first_minute(lan, released):
     north, east, new, visitor = (lan.machine(name, memory="1") for name in ("north", "east", "new", "visitor"))
-    east.environment["PYTHONPATH"] = f"{east.directory}:{released}"
     lost = north.up(MODEL, "--drafter=none")
     lost.wait_for("^serving: ")
     assert lost.output.count("`dsd backup`") == 1
+    north.install(released)
     run(north, "backup", file := str(north.directory / "club.json"))
+    north.install(ROOT)
     member = east.up("--join", invite(north, "east", may_serve=True), "--drafter=none")
     member.wait_for("^serving: ")
     codes = {name: invite(north, name) for name in ("ann", "bob")}
@@ -51,7 +53,7 @@ def test_a_founder_is_restored_at_a_new_address_from_a_backup_of_its_first_minut
     wait_until(lambda: lists[0].read_text() == lists[1].read_text())
     assert f"the swarm serves {MODEL}" in run(new, "use", MODEL)
 
-    visitor.program[-1], visitor.environment["PYTHONPATH"] = "dsd_client", f"{visitor.directory}:{released}"
+    visitor.program[-1] = "dsd_client"
     ask = ("generate", "Hello", "--max-new-tokens", "2", "--join")
     run(visitor, *ask, invite(new, "cy"))
     for name, code in codes.items():

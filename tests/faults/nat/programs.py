@@ -33,21 +33,20 @@ def wait_until(holds, seconds=SECONDS):
 class Program:
     """A process that prints lines of JSON. Its data and its log outlive a `restart`."""
 
-    def __init__(self, host, directory, arguments, source):
+    def __init__(self, host, directory, arguments):
         self.host = host
         self._directory = directory
         self._arguments = arguments
-        self._source = source
         self._cleanup = ExitStack()
         directory.mkdir(exist_ok=True)
         self.restart()
 
     def restart(self):
         command = [sys.executable, "-P", str(Path(__file__).with_name("enter.py")), self.host.namespace, *self._arguments]
-        environment = os.environ | {"XDG_DATA_HOME": str(self._directory), "PYTHONPATH": str(self._source)}
+        environment = os.environ | {"XDG_DATA_HOME": str(self._directory), "PYTHONPATH": str(ROOT)}
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         with open(self._directory / "log", "a") as log:
-            running = spawn(command, stop=KILL, cwd=self._source, env=environment, stderr=log, text=True, **pipes)
+            running = spawn(command, stop=KILL, cwd=ROOT, env=environment, stderr=log, text=True, **pipes)
             self.process = self._cleanup.enter_context(running)
         self._lines = queue.Queue()
         self._reader = threading.Thread(target=self._read, args=(self.process.stdout, self._lines))
@@ -111,17 +110,17 @@ class Programs:
         self._directory = directory
         self._started = []
 
-    def start(self, host, *arguments, source=ROOT, user=None):
-        """Run a module of the release in `source`. Programs of the same `user` share their data directory."""
+    def start(self, host, *arguments, user=None):
+        """Run a module of DSD. Programs of the same `user` share their data directory."""
         directory = self._directory / (user or f"{len(self._started)}-{arguments[0]}")
-        self._started.append(Program(host, directory, arguments, source))
+        self._started.append(Program(host, directory, arguments))
         return self._started[-1]
 
-    def relay(self, host, *options, source=ROOT):
-        return self.start(host, "dsd_node", "relay", "--json", *options, source=source)
+    def relay(self, host, *options):
+        return self.start(host, "dsd_node", "relay", "--json", *options)
 
-    def node(self, host, *options, source=ROOT):
-        return self.start(host, "dsd_node", "start", "--json", *options, source=source)
+    def node(self, host, *options):
+        return self.start(host, "dsd_node", "start", "--json", *options)
 
     def client(self, host, join, timeout=60):
         return self.start(host, "tests.faults.nat.requester", join, str(timeout))

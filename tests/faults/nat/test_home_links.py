@@ -9,7 +9,7 @@ import pytest
 
 from dsd_node.uplink.striped_link import CONNECTIONS
 from testbed.emulation.internet import HOME_UPLINK, Internet, Nat, unavailable
-from tests.faults.nat.programs import MODEL, ROOT, Program, Programs, wait_until
+from tests.faults.nat.programs import MODEL, Program, Programs, wait_until
 
 LONG_PROMPT = [5 + index % 300 for index in range(1000)]
 """It makes 1 MB of hidden states."""
@@ -34,11 +34,11 @@ class Homes:
     """The undisturbed completion of the long prompt."""
 
 
-def start_stages(internet, programs, first=ROOT, last=ROOT):
+def start_stages(internet, programs):
     hosts = internet.host(), internet.host()
-    seed = programs.node(hosts[1], "--listen", f"{hosts[1].ip}:{PORT}", *UNCOMPRESSED, "--layers", "4:8", source=last)
+    seed = programs.node(hosts[1], "--listen", f"{hosts[1].ip}:{PORT}", *UNCOMPRESSED, "--layers", "4:8")
     joining = ("--listen", f"{hosts[0].ip}:{PORT}", "--join", seed.ready["join"])
-    stage = programs.node(hosts[0], *joining, *UNCOMPRESSED, "--layers", "0:4", source=first)
+    stage = programs.node(hosts[0], *joining, *UNCOMPRESSED, "--layers", "0:4")
     assert stage.ready
     return stage, seed
 
@@ -125,12 +125,3 @@ def test_pieces_pass_a_relay_and_its_bandwidth_limit(running_homes, internet, pr
         result = client.complete(TOKENS, LONG_PROMPT)
         assert (result["tokens"], result["reroutes"]) == (running_homes.expected, 0)
     wait_until(lambda: len(busy_ports(first, relay.host.ip, 50_000)) >= CONNECTIONS, 5)
-
-
-@pytest.mark.parametrize("released", ["5111c3e3"], indirect=True)
-@pytest.mark.parametrize("old", ["first", "last"])
-def test_a_released_stage_gets_and_sends_whole_frames(running_homes, internet, programs, released, old):
-    first, last = start_stages(internet, programs, **{old: released})
-    result = programs.client(internet.host(), last.ready["join"]).complete(TOKENS, LONG_PROMPT)
-    assert (result["tokens"], result["reroutes"]) == (running_homes.expected, 0)
-    assert busy_ports(first, last.host.ip, 1_000_000)

@@ -12,14 +12,13 @@ import pytest
 from dsd_core.network.punching.history import FIRST_RETRY_SECONDS
 from dsd_node.uplink.striped_link import CONNECTIONS
 from testbed.emulation.internet import Nat
-from tests.faults.nat.programs import MODEL, ROOT, Program, wait_until
+from tests.faults.nat.programs import MODEL, Program, wait_until
 
 LONG_PROMPT = [5 + index % 300 for index in range(2000)]
 HIDDEN_STATE_BYTES = len(LONG_PROMPT) * 256 * 4
 MAX_GOSSIP_BYTES = 300_000
 """A bound on what the relays of an idle swarm send in 5 s."""
 TOKENS = 100
-BEFORE_PUNCHING = "5111c3e3"
 
 
 @pytest.fixture
@@ -68,16 +67,14 @@ class Pipeline:
         return programs.run(self.client.host, "dsd_client", "status", "--join", self.relays[0].ready["join"], *options).stdout
 
 
-def start_pipeline(internet, programs, last_nat=Nat.PORT_PRESERVING, relays=1, relay_options=(), sources=None):
-    """Start the programs, from today's code unless `sources` has another for "relay", "first" or "last"."""
-    source = dict.fromkeys(("relay", "first", "last"), ROOT) | (sources or {})
-    started = [programs.relay(internet.host(), *relay_options, source=source["relay"])]
+def start_pipeline(internet, programs, last_nat=Nat.PORT_PRESERVING, relays=1, relay_options=()):
+    started = [programs.relay(internet.host(), *relay_options)]
     token = started[0].ready["join"]
     started += [programs.relay(internet.host(), *relay_options, "--join", token) for _ in range(relays - 1)]
     assert started[-1].ready
     join = ("--join", token, *MODEL, "--no-port-mapping", "--activations", "fp32")
-    first = programs.node(internet.host(nat=Nat.PORT_PRESERVING), *join, "--layers", "0:4", source=source["first"])
-    last = programs.node(internet.host(nat=last_nat), *join, "--layers", "4:8", source=source["last"])
+    first = programs.node(internet.host(nat=Nat.PORT_PRESERVING), *join, "--layers", "0:4")
+    last = programs.node(internet.host(nat=last_nat), *join, "--layers", "4:8")
     assert first.ready["reachability"] == last.ready["reachability"] == "relayed"
     return Pipeline(started, first, last, programs.client(internet.host(nat=Nat.PORT_PRESERVING), token))
 
@@ -175,14 +172,3 @@ def test_a_relays_limit_spares_the_stage_on_its_own_machine(internet, programs):
     assert client.complete(2, LONG_PROMPT)["reroutes"] == 0
     status = programs.run(client.host, "dsd_client", "status", "--join", token, "--json")
     assert json.loads(status.stdout)["saturated_relays"] == [], "at that limit, the hidden states would take half a minute"
-
-
-@pytest.mark.parametrize("released", [BEFORE_PUNCHING], indirect=True)
-@pytest.mark.parametrize("older", ["relay", "first", "last"])
-def test_with_an_older_relay_or_stage_the_hidden_states_stay_relayed(internet, programs, released, older):
-    pipeline = start_pipeline(internet, programs, sources={older: released})
-    expected = pipeline.client.complete(8)["tokens"]
-    assert pipeline.relayed_shares()[0] > 1
-    assert pipeline.client.complete(8)["tokens"] == expected
-    assert connections(pipeline.first, pipeline.last) == []
-    assert not any("Traceback" in program.log for program in (*pipeline.relays, pipeline.first, pipeline.last))

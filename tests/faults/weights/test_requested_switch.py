@@ -1,4 +1,4 @@
-"""Switches that a gateway's requests cause among nodes in this process: failures, newcomers and earlier releases."""
+"""Switches that a gateway's requests cause among nodes in this process: failures and newcomers."""
 
 import asyncio
 import shutil
@@ -6,7 +6,6 @@ import time
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import httpx
-import pytest
 
 from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
@@ -20,7 +19,6 @@ from dsd_core.gguf.local_file import LocalFile
 from dsd_core.network.http_server import listen
 from dsd_core.tasks import in_background
 from dsd_node.switching.requests import Step, allow_auto_switch
-from tests import releases
 from tests.client.gateway.scripted import events_in
 from tests.conftest import eventually
 from tests.core.gguf.tiny_models import write
@@ -129,19 +127,6 @@ async def test_without_the_founder_no_stored_model_is_listed_and_a_request_for_o
                     await asyncio.sleep(ROUND_SECONDS)
             assert refusal[0] == 404
             assert "created the swarm is off" in refusal[1]["message"]
-
-
-@pytest.mark.parametrize("released", ["5111c3e3"], indirect=True)
-async def test_with_a_released_node_which_would_download_no_request_switches(started, released, tmp_path):
-    async with started(OTHER, others=()) as swarm, AsyncExitStack() as cleanup:
-        assert (await swarm.use(SMALL)).step == Step.DONE
-        async with gateway_of(swarm) as http:
-            await until_listed(http, {SMALL: "loaded", OTHER: "unloaded"})
-            await asyncio.to_thread(cleanup.enter_context, releases.node(released, tmp_path / "old", "--join", swarm.token))
-            await asyncio.sleep(5 * ROUND_SECONDS)
-            await until_listed(http, {SMALL: "loaded"})
-            status, error = await answering(http, OTHER)
-            assert (status, "runs an earlier release" in error["message"]) == (404, True)
 
 
 async def test_a_copy_of_the_served_file_is_accepted_and_an_edit_that_the_fingerprint_misses_is_not(started, tmp_path):

@@ -4,14 +4,10 @@ import asyncio
 import shutil
 import threading
 import time
-from contextlib import AsyncExitStack
 from dataclasses import replace
 from unittest.mock import Mock
 
-import pytest
-
 from dsd_client import Client
-from dsd_core.address import Address
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import ModelNotFound, OutOfCapacity, StorageFull
@@ -25,10 +21,9 @@ from dsd_node.membership.gossip import Gossiper
 from dsd_node.placement.serving_plan import plan_serving
 from dsd_node.switching import order_book
 from dsd_node.switching.requests import Step, submit
-from tests import releases
 from tests.conftest import eventually
-from tests.node.placement.test_newcomers import ROUND_SECONDS, Nodes, stopped
-from tests.node.switching.swarm import LARGE, MEMORY, PROMPT, SIZING, SMALL, Swarm, started
+from tests.node.placement.test_newcomers import ROUND_SECONDS
+from tests.node.switching.swarm import LARGE, MEMORY, PROMPT, SIZING, SMALL, started
 
 __all__ = ["started"]
 
@@ -189,44 +184,3 @@ async def test_a_replayed_or_forged_order_changes_nothing_even_after_a_restart(s
             laptop = next(each.record for each in guest.records if each.record.machine.name == "laptop")
             assert (laptop.holding.model, laptop.switch) == (other, SwitchInfo())
         assert swarm.loads("laptop") == [SMALL, other, other]
-
-
-@pytest.mark.usefixtures("wheel")  # The released node must give the same tokens.
-@pytest.mark.parametrize("released", ["4ee3588"], indirect=True)
-async def test_a_node_older_than_switches_keeps_serving_and_passes_the_order_on(started, released, tmp_path):
-    source, other = released, "dsd-embedded-drafter:Q8_0"
-    async with started() as swarm, AsyncExitStack() as cleanup:
-        before = await swarm.answer(SMALL)
-        address = await asyncio.to_thread(cleanup.enter_context, releases.node(source, tmp_path / "old", "--join", swarm.token))
-        await asyncio.sleep(5 * ROUND_SECONDS)
-        assert f"; not on {address} " in (await swarm.use(other)).detail
-        assert await swarm.answer(SMALL) == before  # Only the released node has it now.
-        secret = JoinToken.decode(swarm.token)
-        through_it = replace(secret, seeds=((Address.parse(address), Identity.load_or_create(tmp_path / "old").peer_id),))
-        assert (await swarm.start("newcomer", join=[through_it.encode()]))["model"] == other
-
-
-@pytest.mark.parametrize("released", ["0d49802"], indirect=True)
-async def test_a_released_node_follows_the_order_of_today_s_founder(started, released, tmp_path):
-    other = "dsd-embedded-drafter:Q8_0"
-    async with started(others=()) as swarm, AsyncExitStack() as cleanup:
-        await asyncio.to_thread(cleanup.enter_context, releases.node(released, tmp_path / "old", "--join", swarm.token))
-        await asyncio.sleep(5 * ROUND_SECONDS)
-        assert (await swarm.use(other)).detail == f"the swarm serves {other}"
-        await swarm.stop("desktop")
-        swarm.token = (tmp_path / "old" / "swarm.token").read_text().partition("\n")[0]
-        assert await swarm.answer(other)
-
-
-@pytest.mark.parametrize("released", ["0d49802"], indirect=True)
-async def test_today_s_node_follows_the_order_of_a_released_founder(released, tmp_path, capsys):
-    other, swarm = "dsd-embedded-drafter:Q8_0", Swarm(Nodes(lambda: capsys.readouterr().out), tmp_path)
-    async with stopped(swarm.nodes), AsyncExitStack() as cleanup:
-        founder = releases.node(released, tmp_path / "desktop", "--private", "--model", SMALL)
-        await asyncio.to_thread(cleanup.enter_context, founder)
-        await eventually((tmp_path / "desktop" / "swarm.token").exists)
-        swarm.token = (tmp_path / "desktop" / "swarm.token").read_text().partition("\n")[0]
-        await swarm.start("laptop")
-        await asyncio.sleep(5 * ROUND_SECONDS)
-        assert (await swarm.use(other)).detail == f"the swarm serves {other}"
-        assert swarm.loads("laptop") == [SMALL, other]

@@ -54,8 +54,8 @@ def complaints(*machines):
     return [line for machine in machines for line in machine.log.splitlines() if "[info]" not in line]
 
 
-async def generate(home, token, *options, enter=(), **source):
-    async with run(home, *enter, *GENERATE, "--join", token, *options, "Hello there", **source) as client:
+async def generate(home, token, *options, enter=()):
+    async with run(home, *enter, *GENERATE, "--join", token, *options, "Hello there") as client:
         return await client.result()
 
 
@@ -73,26 +73,6 @@ async def test_a_joiner_and_a_client_need_only_the_token(files, expected, tmp_pa
     assert complaints(joiner) == []
     async with run(tmp_path / "joiner", *node_command("--model", NAME, "--layers", "4:6")) as alone:
         assert (await alone.result())["layers"] == [4, 6]
-
-
-@pytest.mark.usefixtures("wheel")
-@pytest.mark.parametrize("released", ["4ee3588"], indirect=True)
-async def test_an_older_node_serves_in_a_swarm_that_shares_weights(released, tmp_path, tmp_path_factory):
-    files = write_files(tmp_path_factory.mktemp("files"))  # The wheel may refuse a tiny model that llama.cpp 1.0 has written.
-    expected = await local_completion(files, tmp_path / "local")
-    founder_home, old_home = (shutil.copytree(files, tmp_path / name) for name in ("founder", "old"))
-    async with AsyncExitStack() as stack:
-
-        async def start(home, *options, **source):
-            node = await stack.enter_async_context(run(home, *node_command(*options), **source))
-            return node, (await node.result())["join"]
-
-        founder, token = await start(founder_home, "--private", "--model", NAME, "--layers", "0:2")
-        old, old_token = await start(old_home, "--join", token, "--layers", "2:4", source=released)
-        joiner, _ = await start(tmp_path / "joiner", "--join", old_token, "--layers", "4:6")
-        assert (await generate(tmp_path / "client", old_token))["text"] == expected
-        assert (await generate(shutil.copytree(files, tmp_path / "old client"), token, source=released))["text"] == expected
-        assert complaints(founder, old, joiner) == []
 
 
 async def test_weights_pass_through_a_relay(files, expected, tmp_path):

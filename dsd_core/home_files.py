@@ -21,7 +21,7 @@ from dsd_core.network.access.owner_key import owner_key
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.private_json import MAX_FILE_BYTES, read_json
 from dsd_core.network.seeds import Seeds
-from dsd_core.written_text import describe_fault
+from dsd_core.written_text import SAVE_AS_UTF_8, NotText, decode, describe_fault
 
 SETUP_VERSION = 1
 """The format of setup.json. A file without a version has format 1."""
@@ -137,7 +137,9 @@ class HomeFiles:
         if content is None:
             return None
         try:
-            return _parse_setup(content)
+            return _parse_setup(decode(content))
+        except NotText as error:
+            raise UsageError(f"{self.setup_file} cannot be read: {error}", SAVE_AS_UTF_8) from None
         except ValueError as error:
             raise UsageError(
                 f"{self.setup_file} is damaged: {error}", f"repair it, or move it away and {HOW_TO_START}"
@@ -186,10 +188,10 @@ def _dialled(listen: Address) -> Address:
     return Address("127.0.0.1", listen.port) if listen.is_unspecified else listen
 
 
-def _parse_setup(content: bytes) -> Setup:
+def _parse_setup(text: str) -> Setup:
     """Raise ValueError with the key and the reason. No value is quoted, since it may be a secret."""
     try:
-        stored = json.loads(content)
+        stored = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise ValueError(describe_fault(error)) from None
     if not isinstance(stored, dict):

@@ -1,31 +1,43 @@
-"""Read text files in the encodings that editors and shells produce: UTF-8 or UTF-16, with or without a BOM."""
+"""Turns a file that a person has saved, or stdin, into text. Every reader of such a file calls `decode`."""
 
 import json
-from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from pathlib import Path
 
+SAVE_AS_UTF_8 = "save it as UTF-8"
+ENCODINGS = ("utf_8", "utf_16", "utf_32")
+"""The last two need a BOM. Code pages are left out: nothing tells them apart, and a wrong guess garbles a text unnoticed."""
+ENCODINGS_WITHOUT_BOM = ("utf_16_le", "utf_16_be", "utf_32_le", "utf_32_be")
+"""Almost any bytes decode as these. So they are offered only if there is a zero byte, as in each of their line ends."""
 
-def detect_encoding(beginning: bytes) -> str:
-    """Detect a file's encoding from its first bytes. A zero among the first two indicates UTF-16 without a BOM."""
-    if beginning.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
-        return "utf-16"
-    if beginning[1:2] == b"\0":
-        return "utf-16-le"
-    return "utf-16-be" if beginning[:1] == b"\0" else "utf-8-sig"
+
+class NotText(ValueError):
+    """Bytes are in no Unicode encoding. The message says why, and its remedy is SAVE_AS_UTF_8."""
+
+
+def decode(content: bytes, *code_pages: str) -> str:
+    """Return the text of UTF-8, UTF-16 or UTF-32, or of one of `code_pages`, without a BOM and with LF. Raises NotText."""
+    from charset_normalizer import from_bytes  # Importing it would slow down every command's start.
+
+    encodings = ENCODINGS + (ENCODINGS_WITHOUT_BOM if b"\0" in content else code_pages)
+    matches = from_bytes(content, cp_isolation=list(encodings), preemptive_behaviour=False)
+    # `best()` would read "Hi" in the wrong byte order, as two Chinese characters.
+    match = min(matches, key=lambda each: (each.chaos, len(each.output())), default=None)
+    if match is None or "\0" in (text := str(match)):
+        raise NotText(_why_not_text(content))
+    return text.lstrip("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
 
 
 def read_text(path: Path) -> str:
-    """Read a UTF-8 or UTF-16 file. Raise OSError if it is unreadable, or UnicodeDecodeError if it is not text."""
-    content = path.read_bytes()
-    return content.decode(detect_encoding(content))
+    """Return a file's text, as `decode` does. Raises OSError or NotText."""
+    return decode(path.read_bytes())
 
 
-def normalise_text(content: bytes) -> bytes:
-    """Return a file's content in UTF-8, without a BOM, CRLF or final newlines. Bytes that are not UTF-8 stay, as in paths."""
-    encoding = detect_encoding(content)
-    if encoding.startswith("utf-16"):
-        content = content.decode(encoding, errors="replace").encode()
-    return content.removeprefix(BOM_UTF8).replace(b"\r\n", b"\n").rstrip(b"\n")
+def _why_not_text(content: bytes) -> str:
+    try:
+        content.partition(b"\0")[0].decode()
+    except UnicodeDecodeError as error:
+        return describe_fault(error)
+    return "it has binary data, or text in two encodings"
 
 
 def describe_fault(error: Exception) -> str:

@@ -10,6 +10,7 @@ from itertools import accumulate, chain, combinations, islice, pairwise
 from typing import Any
 
 from dsd_core.pasted_text import without_invisible
+from dsd_core.written_text import decode
 
 MAX_PARSED_BYTES = 4 << 20
 """Bounds the search to about a second. A backup of 2 kB gets 2,000 readings."""
@@ -50,8 +51,5 @@ def readings(content: bytes, first_key: str) -> Iterator[Any]:
 def _text(content: bytes) -> str:
     if re.search(rb"=\r?\n", content):  # the source of an e-mail
         content = quopri.decodestring(content)
-    try:
-        text = content.decode(json.detect_encoding(content))
-    except UnicodeDecodeError:
-        text = content.decode("cp1252", "replace")
-    return without_invisible(text).translate(_TYPOGRAPHY)
+    # The JSON is ASCII, so a wrong guess of the code page can garble only the text around it.
+    return without_invisible(decode(content, "cp1252")).translate(_TYPOGRAPHY)

@@ -13,7 +13,7 @@ from typing import Any
 
 from dsd_core.errors import UsageError
 from dsd_core.toy_model.word_problems import DataSplit, draw, final_number, is_correct
-from dsd_core.written_text import detect_encoding
+from dsd_core.written_text import SAVE_AS_UTF_8, NotText, read_text
 
 _BETWEEN_THOUSANDS = re.compile(r"(?<=\d),(?=\d{3})")
 
@@ -93,13 +93,13 @@ def read_prompts(path: Path, limit: int | None = None) -> list[str]:
 def read_records(path: Path, limit: int | None = None) -> list[tuple[str, Any]]:
     """Load the first `limit` (prompt, parsed line) pairs of a JSON Lines file. Raises UsageError for an unusable file."""
     try:
-        with path.open("rb") as file:
-            encoding = detect_encoding(file.read(2))
-        with path.open(encoding=encoding) as lines:
-            filled = ((number, line) for number, line in enumerate(lines, 1) if line.strip()[:1] not in ("", "#"))
-            records = [_record(line, f"{path}, line {number}") for number, line in islice(filled, limit)]
-    except (OSError, UnicodeError) as error:
+        lines = read_text(path).split("\n")
+    except NotText as error:
+        raise UsageError(f"{path} cannot be read: {error}", SAVE_AS_UTF_8) from None
+    except OSError as error:
         raise UsageError(f"{path} cannot be read ({error})", "name a file of JSON lines") from None
+    filled = ((number, line) for number, line in enumerate(lines, 1) if line.strip()[:1] not in ("", "#"))
+    records = [_record(line, f"{path}, line {number}") for number, line in islice(filled, limit)]
     if not records:
         raise UsageError(f"{path} has no prompts", "write one per line, as JSON")
     return records

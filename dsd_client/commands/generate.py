@@ -15,6 +15,7 @@ from dsd_client.terminal import colors
 from dsd_client.terminal.prefill_line import PrefillLine
 from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import DsdError, UsageError
+from dsd_core.written_text import SAVE_AS_UTF_8, NotText, read_text
 
 
 async def generate(
@@ -51,7 +52,9 @@ async def generate(
 def read_schema(file: Path) -> Mapping[str, Any]:
     """Read a JSON schema from a file. Raises UsageError if it is unreadable or not a JSON object."""
     try:
-        schema = json.loads(file.read_bytes())
+        schema = json.loads(read_text(file))
+    except NotText as error:
+        raise UsageError(f"the schema {file} cannot be read: {error}", SAVE_AS_UTF_8) from None
     except (OSError, ValueError, RecursionError) as error:
         raise UsageError(f"the schema {file} cannot be read ({_describe(error)})", "check the path and the file") from None
     if not isinstance(schema, Mapping):

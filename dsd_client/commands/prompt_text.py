@@ -7,14 +7,14 @@ import stat
 import sys
 import time
 from collections.abc import Iterator
-from itertools import chain
-from typing import Any
+from io import BufferedIOBase
+from typing import Any, cast
 
 import click
 
 from dsd_core.cli.standard_streams import STDIN
 from dsd_core.errors import UsageError
-from dsd_core.written_text import detect_encoding
+from dsd_core.written_text import SAVE_AS_UTF_8, NotText, decode
 
 PIPE_SECONDS, SOCKET_SECONDS = 60.0, 2.0
 """Seconds to wait for stdin, if it is a pipe or a socket, when a prompt argument is also given.
@@ -22,6 +22,7 @@ PIPE_SECONDS, SOCKET_SECONDS = 60.0, 2.0
 A shell pipeline eventually delivers data or closes. A descriptor left open by a remote shell or another program may do neither.
 """
 POLL_SECONDS = 0.02
+_NEVER_IN_UTF_8 = re.compile(rb"[\0\xfe\xff]")
 _OPTION = re.compile(r"--?[A-Za-z][\w-]*(=.*)?", re.DOTALL)
 
 
@@ -45,9 +46,9 @@ class PromptCommand(click.Command):
 def prompt_text(argument: str | None) -> str:
     """Return the piped text followed by the argument, with CRLF converted to LF, or "" if there is neither."""
     if argument in (None, "-"):
-        parts = ["" if sys.stdin.isatty() else _piped_text()]
+        parts = ["" if sys.stdin.isatty() else _decoded(sys.stdin.buffer.read())]
     else:
-        parts = [_piped_text() if _has_piped_input() else "", argument or ""]
+        parts = [_decoded(sys.stdin.buffer.read()) if _has_piped_input() else "", argument or ""]
     return "\n".join(part for part in parts if part).replace("\r\n", "\n")
 
 
@@ -61,40 +62,34 @@ def is_typed() -> bool:
 
 
 def piped_lines() -> Iterator[str]:
-    """Yield the lines of stdin, decoded as by `prompt_text`. Except in UTF-16, each is yielded as soon as it has arrived."""
-    stream = sys.stdin.buffer
-    first = stream.read(2)
-    encoding = detect_encoding(first)
-    if encoding != "utf-8-sig":
-        first += stream.read()  # In UTF-16 the byte of a line feed is also part of other characters.
-    elif not first.endswith(b"\n"):
-        first += stream.readline()
-    for content in chain([first], stream):
-        yield from re.split(r"\r\n?|\n", _decoded(content, encoding))
+    """Yield the lines of stdin, those in UTF-8 as they arrive. A line in a code page has surrogates, which the chat refuses.
+
+    Other input is read to its end, since in UTF-16 and UTF-32 the byte of a line feed is also part of other characters.
+    """
+    stream = cast(BufferedIOBase, sys.stdin.buffer)
+    pending = bytearray()
+    while chunk := stream.read1():
+        if _NEVER_IN_UTF_8.search(chunk):
+            yield from _decoded(bytes(pending) + chunk + stream.read()).split("\n")
+            return
+        pending += chunk
+        if b"\n" in chunk:
+            complete, _, pending = pending.rpartition(b"\n")
+            yield from _utf_8_lines(complete + b"\n")
+    yield from _utf_8_lines(pending)
 
 
-def _piped_text() -> str:
-    content = sys.stdin.buffer.read()
-    return _decoded(content, detect_encoding(content))
+def _utf_8_lines(content: bytearray) -> list[str]:
+    return [line.decode("utf-8-sig", "surrogateescape") for line in content.splitlines()]
 
 
-def _decoded(content: bytes, encoding: str) -> str:
+def _decoded(content: bytes) -> str:
     """Decode stdin's bytes and strip the final line break, which the shell adds. Raises UsageError if they are no text."""
     try:
-        text = content.decode(_byte_encoding(content) if encoding == "utf-8-sig" else encoding, "surrogateescape")
-    except UnicodeDecodeError:
-        raise UsageError("stdin is not valid text", "send UTF-8") from None
-    return text.removeprefix("\ufeff").removesuffix("\n").removesuffix("\r")
-
-
-def _byte_encoding(content: bytes) -> str:
-    """Return the encoding of piped text that is not UTF-16. cmd's own commands, such as echo, write the OEM code page."""
-    if sys.platform == "win32":
-        try:
-            content.decode(sys.stdin.encoding)
-        except UnicodeDecodeError:
-            return "oem"
-    return sys.stdin.encoding
+        return decode(content).removesuffix("\n")
+    except NotText as error:
+        in_cmd = ["run `chcp 65001` first, in cmd"] if sys.platform == "win32" else []
+        raise UsageError(f"stdin cannot be read: {error}", SAVE_AS_UTF_8, *in_cmd) from None
 
 
 def _has_piped_input() -> bool:

@@ -1,6 +1,5 @@
 """A chat template that replaces a model's own. It may come from a peer, so it is always rendered within limits."""
 
-import re
 import weakref
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -13,7 +12,7 @@ from dsd_core.chat.template import apply_template
 from dsd_core.chat.template_file import template_in
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.model_settings import MAX_TEMPLATE_BYTES, read_template
-from dsd_core.written_text import describe_fault, detect_encoding
+from dsd_core.written_text import SAVE_AS_UTF_8, NotText, decode
 
 AnyTokenizer = TypeVar("AnyTokenizer")
 QUESTION = "When is high tide?"
@@ -33,10 +32,10 @@ def read_template_file(path: Path) -> bytes:
     if len(stored) > MAX_FILE_BYTES:
         raise too_long
     try:
-        text = template_in(re.sub("\r\n?", "\n", stored.decode(detect_encoding(stored))))
+        text = template_in(decode(stored))
         content = text.encode()
-    except UnicodeDecodeError as error:
-        raise UsageError(f"{path} cannot be used: {describe_fault(error)}", "name a Jinja file in UTF-8") from None
+    except NotText as error:
+        raise UsageError(f"{path} cannot be used: {error}", SAVE_AS_UTF_8) from None
     except ValueError as error:
         raise UsageError(f"{path} cannot be used: {error}", "save the template alone, and name that file") from None
     if len(content) > MAX_TEMPLATE_BYTES:

@@ -15,7 +15,7 @@ import click
 
 from dsd_core.cli.option_types import STRIPPED_STRING
 from dsd_core.errors import DsdError, ErrorText, UsageError, flags_in, without_codes
-from dsd_core.written_text import describe_fault, read_text
+from dsd_core.written_text import SAVE_AS_UTF_8, NotText, read_text
 
 TABLES = ("client", "node")
 """Tables of the settings file, one for each program."""
@@ -159,8 +159,8 @@ def read_table(path: Path, wanted: str) -> dict[str, Any]:
         content = tomllib.loads(read_text(path))
     except FileNotFoundError:
         return {}
-    except UnicodeDecodeError as error:
-        raise UsageError(f"{path} cannot be read: {describe_fault(error)}", "save it as UTF-8") from None
+    except NotText as error:
+        raise UsageError(f"{path} cannot be read: {error}", SAVE_AS_UTF_8) from None
     except (OSError, tomllib.TOMLDecodeError) as error:
         raise UsageError(f"{path} cannot be read: {error}", "repair it, or move it away") from None
     for name in content:

@@ -6,7 +6,7 @@ from functools import lru_cache
 from typing import Any
 
 from dsd_core.errors import ModelNotFound, UnsupportedModel
-from dsd_core.hub.repository import CONFIG, INDEX, SINGLE_FILE, Repository, read_json
+from dsd_core.hub.repository import CONFIG, INDEX, SINGLE_FILE, Repository, read_json, text_of
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +86,7 @@ def has_optional(repository: Repository, file: str) -> bool:
 
 
 def read_templates(repository: Repository, *, has_processor: bool = False) -> dict[str, str]:
-    """Return the chat templates by their names in TEMPLATE_FILES. Raises InvalidWeights for a file that is not JSON.
+    """Return the chat templates by their names in TEMPLATE_FILES. Raises InvalidWeights for one that is not JSON or text.
 
     A .jinja file precedes the JSON files, of which the processor's comes first only in a model that `has_processor`.
     """
@@ -101,5 +101,5 @@ def read_templates(repository: Repository, *, has_processor: bool = False) -> di
     templates: dict[str, Any] = stored if isinstance(stored, dict) else {"default": stored}
     for name, file in TEMPLATE_FILES.items():
         if (name == "default" or has_optional(repository, file)) and (path := repository.fetch(file)):
-            templates[name] = path.read_text("utf-8", errors="replace")
+            templates[name] = text_of(repository, file, path)
     return {name: templates[name] for name in TEMPLATE_FILES if templates.get(name) and isinstance(templates[name], str)}

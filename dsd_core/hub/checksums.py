@@ -13,7 +13,7 @@ from huggingface_hub import constants
 from dsd_core.errors import InvalidWeights
 from dsd_core.hub.file_stamp import STAMP_RESOLUTION_SECONDS, file_stamp
 from dsd_core.hub.repair import how_to_repair
-from dsd_core.written_text import detect_encoding
+from dsd_core.written_text import SAVE_AS_UTF_8, NotText, read_text
 
 CHECKSUMS = "SHA256SUMS"
 MIN_REMEMBERED_BYTES = 64 << 20
@@ -36,13 +36,15 @@ def listed_checksum(directory: Path, file: str) -> str | None:
     """
     sums = directory / CHECKSUMS
     try:
-        content = sums.read_bytes()
+        text = read_text(sums)
     except FileNotFoundError:
         return None
+    except NotText as error:
+        raise InvalidWeights(f"{sums} cannot be read: {error}", SAVE_AS_UTF_8, "delete it") from None
     except OSError as error:
         raise InvalidWeights(f"{sums} cannot be read", "regenerate or delete it") from error
     path = os.path.realpath(directory / file)
-    found = {checksum for name, checksum in _lines(content) if os.path.realpath(directory / name) == path}
+    found = {checksum for name, checksum in _lines(text) if os.path.realpath(directory / name) == path}
     if len(found) > 1:
         raise InvalidWeights(f"{sums} has lines for {file} that differ", "regenerate or delete it")
     if not found:
@@ -50,13 +52,11 @@ def listed_checksum(directory: Path, file: str) -> str | None:
     return found.pop()
 
 
-def _lines(content: bytes) -> Iterator[tuple[str, str]]:
+def _lines(text: str) -> Iterator[tuple[str, str]]:
     """Yield (file name or path, hex SHA-256) for each entry of a SHA256SUMS file."""
-    encoding = detect_encoding(content)
-    text = content.decode(encoding, "surrogateescape" if encoding == "utf-8-sig" else "replace")  # file names may be any bytes
     for line in text.split("\n"):
-        match = _TAGGED_LINE.fullmatch(line.removesuffix("\r")) or _LINE.fullmatch(line.removesuffix("\r"))
-        if match is None or "\0" in line:  # a comment, or an invalid file name
+        match = _TAGGED_LINE.fullmatch(line) or _LINE.fullmatch(line)
+        if match is None:  # a comment
             continue
         name = match["name"]
         if match["escaped"]:

@@ -6,6 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from dsd_core.written_text import NotText, decode
+
 MAX_SETTINGS_BYTES = 1 << 20
 
 
@@ -23,13 +25,10 @@ def files_matching(folder: Path, pattern: str) -> list[Path]:
 
 
 def read_text(path: Path) -> str:
-    """Return a file's text, or "". It may be in UTF-16, as PowerShell writes it."""
-    try:
-        with path.open("rb") as file:
-            content = file.read(MAX_SETTINGS_BYTES)
-    except OSError:
-        return ""
-    return content.decode(json.detect_encoding(content), errors="replace")
+    """Return a file's text, or "" if it is unreadable or no text."""
+    with suppress(OSError, NotText), path.open("rb") as file:
+        return decode(file.read(MAX_SETTINGS_BYTES))
+    return ""
 
 
 def read_json(path: Path) -> Any:

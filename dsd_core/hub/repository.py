@@ -11,6 +11,7 @@ from dsd_core.errors import InvalidWeights
 from dsd_core.hub.checksums import listed_checksum
 from dsd_core.hub.repair import how_to_repair
 from dsd_core.hub.safetensors_header import StoredTensor, TensorShape, read_beginning, read_header, read_range
+from dsd_core.written_text import SAVE_AS_UTF_8, NotText, read_text
 
 CONFIG = "config.json"
 SINGLE_FILE = "model.safetensors"
@@ -96,13 +97,22 @@ def one_line(error: BaseException) -> str:
     return (str(error).strip().splitlines() or [type(error).__name__])[0]
 
 
+def text_of(repository: Repository, file: str, path: Path) -> str:
+    """Return the text of a repository's `file`, which was fetched to `path`. Raises OSError or InvalidWeights."""
+    try:
+        return read_text(path)
+    except NotText as error:
+        cause = f"{file} of {repository} cannot be read: {error}"
+        raise InvalidWeights(cause, SAVE_AS_UTF_8, how_to_repair(repository)) from None
+
+
 def read_json(repository: Repository, file: str) -> dict[str, Any] | None:
     """Read a JSON object from a repository, or return None if the file is missing. Raises InvalidWeights if it is malformed."""
     path = repository.fetch(file)
     if path is None:
         return None
     try:
-        content = json.loads(path.read_bytes())
+        content = json.loads(text_of(repository, file, path))
     except json.JSONDecodeError as error:
         cause = f"line {error.lineno}, column {error.colno}: {error.msg}"
         advice = f"correct that, or {how_to_repair(repository)}"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from dsd_core.membership.ids import PeerId
 from dsd_core.network import private_file
-from dsd_core.written_text import normalise_text
+from dsd_core.written_text import NotText, read_text
 
 DIRECTORY = "banned_peers"
 MAX_REASON_CHARACTERS = 200
@@ -33,10 +33,9 @@ class BannedPeers:
         if peer in self._banned or self._directory is None:
             return self._banned.get(peer, "")
         try:
-            content = (self._directory / peer).read_bytes()
-        except OSError:
+            return read_text(self._directory / peer).strip()[:MAX_REASON_CHARACTERS]
+        except (OSError, NotText):
             return ""
-        return normalise_text(content).decode(errors="replace").strip()[:MAX_REASON_CHARACTERS]
 
     def ban(self, peer: PeerId, why: str) -> None:
         """Ban a peer, only in memory if the disk is full. Idempotent. Raises UsageError for an unusable directory."""

@@ -10,7 +10,7 @@ from pathlib import Path
 from dsd_core import atomic_file
 from dsd_core.errors import StorageFull, UsageError
 from dsd_core.storage_errors import broken_link
-from dsd_core.written_text import normalise_text
+from dsd_core.written_text import NotText, decode
 
 if sys.platform == "win32":
     from dsd_core.windows import acl
@@ -62,10 +62,16 @@ def read(path: Path, most: int = MAX_BYTES) -> bytes | None:
         raise UsageError(f"cannot read {path}: {_reason(error)}", "make it readable", "name another --data-dir") from None
 
 
-def read_text(path: Path) -> bytes | None:
-    """Read a text file like `read`, and undo what an editor may have done to it (`normalise_text`)."""
-    content = read(path)
-    return None if content is None else normalise_text(content)
+def read_text(path: Path, most: int = MAX_BYTES) -> bytes | None:
+    """Read a text file like `read`, and undo what an editor may have done to it: return UTF-8 with LF, and none at its end.
+
+    What is no text is left to the caller's parser, since a stored path may be any bytes.
+    """
+    if (content := read(path, most)) is None:
+        return None
+    with suppress(NotText):
+        content = decode(content).encode()
+    return content.rstrip(b"\r\n")
 
 
 def make_directory(path: Path) -> None:

@@ -21,7 +21,7 @@ from dsd_core.errors import StorageFull, UsageError, cause_of
 from dsd_core.hub.names import absolute_name
 from dsd_core.network import private_file
 from dsd_core.network.private_json import MAX_FILE_BYTES, write_json
-from dsd_core.written_text import describe_fault, normalise_text
+from dsd_core.written_text import SAVE_AS_UTF_8, NotText, decode, describe_fault
 from dsd_node.commands.model_options import name_with_options
 from dsd_node.commands.node_options import CONVERSIONS, node_config
 from dsd_node.directory_lock import DirectoryLock
@@ -176,15 +176,16 @@ def read_options(data_dir: Path, start: click.Command) -> Options:
     if (content := private_file.read(path, MAX_FILE_BYTES)) is None:
         return {}
     try:
-        return _parse(normalise_text(content), settable(start))
+        return _parse(decode(content), settable(start))
     except ValueError as error:
+        repair = SAVE_AS_UTF_8 if isinstance(error, NotText) else "repair the file"
         remedy = "give your limits again with `dsd-node start --fresh --memory GIB ...`"
-        raise UsageError(f"the options in {path} cannot be used: {error}", "repair the file", remedy) from None
+        raise UsageError(f"the options in {path} cannot be used: {error}", repair, remedy) from None
 
 
-def _parse(content: bytes, options: Mapping[str, click.Option]) -> Options:
+def _parse(text: str, options: Mapping[str, click.Option]) -> Options:
     try:
-        stored = json.loads(content)
+        stored = json.loads(text)
     except (ValueError, RecursionError) as error:
         raise ValueError(describe_fault(error)) from None
     if not isinstance(stored, dict) or stored.keys() != {"version", "options"} or not isinstance(stored["options"], dict):

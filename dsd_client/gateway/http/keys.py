@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from dsd_core.errors import ErrorText, UsageError
-from dsd_core.written_text import detect_encoding
+from dsd_core.written_text import SAVE_AS_UTF_8, NotText, decode
 
 MAX_KEY_BYTES = 1 << 20
 """Maximum size of an API key file, in bytes."""
@@ -50,10 +50,13 @@ def read_keys(file: Path) -> list[str]:
         raise UsageError(f"the API keys in {file} cannot be read ({error.strerror})", "name a file with --api-keys") from None
     if len(content) > MAX_KEY_BYTES:
         raise UsageError(f"{file} has more than {MAX_KEY_BYTES} bytes", "name a file with an API key on each line")
+    try:
+        text = decode(content)
+    except NotText as error:
+        raise UsageError(f"the API keys in {file} cannot be read: {error}", SAVE_AS_UTF_8) from None
     keys = []
     # Not splitlines(): it also breaks at form feeds and U+2028, which would turn the rest of a comment into a key.
-    lines = re.split(r"\r\n?|\n", content.decode(detect_encoding(content), errors="replace"))
-    for number, line in enumerate(lines, 1):
+    for number, line in enumerate(text.split("\n"), 1):
         key = re.sub(r"(^|\s)#.*", "", line).strip()
         if not re.fullmatch(r"[!-~]*", key):
             raise UsageError(f"{file}, line {number} is not an API key", "write ASCII without blanks, and # before a comment")

@@ -6,6 +6,7 @@ from dsd_core.backends.pytorch.stored_model import StoredModel
 from dsd_core.errors import ModelNotFound
 from dsd_core.hub.checkpoint_files import TEMPLATE_FILES, has_optional, read_templates
 from dsd_core.hub.repository import one_line
+from dsd_core.written_text import SAVE_AS_UTF_8
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -40,12 +41,18 @@ def load_tokenizer(source: StoredModel) -> "PreTrainedTokenizerBase":
             trust_remote_code=False,
             fix_mistral_regex=True,  # affects only tokenizers that transformers knows to have a wrong regex
         )
+    except UnicodeDecodeError:
+        raise ModelNotFound(f"a file of the tokenizer in {source.repository} is not UTF-8", SAVE_AS_UTF_8) from None
     except (OSError, ValueError, KeyError, TypeError, ImportError) as error:
         raise ModelNotFound(
             f"{source.repository} has no usable tokenizer ({one_line(error)})", "choose a model that comes with one"
         ) from error
-    if not tokenizer.chat_template:  # transformers leaves chat_template.json to the processor.
-        tokenizer.chat_template = read_templates(source.repository).get("default")
+    # transformers keeps a template's BOM, and leaves chat_template.json to the processor.
+    templates = read_templates(source.repository)
+    if isinstance(tokenizer.chat_template, dict):
+        tokenizer.chat_template |= templates
+    else:
+        tokenizer.chat_template = templates.get("default", tokenizer.chat_template)
     # Output is streamed, so spaces must not be removed afterwards. Some configs, such as SmolLM3's, ask for that.
     tokenizer.clean_up_tokenization_spaces = False
     # DSD reports overlong prompts itself, so mark the warning of transformers as already shown.

@@ -156,8 +156,8 @@ class AccessControl:
     def load(self) -> None:
         """Accept the saved list, which another process may have written. A damaged one is ignored: peers repeat it."""
         with suppress(UsageError, ValueError):
-            if self._path and (saved := private_file.read(self._path, 2 * MAX_SIGNED_BYTES + 2)):
-                self.learn(bytes.fromhex(saved.decode("utf-8-sig")))
+            if self._path and (saved := private_file.read_text(self._path, 2 * MAX_SIGNED_BYTES + 2)):
+                self.learn(bytes.fromhex(saved.decode()))
 
     def save(self) -> None:
         """Save the list, so that a restart does not forget it. Raises StorageFull or UsageError."""

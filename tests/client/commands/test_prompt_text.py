@@ -47,7 +47,8 @@ def pipe(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pipe]:
         ("\ufeffMía".encode(), None, "Mía"),
         ("Mía\r\n".encode("utf-16"), None, "Mía"),
         ("Mía\r\n".encode("utf-16-le"), None, "Mía"),
-        (b"caf\xe9", None, "caf\udce9"),
+        ("Tide".encode("utf-32"), None, "Tide"),
+        ("Привет, мир".encode("utf-16-le"), None, "Привет, мир"),
     ],
 )
 def test_piped_text_precedes_the_argument(pipe: Pipe, piped: bytes, argument: str | None, asked: str) -> None:
@@ -55,9 +56,10 @@ def test_piped_text_precedes_the_argument(pipe: Pipe, piped: bytes, argument: st
     assert prompt_text(argument) == asked
 
 
-def test_binary_input_is_refused(pipe: Pipe) -> None:
-    pipe(b"\0aA")
-    with pytest.raises(UsageError, match="is not valid text"):
+@pytest.mark.parametrize("piped", [b"\0aA", b"caf\xe9", b"Log\r\n" + "End\r\n".encode("utf-16-le")])
+def test_binary_input_and_code_pages_are_refused(pipe: Pipe, piped: bytes) -> None:
+    pipe(piped)
+    with pytest.raises(UsageError, match=r"stdin cannot be read: .*; save it as UTF-8"):
         prompt_text(None)
 
 

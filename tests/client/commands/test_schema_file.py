@@ -13,7 +13,7 @@ from dsd_core.errors import UsageError
     [
         ('{"type": "object",\n "required": ["name",]}', "line 2, column"),
         ("", "line 1, column 1"),
-        ("\xff", "invalid JSON"),
+        ("\xff", "line 1 is not UTF-8; save it as UTF-8"),
         ("[]", "must be a JSON object"),
     ],
 )

@@ -18,7 +18,7 @@ URL = "data:text/plain;base64,U2VhLg=="
 BARE = "U2VhLg=="
 SAVED_AS = [
     ("utf-8", b""), ("utf-8", codecs.BOM_UTF8), ("utf-16-le", codecs.BOM_UTF16_LE), ("utf-16-be", codecs.BOM_UTF16_BE),
-    ("utf-16-le", b""), ("utf-16-be", b""), ("utf-32-le", codecs.BOM_UTF32_LE), ("utf-32-be", codecs.BOM_UTF32_BE),
+    ("utf-32-le", codecs.BOM_UTF32_LE), ("utf-32-be", codecs.BOM_UTF32_BE),
 ]  # fmt: skip
 
 
@@ -107,11 +107,11 @@ def test_a_text_is_the_same_in_every_encoding_and_with_any_line_ends():
 @pytest.mark.parametrize(
     ("content", "cause"),
     [
-        ("one\ncafé\n".encode("cp1252"), "its line 2 is not UTF-8; save it as UTF-8"),
+        ("one\ncafé\n".encode("cp1252"), "line 2 is not UTF-8; save it as UTF-8"),
         (b"PK\x03\x04\x14\0", "office document"),
-        (b"\x7fELF\x02\x01\0\0", "neither text nor a PDF"),
-        (b"\0\0\0\x20ftypisom", "neither text nor a PDF"),
-        ("cut".encode("utf-16")[:-1], "neither text nor a PDF"),
+        (b"\x7fELF\x02\x01\0\0", "binary data"),
+        (b"\0\0\0\x20ftypisom", "binary data"),
+        ("cut".encode("utf-16")[:-1], "save it as UTF-8"),
         (b"a" * 101, "characters of text"),
         (b"a" * 401, "characters of text"),
     ],

@@ -1,6 +1,7 @@
 """How the chat command reads a script's lines, and tells commands from text."""
 
 import io
+import os
 
 import pytest
 
@@ -17,12 +18,26 @@ def lines_of(content, monkeypatch):
     return list(piped_lines())
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"], ids=repr)
 @pytest.mark.parametrize("lines", [LINES, ["", *LINES], ["a", "b"]], ids=["text", "empty first line", "short lines"])
 def test_stdin_gives_the_same_lines_in_every_encoding(encoding, newline, lines, monkeypatch):
     for end in ("", newline):
         assert lines_of((newline.join(lines) + end).encode(encoding), monkeypatch) == lines
+
+
+def test_a_line_in_utf_8_is_yielded_before_the_next_has_arrived(monkeypatch):
+    reading, writing = os.pipe()
+    with open(reading, encoding="utf-8") as stdin, open(writing, "wb", buffering=0) as pipe:
+        monkeypatch.setattr("sys.stdin", stdin)
+        lines = piped_lines()
+        for written, line in (b"\xef\xbb\xbfa\r\nK\xc3", "a"), (b"\xb6ln\n", "Köln"):
+            pipe.write(written)
+            assert next(lines) == line
+
+
+def test_a_single_line_in_utf_16_is_not_split_within_a_character(monkeypatch):
+    assert lines_of("上海的天气".encode("utf-16"), monkeypatch) == ["上海的天气"]
 
 
 def test_an_undecodable_byte_spoils_only_its_line(monkeypatch):

@@ -49,8 +49,8 @@ def test_piped_text_comes_before_the_prompt_and_is_printed_as_utf8(encoding):
 
 
 @windows_only
-def test_piped_text_may_be_in_the_code_page_of_cmd():
-    assert run("-c", ECHO_PROMPT, "-", input="café".encode("oem")).stdout.decode() == "café"
+def test_piped_text_in_the_code_page_of_cmd_is_refused_with_the_remedy():
+    assert b"chcp 65001" in run("-c", ECHO_PROMPT, "-", input="café".encode("oem")).stderr
 
 
 def test_a_pipe_that_stays_silent_is_not_waited_for_forever():

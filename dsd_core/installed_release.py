@@ -1,13 +1,7 @@
-"""The release of DSD that this process runs."""
+"""The release, for `dsd up`."""
 
-from functools import cache
-from importlib.metadata import PackageNotFoundError, version
+from dsd_core.release import RELEASE
 
 
-@cache
 def installed_release() -> str:
-    """Return the release, or "" in a source tree that was never installed. An upgrade after the first call changes nothing."""
-    try:
-        return version("dsd")
-    except PackageNotFoundError:
-        return ""
+    return RELEASE

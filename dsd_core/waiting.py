@@ -24,6 +24,7 @@ class Reason(StrEnum):
     LAYERS = "layers"
     LOADING = "loading"
     OTHER_MODEL = "other_model"
+    UPGRADE = "upgrade"
     COPIED_KEY = "copied_key"
     STALE_TOKEN = "stale_token"
     ANNOUNCE = "announce"

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import click
 
-from dsd_core.installed_release import installed_release
+from dsd_core.release import RELEASE
 from dsd_launcher.home import Home
 from dsd_launcher.output import printable
 
@@ -15,17 +15,16 @@ RESTART = "restart it with `dsd down` and `dsd up`"
 
 def other_release(home: Home) -> str | None:
     """Return a line that names both releases, or None unless a launcher of another release runs."""
-    installed = installed_release()
-    if not (installed and home.setup_file.exists() and home.is_running()):  # Without a setup, the lock may be a plain node's.
+    if not (home.setup_file.exists() and home.is_running()):  # Without a setup, the lock may be a plain node's.
         return None
     state = home.read_state()
     if state.listen is None:  # It has only just started.
         return None
     running = state.release or _logged_release(home)
-    if running == installed:
+    if running == RELEASE:
         return None
     which = f"DSD {printable(running)}" if running else "an earlier release"
-    return f"the `dsd up` that runs here is {which}, but this command is DSD {installed}; {RESTART}"
+    return f"the `dsd up` that runs here is {which}, but this command is DSD {RELEASE}; {RESTART}"
 
 
 def warn_of_other_release(home: Home) -> None:

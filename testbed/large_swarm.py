@@ -22,6 +22,7 @@ from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
 from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.records import MAX_ROUND_TRIPS
 from dsd_core.wire.v1 import peer_pb2, peer_pb2_grpc
 from dsd_node.membership.gossip import Gossiper
@@ -111,7 +112,7 @@ def signed_records(count: int, address: Address) -> list[SignedRecord]:
         cuts, near = CUTS[number // 4 % len(CUTS)], draw.sample(handles, MAX_ROUND_TRIPS)
         traffic = Traffic(dict.fromkeys(sorted(near[:MAX_DISTANT_PEERS]), 0.002), 0.002)
         record = PeerRecord(
-            *(identity.peer_id, b"", 1, 3600, tuple(range(1, 8)), (address,), Role.TARGET, State.SERVING),
+            *(identity.peer_id, b"", 1, 3600, PROTOCOL_VERSION, (address,), Role.TARGET, State.SERVING),
             replace(HOLDING, span=range(cuts[number % 4], cuts[number % 4 + 1])),
             Capacity(32_768, 32_768, 0.02, 0.001),
             round_trips=dict.fromkeys(near, 0.04),

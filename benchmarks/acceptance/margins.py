@@ -34,7 +34,7 @@ from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.model.interface import Model, Output, Span, TreeRows
 from dsd_core.model.memory_options import KV_CACHE_BITS, MemoryOptions
 from dsd_core.toy_model.word_problems import DataSplit, draw
-from dsd_core.wire.codec import MAX_TOP_COUNT_V1
+from dsd_core.wire.codec import JUDGED_TOP_COUNT
 
 TEXT_TOKENS = 512
 MAX_FRAME, CHECKED_FRAME = 16, 128
@@ -157,7 +157,7 @@ def measure(
                 break
             params = RULES[number % len(RULES)]
             [claims] = _verdicts(claimant, tokens, [ChoiceRule(params)], _uneven(len(tokens), chance), others)
-            rules = [ChoiceRule(cut, top_count=MAX_TOP_COUNT_V1) for cut in (params, *(near_cuts(params, name) or ()))]
+            rules = [ChoiceRule(cut, top_count=JUDGED_TOP_COUNT) for cut in (params, *(near_cuts(params, name) or ()))]
             own, *near = _verdicts(checker, tokens, rules, _even(len(tokens)))
             margins.add(claims, own, near)
         return margins

@@ -23,7 +23,7 @@ from dsd_core.membership.ids import handle_of
 from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.pipelines.partition.sample import sample_halves, sample_pipelines
 from dsd_core.pipelines.routes.nearby import choose_landmarks
-from dsd_core.wire import VERSIONS
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.hidden import DType, dtype_to_wire
 from dsd_core.wire.v1 import stage_pb2
 from testbed.large_swarm import HOLDING
@@ -81,13 +81,12 @@ class Routing:
 
 def _description(node: Machine) -> stage_pb2.DescribeResponse:
     return stage_pb2.DescribeResponse(
-        protocol_version=VERSIONS.newest,
+        protocol_version=PROTOCOL_VERSION,
         first_layer=node.span.start,
         end_layer=node.span.stop,
         num_layers=LAYERS,
         hidden_size=HOLDING.hidden_size,
         dtype=dtype_to_wire(DType.FLOAT32),
-        dials_relays=True,
         follows_link=True,
         weight_bits=4,
         has_queue=True,

@@ -26,7 +26,7 @@ from dsd_core.pipelines.memory.workload import Workload
 from dsd_core.pipelines.partition.members import Speed
 from dsd_core.pipelines.routes.routing import ROWS_PER_ROUND
 from dsd_core.pipelines.routes.ways import TYPICAL_FRAME_TOKENS
-from dsd_core.wire import VERSIONS
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.records import MAX_ROUND_TRIPS
 from testbed.large_swarm import HOLDING
 from testbed.placement.clubs import CARDS, HEAD_MB, LAYER_MB, SIZE
@@ -203,7 +203,7 @@ def record_of(node: Machine, members: Iterable[Machine]) -> PeerRecord:
         traffic=traffic,
     )
     return PeerRecord(
-        *(node.peer, b"", 1, 86_400, VERSIONS.ends, (node.address,), Role.TARGET),
+        *(node.peer, b"", 1, 86_400, PROTOCOL_VERSION, (node.address,), Role.TARGET),
         state=State.SERVING if node.span else State.JOINING,
         holding=replace(HOLDING, span=node.span),
         capacity=Capacity(CONTEXT_TOKENS, CONTEXT_TOKENS, (1 - ROW_SHARE) * single, ROW_SHARE * single),

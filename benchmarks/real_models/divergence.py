@@ -10,7 +10,7 @@ from benchmarks.real_models.recording import Position
 from dsd_core.decoding.drafting.shortlist import Shortlist
 from dsd_core.decoding.frames import Candidate, Verdict
 from dsd_core.decoding.ids import ROOT, TokenId
-from dsd_core.wire.codec import MAX_TOP_COUNT_V1
+from dsd_core.wire.codec import JUDGED_TOP_COUNT
 
 DRAWS = 1024
 """The draws of noise per position."""
@@ -38,7 +38,7 @@ def relaxed_divergence(
     is_near_tie = np.diff(np.sort(log_probs + noise)[:, -2:])[:, 0] <= tolerance
     for draw in np.flatnonzero(is_near_tie):
         scores, draft_scores = log_probs + noise[draw], draft_log_probs + noise[draw]
-        best, drafted = ((-each).argsort()[:MAX_TOP_COUNT_V1] for each in (scores, draft_scores))
+        best, drafted = ((-each).argsort()[:JUDGED_TOP_COUNT] for each in (scores, draft_scores))
         if best[0] == drafted[0]:
             continue
         top = tuple(map(Candidate, tokens[best].tolist(), log_probs[best].tolist(), scores[best].tolist()))

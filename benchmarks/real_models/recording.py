@@ -26,7 +26,7 @@ from dsd_core.decoding.ids import ROOT, TokenId
 from dsd_core.decoding.prefix import common_prefix
 from dsd_core.errors import UsageError
 from dsd_core.model.interface import Span
-from dsd_core.wire.codec import MAX_TOP_COUNT_V1
+from dsd_core.wire.codec import JUDGED_TOP_COUNT
 
 LIKELY_TOKENS = SHORTLIST_TOKENS
 """The tokens whose probabilities are kept: those that a translation reads. The others hardly matter to a KL divergence."""
@@ -90,7 +90,7 @@ class Recording:
         return Position(Verdict(ROOT, choice, margin, tuple(Candidate(*each) for each in top), entropy), dict(log_probs))
 
     def add(self, model: str, tokens: Prefix, reader: Reader, logits: NDArray[np.float32]) -> None:
-        rule = ChoiceRule(reader.prompt.sampling(reader.temperature), top_count=MAX_TOP_COUNT_V1)
+        rule = ChoiceRule(reader.prompt.sampling(reader.temperature), top_count=JUDGED_TOP_COUNT)
         position = Position.of(logits, rule, len(tokens))
         said, log_probs = position.verdict, [(token, round(each, 4)) for token, each in position.log_probs.items()]
         top = [(each.token, each.log_prob, each.score) for each in said.top]

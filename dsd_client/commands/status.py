@@ -21,7 +21,7 @@ from dsd_core.backends.torch_support import TorchMissing
 from dsd_core.errors import Code, DsdError, ErrorText, NotCovered
 from dsd_core.membership.record import PeerRecord, Role, is_same_model
 from dsd_core.membership.relays import sole_relay
-from dsd_core.membership.releases import release_of
+from dsd_core.membership.releases import needed_but_set_aside
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.joining.last_swarm import LastSwarm
@@ -69,8 +69,9 @@ async def status(
     found = replace(found, peers=[peer for peer in found.peers if peer.peer_id not in drafter_ids])
     lost_relays = [each for each in found.departed if each.record.role is Role.RELAY]
     found = replace(found, departed=gone_from(shape, found.departed))
-    records = [*swarm.roster.listed.alive, *swarm.roster.listed.relays]
-    if isinstance(found.problem, NotCovered) and found.problem.code != Code.UNTRUSTED and not insecure_loopback:
+    records = [*swarm.roster.listed.alive, *swarm.roster.listed.relays] or [*swarm.roster.set_aside]
+    lacks_machine = not (insecure_loopback or needed_but_set_aside(shape, records))
+    if isinstance(found.problem, NotCovered) and found.problem.code != Code.UNTRUSTED and lacks_machine:
         _advise_joining(found.problem, seeds, records)
     others = other_models(listing.records, listing.departed, shape)
     if as_json:
@@ -83,6 +84,7 @@ async def status(
         lines = status_table.render_shortfall(name, shape.num_layers, found, MAX_TABLE_WIDTH)
         lines += status_table.render(name, shape.num_layers, found, drafters, MAX_TABLE_WIDTH)
         lines += status_summary.render_others(others)
+        lines += status_summary.render_set_aside(records)
         Console().print(*lines, sep="\n", soft_wrap=True)
     if found.problem is not None:
         raise found.problem
@@ -129,7 +131,7 @@ def _as_json(
         "context_length": found.context_length,
         "late_inputs": list(found.late_inputs),
         "departed": [_machine(each.record) | {"left_at": each.at} for each in found.departed],
-        "without_layers": [_machine(each) | {"is_paused": each.is_paused} for each in records if each.role is Role.RELAY],
+        "without_layers": [_without_layers(each) for each in records if each.role is Role.RELAY],
         "sole_relay": _machine(relay[0]) if relay else None,
         "peers": [asdict(peer) for peer in found.peers],
         "drafters": [
@@ -140,5 +142,9 @@ def _as_json(
     }
 
 
+def _without_layers(record: PeerRecord) -> dict[str, Any]:
+    return _machine(record) | {"is_paused": record.is_paused, "is_set_aside": record.is_set_aside}
+
+
 def _machine(record: PeerRecord) -> dict[str, Any]:
-    return {"peer_id": record.peer, "name": record.machine.name or None, "release": release_of(record) or None}
+    return {"peer_id": record.peer, "name": record.machine.name or None, "release": record.release or None}

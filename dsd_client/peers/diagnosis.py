@@ -14,14 +14,14 @@ from dsd_core.network.joining.seed_records import seed_records, stale_token_mess
 from dsd_core.network.seeds import Seeds
 from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
 from dsd_core.pipelines.needs import SwarmModel
-from dsd_core.reporting.missing_machines import describe_outage, describe_vacancy
+from dsd_core.reporting.missing_machines import describe_vacancy
 
 log = logging.getLogger(__name__)
 
 
 def name_outage(error: DsdError, model: ModelShape, listed: PeerList, silence: str | None, *, has_code: bool) -> None:
-    """Let an error name the machines that have left. A swarm with a join code is run by `dsd up`, which has no --layers."""
-    if outage := silence or describe_outage(model, listed.alive, listed.departed):
+    """Let an error name the machines that are missing. A swarm with a join code is run by `dsd up`, which has no --layers."""
+    if outage := silence or listed.outage(model):
         error.args = (outage,)
     elif isinstance(error, NotCovered) and has_code and error.code != Code.UNTRUSTED:
         error.args = (ErrorText(error.cause, "run `dsd up` on the machine that had them, or add a machine"),)
@@ -38,8 +38,10 @@ def name_vacancy(error: DsdError, model: ModelShape, listed: PeerList | None) ->
     vacancy = describe_vacancy(f"layers 0:{model.num_layers}", listed.relays)
     if isinstance(error, Refused) and error.is_loading and not listed.relays:
         error.args = (vacancy,)  # A node refuses like this long before it has chosen any layers.
+    elif listed.set_aside and isinstance(error, NoPeers | Refused):
+        error.args = (vacancy,)
     elif isinstance(error, NoPeers) and listed.relays:
-        outage = describe_outage(model, (), listed.departed)
+        outage = listed.outage(model)
         error.args = (outage or vacancy,)
         error.may_be_rejoined = outage is None
 
@@ -85,7 +87,7 @@ async def _error_at(dialler: Dialler, contact: Contact, swarm: bytes) -> DsdErro
         with channel as used:
             await seed_records(used, contact.address, swarm)
     except Refused as error:
-        return dialler.too_old_for_invitation(contact, error) or Refused(stale_token_message(error), code=error.code)
+        return Refused(stale_token_message(error), code=error.code)
     except DsdError as error:
         log.debug("%s", error)
         return NoPeers(f"no node of the swarm answers at {contact.address}", "start it, or check the network")

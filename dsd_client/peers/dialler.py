@@ -9,10 +9,9 @@ import grpc.aio
 
 from dsd_client.peers.contact import Contact
 from dsd_core.address import Address
-from dsd_core.errors import Code, DsdError, PeerLost, Refused
+from dsd_core.errors import DsdError, PeerLost
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Reachability
-from dsd_core.membership.releases import release_of
 from dsd_core.network.joining.first_contact import meet
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.links.paths import advertised_paths
@@ -60,16 +59,6 @@ class Dialler:
     def needs_relay(self, peer: PeerId | None) -> bool:
         record = self.record_of(peer)
         return record is not None and record.reachability in (Reachability.RELAYED, Reachability.UNREACHABLE)
-
-    def too_old_for_invitation(self, contact: Contact, error: DsdError) -> Refused | None:
-        """Return an error that names the machine if `error` shows that it knows no invitations, which began with 0.5.0."""
-        access = self._transport.access
-        if error.code != Code.PRIVATE_SWARM or access.secret or not access.credential:
-            return None
-        record = self.record_of(contact.peer)
-        name = (record and record.machine.name) or f"the node at {contact.address}"
-        release = (record and release_of(record)) or "0.4.0 or earlier"
-        return Refused(f"{name} runs DSD {release}, which admits no invited guests", "upgrade DSD there", code=error.code)
 
     @property
     def holders(self) -> Mapping[Address, PeerId]:

@@ -9,9 +9,7 @@ from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.network.rpc.stubs import draft_stub
 from dsd_core.network.status import errors_of
 from dsd_core.pipelines.failover.timers import SIDE_CALL_SECONDS
-from dsd_core.wire import VERSIONS
-from dsd_core.wire.v1 import drafter_pb2
-from dsd_core.wire.versions import versions_from_wire
+from dsd_core.wire.versions import describe_drafter_request, require_same_protocol
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,13 +27,9 @@ class DrafterPeer:
     @classmethod
     async def at(cls, address: Address, channel: SharedChannel, peer: PeerId | None = None) -> "DrafterPeer":
         """Query the drafter at `address`. Raise ProtocolError if the peer is not a drafter, or another DsdError on failure."""
-        request = drafter_pb2.DescribeDrafterRequest(
-            protocol_version=VERSIONS.newest, oldest_protocol_version=VERSIONS.oldest
-        )
         with channel as used, errors_of(f"the drafter at {address}"):
-            said = await draft_stub(used).DescribeDrafter(request, timeout=SIDE_CALL_SECONDS)
-        theirs = versions_from_wire(said.protocol_version, said.oldest_protocol_version)
-        VERSIONS.agree(theirs, peer=f"the drafter at {address}")
+            said = await draft_stub(used).DescribeDrafter(describe_drafter_request(), timeout=SIDE_CALL_SECONDS)
+        require_same_protocol(f"the drafter at {address}", said.protocol_version)
         return cls(address, channel, said.vocabulary_hash.hex(), peer, said.vocab_size)
 
     @property

@@ -74,9 +74,14 @@ class PeerDiscovery:
 
     @property
     def all_paused(self) -> PeerList | None:
-        """An answer to the last query for stages that lists none, but some paused machine."""
+        """An answer to the last query for stages that lists none, but some machine that is paused or set aside."""
         found = self.without_stages
-        return found if found is not None and any(record.is_paused for record in found.relays) else None
+        return found if found is not None and any(each.is_paused or each.is_set_aside for each in found.relays) else None
+
+    @property
+    def set_aside(self) -> tuple[PeerRecord, ...]:
+        """The machines of another protocol in an answer to the last query for stages that lists none."""
+        return self.without_stages.set_aside if self.without_stages is not None else ()
 
     @property
     def is_misled(self) -> bool:

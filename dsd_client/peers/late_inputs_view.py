@@ -7,20 +7,14 @@ from dsd_client.peers.stage import Stage
 from dsd_client.peers.transfer import hop_formats, is_lan_hop
 from dsd_core.activations.formats import Activations
 from dsd_core.membership.ids import PeerId, public_bytes_of
-from dsd_core.membership.releases import release_of, release_order
 from dsd_core.wire.orders import one_line
 from dsd_core.wire.records import MAX_LINE_BYTES
 from dsd_core.wire.v1.stage_pb2 import LateInputsReport
 
 ON, OFF = "late inputs are on", "late inputs are off"
-FIRST_RELEASE = "0.11.0"
-"""The first release with late inputs. Its stages do not report on them."""
-UPGRADE = "run `dsd upgrade` there"
 OBSTACLES = {
     LateInputsReport.OBSTACLE_IMAGES: "its prompt had images",
-    LateInputsReport.OBSTACLE_NOT_REQUESTED: (
-        "its client did not ask for them, as with a compressed hop, for scoring, or in an older release"
-    ),
+    LateInputsReport.OBSTACLE_NOT_REQUESTED: "its client did not ask for them, as with a compressed hop, or for scoring",
     LateInputsReport.OBSTACLE_NO_LINK: "the workers had no link, which they have now",
     LateInputsReport.OBSTACLE_OTHER_SESSIONS: "other requests ran at the same time",
     LateInputsReport.OBSTACLE_MISSED: "the workers' link did not deliver them before the frames, or other work came between",
@@ -47,10 +41,7 @@ def describe_late_inputs(stages: Sequence[Stage], names: Names) -> list[str]:
 def _unfit_stages(stages: Sequence[Stage], names: Names) -> Iterator[str]:
     for stage in stages:
         report = stage.description.late_inputs
-        release = release_of(stage.record) if stage.record else ""
-        if release and not _reports(stage) and release_order(release) < release_order(FIRST_RELEASE):
-            yield f"{names[stage.peer]} runs an older release; {UPGRADE}"
-        elif report.lacks_worker:
+        if report.lacks_worker:
             yield "the model runs on PyTorch, and only GGUF models have them"
         elif report.is_public:
             yield "the swarm is public, and only a private one has them"
@@ -87,8 +78,6 @@ def _limits_on_drafts(stages: Sequence[Stage], names: Names) -> Iterator[str]:
 
 def _latest_answer(stages: Sequence[Stage], names: Names) -> str:
     reports = [stage.description.late_inputs for stage in stages if stage.description.late_inputs.frames]
-    if not any(map(_reports, stages)):
-        return f"late inputs may be off: {names[stages[0].peer]} runs a release that does not tell; {UPGRADE}"
     if not reports:
         return ON
     worst = min(reports, key=lambda report: report.late_frames / report.frames)
@@ -100,19 +89,11 @@ def _latest_answer(stages: Sequence[Stage], names: Names) -> str:
     return f"late inputs were off: {counts}, because {cause}"
 
 
-def _reports(stage: Stage) -> bool:
-    return stage.description.HasField("late_inputs")
-
-
 def _is_linked(stage: Stage, other: Stage) -> bool:
-    """Return whether a stage has its end of a link. One that does not report is taken to, unless it names a problem."""
-    if not _reports(stage):
-        return not _link_failure(stage, other)
+    """Return whether a stage has its end of a link."""
     return any(link.is_up for link in stage.description.late_inputs.links if link.peer == public_bytes_of(other.peer))
 
 
 def _link_failure(stage: Stage, other: Stage) -> str:
-    if not _reports(stage):
-        return stage.record.machine.link_problem if stage.record else ""
     links = stage.description.late_inputs.links
     return next((one_line(link.failure, MAX_LINE_BYTES) for link in links if link.peer == public_bytes_of(other.peer)), "")

@@ -15,13 +15,14 @@ from dsd_client.peers.contact import Contact
 from dsd_core.errors import DsdError, ProtocolError
 from dsd_core.membership.departures import MAX_DEPARTURES, Departure
 from dsd_core.membership.ids import PeerId, handle_of
-from dsd_core.membership.record import PeerRecord, Role, State
+from dsd_core.membership.record import ModelIdentity, PeerRecord, Role, State
 from dsd_core.network.access.signed_record import require_signature
 from dsd_core.network.rpc.shared_channels import MAX_CHANNELS
 from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
 from dsd_core.pipelines.partition.sample import MAX_WANTED, WHOLE_LIST
-from dsd_core.wire.records import MAX_LISTED_RELAYS, signed_from_wire
+from dsd_core.reporting.missing_machines import describe_outage
+from dsd_core.wire.records import MAX_LISTED_RELAYS, MAX_LISTED_SET_ASIDE, signed_from_wire
 from dsd_core.wire.v1 import peer_pb2, stage_pb2
 
 log = logging.getLogger(__name__)
@@ -51,13 +52,13 @@ class PeerList:
     suspected: tuple[PeerRecord, ...] = ()
     """Peers reported as unresponsive. A direct response from such a peer overrides the report."""
     relays: tuple[PeerRecord, ...] = ()
-    """Dedicated relays and paused nodes, which serve no model but list peers."""
+    """Dedicated relays, and nodes that are paused or set aside, which serve no model but list peers."""
     departed: tuple[Departure, ...] = ()
     """The peers that have recently left or stopped answering, the latest first. They may also be in the other lists."""
     omitted: int = 0
     """The number of live peers that were left out, because the list is a sample."""
     version: int = 0
-    """The informant's version of the list; 0 from earlier releases."""
+    """The informant's version of the list."""
     revocations_sequence: int = 0
     informant: Contact | None = None
     nearby: frozenset[PeerId] = frozenset()
@@ -70,6 +71,15 @@ class PeerList:
     def drawn(self) -> list[PeerRecord]:
         """The live peers that are listed wherever they claim to be."""
         return [record for record in self.alive if record.peer not in self.nearby]
+
+    @property
+    def set_aside(self) -> tuple[PeerRecord, ...]:
+        """The live machines of another protocol."""
+        return tuple(record for record in self.relays if record.is_set_aside)
+
+    def outage(self, model: ModelIdentity) -> str | None:
+        """Name the machines without which `model` is incomplete, and say what to do. Return None if there is none."""
+        return describe_outage(model, [*self.alive, *self.set_aside], self.departed)
 
     def of(self, wanted: Callable[[PeerRecord], bool]) -> "PeerList":
         """Keep only the wanted nodes, and all relays."""
@@ -141,8 +151,10 @@ def require_matching_record(record: PeerRecord, said: stage_pb2.DescribeResponse
 
 
 def _signed_peers(answer: peer_pb2.ListPeersResponse, swarm: bytes) -> PeerList:
-    lists = answer.records, answer.suspected, answer.relays[:MAX_LISTED_RELAYS]
+    lists = answer.records, answer.suspected, answer.relays[: MAX_LISTED_RELAYS + MAX_LISTED_SET_ASIDE]
     alive, suspected, relays = (_signed_records(listed, swarm) for listed in lists)
+    # An informant of another protocol lists its equals as stages.
+    relays += tuple(record for record in alive if record.is_set_aside)[:MAX_LISTED_SET_ASIDE]
     departed = tuple(
         Departure(record, time.time() - message.age_millis / 1000)
         for message in answer.departed[:MAX_DEPARTURES]

@@ -22,7 +22,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.membership.links import Link, link_in_use
 from dsd_core.membership.names import distinct_names
 from dsd_core.membership.record import PeerRecord, State
-from dsd_core.membership.releases import release_of
+from dsd_core.membership.releases import needed_but_set_aside
 from dsd_core.model.shape import ModelShape
 from dsd_core.pipelines.partition.members import SpanHolder, median_speed, members_of
 from dsd_core.pipelines.partition.shortfall import missing_memory
@@ -195,7 +195,7 @@ def _machine(record: PeerRecord) -> dict[str, Any]:
     machine = record.machine
     stated = {"name": machine.name, "gpu": machine.gpu, "memory_bytes": machine.memory_bytes, "layout": machine.layout}
     stated |= {"served_requests": machine.served_requests, "computed_tokens": machine.computed_tokens}
-    stated["release"] = release_of(record)
+    stated["release"] = record.release
     return {key: value or None for key, value in stated.items()}
 
 
@@ -260,6 +260,8 @@ class Survey:
 async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     """Refresh the peer list and probe each peer of the model. Raises NoPeers if no seed peer was given or saved."""
     records, probed = await swarm.probe_all(model)
+    set_aside = {record.peer for record in swarm.roster.set_aside}
+    probed = {contact: answer for contact, answer in probed.items() if contact.peer not in set_aside}
     relay_only = {contact: answer for contact, answer in probed.items() if isinstance(answer, Refused) and answer.is_relay}
     answers = {contact: answer for contact, answer in probed.items() if contact not in relay_only}
     bans = {contact: ban for contact, stage in answers.items() if isinstance(stage, Stage) and (ban := swarm.ban_error(stage))}
@@ -293,6 +295,8 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     present = {peer.peer_id for peer in peers if peer.state in (State.SERVING.value, State.JOINING.value)}
     helping = [record for record in records.values() if record.peer in present]
     missing = await asyncio.to_thread(missing_memory, helping, model) if problem else 0
+    if problem and needed_but_set_aside(model, [*helping, *swarm.roster.set_aside]):
+        missing = None  # Their memory is not known, and no further machine is needed.
     relayed = Counter(relay for peer in peers for relay in peer.relays)
     relays = {str(contact.address): 0 for contact in relay_only} | relayed
     serving = {peer.peer_id for peer in peers if peer.state == State.SERVING.value}  # Its answer outweighs any suspicion.

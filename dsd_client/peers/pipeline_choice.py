@@ -1,10 +1,7 @@
 """Selects a pipeline from the stages that responded to a probe."""
 
-import math
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import pairwise
 from typing import TypeGuard, TypeVar
 
 from dsd_client.peers.contact import Contact, PeerName
@@ -20,9 +17,8 @@ from dsd_core.pipelines.routes.load import ROUNDS
 from dsd_core.pipelines.routes.nearby import plausible_round_trips
 from dsd_core.pipelines.routes.routing import Links, Offer, fastest_pipeline
 from dsd_core.pipelines.routes.ways import advertised_round_trips
-from dsd_core.wire.codec import protocol_of
 from dsd_core.wire.hidden import DType
-from dsd_core.wire.images import IMAGE_PROTOCOL, image_support_from_wire
+from dsd_core.wire.images import image_support_from_wire
 
 Failure = TypeVar("Failure", bound=BaseException)
 Answers = Mapping[Contact, Stage | BaseException]
@@ -42,8 +38,6 @@ class RouteConstraints:
     """Stages, hops and whole pipelines, each with its weight."""
     tried: frozenset[Route] = frozenset()
     """The strikes that rule a pipeline out for now. A silent stage is awaited to avoid these, but no others."""
-    protocol: int = 1
-    """The minimum protocol version of the last stage. Only that stage samples, so the others may be older."""
     llguidance: str = ""
     """The llguidance version that the last stage must have, or "" for any."""
     tokens: int = 1
@@ -58,12 +52,12 @@ class RouteConstraints:
     @classmethod
     def of(cls, rule: ChoiceRule, images: ImageSupport | None = None) -> "RouteConstraints":
         """Return the requirements for sampling by `rule`. A stage that misses them would silently sample differently."""
-        return cls(protocol=protocol_of(rule), llguidance=RELEASE if rule.grammar else "", images=images)
+        return cls(llguidance=RELEASE if rule.grammar else "", images=images)
 
     @property
     def are_cacheable(self) -> bool:
         """Whether no constraint is specific to a running session, so that the selected pipeline can be cached."""
-        return self == RouteConstraints(protocol=self.protocol, llguidance=self.llguidance, images=self.images)
+        return self == RouteConstraints(llguidance=self.llguidance, images=self.images)
 
     def allow(self, stage: Stage) -> bool:
         is_usable = not stage.description.draining and stage.can_hold(self.tokens)
@@ -74,15 +68,13 @@ class RouteConstraints:
     def are_supported_by(self, stage: Stage) -> bool:
         description = stage.description
         is_last = description.end_layer == description.num_layers
-        is_compatible = description.protocol_version >= self.protocol and self.llguidance in ("", description.llguidance)
+        is_compatible = self.llguidance in ("", description.llguidance)
         return (not is_last or is_compatible) and not self.image_objection(stage)
 
     def image_objection(self, stage: Stage) -> str:
         """Return why a stage cannot compute the images, to follow the words "the peer", or "" if it can."""
         if self.images is None:
             return ""
-        if stage.description.protocol_version < IMAGE_PROTOCOL:
-            return "is too old for images; update DSD there"
         support = image_support_from_wire(stage.description)
         if support is None:
             return f"takes no images with layers {stage.span.start}:{stage.span.stop}; leave out --layers there"
@@ -136,7 +128,6 @@ def select_pipeline(
     try:
         route = fastest_pipeline(offers, stages[0].description.num_layers, links_of(stages), wishes.strikes_among(offers))
     except NotCovered:
-        _require_relay_support(offers)
         if failures:
             raise failures[0] from None
         raise
@@ -159,13 +150,13 @@ def _is_impostor(answer: Stage | BaseException) -> bool:
 
 
 def exclusion_errors(stages: Sequence[Stage], wishes: RouteConstraints) -> list[DsdError]:
-    """Return an error for each stage that is excluded because it is draining, has an incompatible version or is too small."""
+    """Return an error for each stage that is excluded because it is draining, lacks a needed feature or is too small."""
     errors: list[DsdError] = [
         Refused(f"the peer at {stage.address} is being shut down", "join another")
         for stage in stages
         if stage.description.draining
     ]
-    errors += [_version_error(stage, wishes) for stage in stages if not wishes.are_supported_by(stage)]
+    errors += [_unsupported_error(stage, wishes) for stage in stages if not wishes.are_supported_by(stage)]
     return errors + [_size_error(stage) for stage in stages if not stage.can_hold(wishes.tokens)]
 
 
@@ -175,14 +166,10 @@ def _size_error(stage: Stage) -> OutOfCapacity:
     )
 
 
-def _version_error(stage: Stage, wishes: RouteConstraints) -> Refused:
+def _unsupported_error(stage: Stage, wishes: RouteConstraints) -> Refused:
     description = stage.description
     if objection := wishes.image_objection(stage):
         return Refused(f"the peer at {stage.address} {objection}")
-    if description.protocol_version < wishes.protocol:
-        features = {4: "prompt log-probabilities", 5: "this model's schemas and tools", 8: "a penalty's window"}
-        feature = features.get(wishes.protocol, "the requested sampling options")
-        return Refused(f"the peer at {stage.address} is too old for {feature}", "update DSD there")
     theirs = f"llguidance {description.llguidance}" if description.llguidance else "no llguidance"
     return Refused(f"the peer at {stage.address} has {theirs}, this side {wishes.llguidance}", "install the same on both")
 
@@ -246,24 +233,14 @@ def links_of(stages: Sequence[Stage]) -> Links[Stage]:
 
 
 def _with_relays(links: Links[Stage], stages: Sequence[Stage]) -> Links[Stage]:
-    """Correct the hops into relayed stages. Older stages cannot make them, and only the sender's RTT includes the relay."""
+    """Correct the hops into relayed stages. Only the sender's RTT includes the relay."""
     stated = dict(links.stated)
     for receiver in (stage for stage in stages if stage.relays):
         for sender in (stage for stage in stages if stage.span.stop == receiver.span.start):
             is_measured = (sender, receiver) in links.stated or (sender.relays and (receiver, sender) in links.stated)
-            if not sender.description.dials_relays:
-                stated[sender, receiver] = math.inf
-            elif not is_measured and receiver.record:
+            if not is_measured and receiver.record:
                 stated[sender, receiver] = links.between(sender, receiver) + receiver.record.relay_round_trip
     return replace(links, stated=stated)
-
-
-def _require_relay_support(offers: Mapping[Stage, Offer]) -> None:
-    """Raise Refused if the stages would cover the model, were it not for an older stage before a relayed one."""
-    with suppress(NotCovered):
-        for sender, receiver in pairwise(fastest_pipeline(offers, next(iter(offers)).description.num_layers, Links())):
-            if receiver.relays and not sender.description.dials_relays:
-                raise Refused(f"the peer at {sender.address} is too old to reach the next stage by a relay", "update DSD there")
 
 
 def _require_one_dtype(stages: Sequence[Stage]) -> None:

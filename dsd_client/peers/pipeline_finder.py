@@ -221,9 +221,9 @@ class PipelineFinder:
                 _, channel = await self._dialler.dial(met)
             with self._dialler.asking(met, channel):
                 return await self._asked(met, peer, channel, model, awaits_stage)
-        except DsdError as error:
+        except DsdError:
             self._dialler.forget_round_trips(met)
-            raise self._dialler.too_old_for_invitation(met, error) or error from None
+            raise
 
     async def _asked(
         self, contact: Contact, peer: PeerId, channel: SharedChannel, model: ModelShape, awaits_stage: bool = False

@@ -86,6 +86,11 @@ class Roster:
         """Whether any peer is known to answer. Without TLS nothing is known before a probe, and this is assumed."""
         return bool(self._dialler.answered) or (not self.gossips and bool(self.directory.candidates))
 
+    @property
+    def set_aside(self) -> tuple[PeerRecord, ...]:
+        """The live machines of another protocol, as last listed."""
+        return self.informants.set_aside or self.listed.set_aside
+
     def require_peers(self) -> None:
         if self.is_closed:
             raise UsageError("the client is closed", "ask inside `async with Client(...) as client`")
@@ -113,7 +118,7 @@ class Roster:
     async def listing_of(self, model: ModelShape) -> SwarmListing:
         """Return the latest list of a model's nodes. It is refreshed unless it is recent."""
         await self.refresh(model)
-        return SwarmListing(self.listed.alive, self._order, self.listed.departed)
+        return SwarmListing(self.listed.alive, self._order, self.listed.departed, set_aside=self.listed.set_aside)
 
     async def follow_model(self, model: ModelShape) -> SwarmListing:
         """Like `listing_of`, for a caller that keeps asking: nothing is sent until the list changes."""
@@ -122,7 +127,7 @@ class Roster:
             is_new = await self.refresh(model, to_watch=True)
             self._start_watch(self.listed if is_new else self.informants.all_paused)
         found = found or self.listed
-        return SwarmListing(found.alive, self._order, found.departed, self._silence)
+        return SwarmListing(found.alive, self._order, found.departed, self._silence, found.set_aside)
 
     def _unchanged(self) -> PeerList | None:
         """Return the watched list unless it may be outdated. Raises Refused once this client is known to be revoked."""
@@ -200,7 +205,7 @@ class Roster:
         return bool(found)
 
     async def _adopt(self, found: PeerList, limit: int, key: str) -> None:
-        """Make `found` the known list. It is sampled here if it is whole, as are the lists of earlier releases."""
+        """Make `found` the known list. It is sampled here if it has more than `limit` records."""
         if len(found.drawn) > limit:
             wanted = set(map(handle_of, self._wanted()))
             alive = tuple(await asyncio.to_thread(sample_pipelines, found.drawn, limit, key, wanted))
@@ -249,7 +254,7 @@ class Roster:
                 listing = self._listing(found)
                 return [*listing.served, *listing.seconds] if with_seconds else listing.served
             is_reached = bool(self._dialler.answered) or self.informants.without_stages is not None
-            if not wait or not is_reached or clock() + POLL_SECONDS > until:
+            if not wait or not is_reached or self.informants.set_aside or clock() + POLL_SECONDS > until:
                 break
             if not is_logged:
                 if not self._seeds.code and isinstance(error := await self._why_unlisted(), Refused):
@@ -274,7 +279,7 @@ class Roster:
         self.require_peers()
         if error := await self._why_unlisted():
             raise error
-        return PeerList()
+        return PeerList(relays=self.informants.set_aside)
 
     async def _why_unlisted(self) -> DsdError | None:
         error = await why_unlisted(self._dialler, self.directory.candidates, self._seeds.swarm or b"")
@@ -292,7 +297,7 @@ class Roster:
         list changes.
         """
         if (unchanged := self._unchanged()) is not None:
-            return self._listing(unchanged or PeerList())
+            return self._listing(unchanged or PeerList(relays=unchanged.set_aside))
         found = await self.list_nodes(FOR_ROUTING, to_watch=True)
         self._start_watch(found or self.informants.all_paused)
         if found:
@@ -315,7 +320,7 @@ class Roster:
     def _listing(self, found: PeerList) -> SwarmListing:
         orders = filter(None, (self._order, latest_order(found.alive, self._seeds.anchor)))
         self._order = max(orders, key=lambda order: order.sequence, default=None)
-        return SwarmListing(found.alive, self._order, found.departed)
+        return SwarmListing(found.alive, self._order, found.departed, set_aside=found.set_aside)
 
     async def all_models(self) -> SwarmListing:
         """List the nodes of all models for a status, or none if no peer answers."""

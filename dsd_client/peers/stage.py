@@ -27,11 +27,10 @@ from dsd_core.pipelines.model_mismatch import has_same_dimensions
 from dsd_core.pipelines.routes.load import ROUNDS
 from dsd_core.pipelines.routes.routing import Offer
 from dsd_core.pipelines.routes.ways import has_kv_capacity, stage_seconds
-from dsd_core.wire import VERSIONS
 from dsd_core.wire.costs import costs_from_wire
 from dsd_core.wire.hidden import DType, dtype_from_wire
 from dsd_core.wire.v1 import stage_pb2
-from dsd_core.wire.versions import versions_from_wire
+from dsd_core.wire.versions import describe_request, require_same_protocol
 
 Names = tuple[PeerName, ...]
 
@@ -82,12 +81,7 @@ class Stage:
 
         Raises NoPeers if the peer is unreachable, and Refused or ProtocolError if its stage is unusable.
         """
-        request = stage_pb2.DescribeRequest(
-            protocol_version=VERSIONS.newest,
-            oldest_protocol_version=VERSIONS.oldest,
-            cpu_salt=CPU_SALT,
-            awaits_stage=awaits_stage,
-        )
+        request = describe_request(cpu_salt=CPU_SALT, awaits_stage=awaits_stage)
         clock = asyncio.get_running_loop().time
         deadline = clock() + CALL_SECONDS
         try:
@@ -207,9 +201,8 @@ def _require_current(record: PeerRecord, said: stage_pb2.DescribeResponse, addre
 
 
 def require_valid_description(said: stage_pb2.DescribeResponse, address: Address) -> None:
-    """Validate a stage's description. Raises ProtocolError if it is inconsistent, or Refused for an incompatible protocol."""
-    theirs = versions_from_wire(said.protocol_version, said.oldest_protocol_version)
-    VERSIONS.agree(theirs, peer=f"the peer at {address}")
+    """Validate a stage's description. Raises ProtocolError if it is inconsistent, or Refused for another protocol."""
+    require_same_protocol(f"the peer at {address}", said.protocol_version, said.platform.dsd_version)
     dtype_from_wire(said.dtype)
     dtype_from_wire(said.compute_dtype or said.dtype)
     has_layers = said.first_layer < said.end_layer <= said.num_layers
@@ -220,8 +213,7 @@ def require_valid_description(said: stage_pb2.DescribeResponse, address: Address
 def require_model(said: stage_pb2.DescribeResponse, address: Address, model: ModelShape) -> None:
     """Check that a stage serves `model`. Raises Refused for another model, or ProtocolError if only the shape differs.
 
-    Context lengths are not compared, because releases derive different ones from the same files. The smaller one applies, since
-    client and stage each enforce their own limit.
+    Context lengths are not compared. The smaller one applies, since client and stage each enforce their own limit.
     """
     if not is_same_model(_model(said), model):
         detail = " (same architecture, different weights)" if said.manifest_hash.hex() == model.manifest_hash else ""

@@ -156,15 +156,7 @@ class Swarm:
             await asyncio.sleep(POLL_SECONDS)
 
     async def is_too_old_for(self, model: ModelShape, protocol: int) -> bool:
-        """Return whether only last stages from before `protocol` can serve now. It shares the probes of `pipeline`."""
-        holders = (await self.roster.listing_of(model)).holders(model)
-        if all(max(each.protocol_versions) >= protocol for each in holders if each.holding.span.stop == model.num_layers):
-            return False
-        try:
-            usable = [stage for stage in (await self._select(model, ANY)).candidates if stage.peer not in self._excluded]
-            return not select_pipeline(usable, wishes=RouteConstraints(protocol=protocol))
-        except DsdError:
-            return True
+        return False
 
     def note_refusal(self, stages: Sequence[Stage], tokens: int, error: DsdError) -> None:
         """Record that a pipeline failed to open a session of `tokens` tokens, which may reveal its context length."""

@@ -9,6 +9,7 @@ from dsd_core.membership.orders import Order
 from dsd_core.membership.record import ModelIdentity, PeerRecord, State, is_same_model
 from dsd_core.pipelines.model_mismatch import covers
 from dsd_core.pipelines.needs import SwarmModel, held_models, second_models, served_models
+from dsd_core.reporting.missing_machines import describe_outage
 from dsd_core.reporting.other_models import OtherModel, describe_second_models
 
 
@@ -22,6 +23,12 @@ class SwarmListing:
     """The nodes that have recently left or stopped answering, the latest first."""
     silence: str | None = None
     """Why this list is out of date, with a remedy, if all peers have stopped answering since it arrived."""
+    set_aside: tuple[PeerRecord, ...] = ()
+    """The live machines of another protocol."""
+
+    def outage(self, model: ModelIdentity) -> str | None:
+        """Name the machines without which `model` is incomplete, and say what to do. Return None if there is none."""
+        return describe_outage(model, [*self.records, *self.set_aside], self.departed)
 
     @cached_property
     def served(self) -> list[SwarmModel]:

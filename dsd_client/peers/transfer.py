@@ -24,7 +24,7 @@ from dsd_core.membership.ids import public_bytes_of
 from dsd_core.membership.links import are_neighbours
 from dsd_core.membership.record import PeerRecord, Reachability
 from dsd_core.pipelines.routes.ways import advertised_round_trips
-from dsd_core.wire.activations import ROTATED_PROTOCOL, activations_from_wire
+from dsd_core.wire.activations import activations_from_wire
 from dsd_core.wire.bandwidth import bandwidths_from_wire
 from dsd_core.wire.hidden import DType
 
@@ -32,15 +32,14 @@ from dsd_core.wire.hidden import DType
 def follows_links(stages: Sequence[Stage]) -> bool:
     """Return whether each hop's format is chosen for its link: the weights allow it, and no stage has a fixed format."""
     said = (stage.description for stage in stages)
-    return all(each.protocol_version >= ROTATED_PROTOCOL and each.follows_link and each.weight_bits for each in said)
+    return all(each.follows_link and each.weight_bits for each in said)
 
 
 def activations_of(stages: Sequence[Stage]) -> Activations:
     """Return the format of a pipeline that does not follow its links. A stage that advertises none counts as uncompressed."""
     agreed = most_precise(activations_from_wire(stage.description.activations, Activations.FP32) for stage in stages)
     saves_nothing = len(stages) == 1 or (agreed is Activations.BF16 and stages[0].dtype.itemsize == 2)
-    is_unknown = agreed.rotated_bits and any(stage.description.protocol_version < ROTATED_PROTOCOL for stage in stages)
-    return Activations.FP32 if saves_nothing or is_unknown else agreed
+    return Activations.FP32 if saves_nothing else agreed
 
 
 def hop_formats(stages: Sequence[Stage]) -> tuple[Activations, ...]:

@@ -46,7 +46,7 @@ from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
 from dsd_core.pipelines.failover.timers import CAPACITY_RETRY_SECONDS, SIDE_CALL_SECONDS
 from dsd_core.tasks import first_of
-from dsd_core.wire.codec import MAX_TOP_COUNT_V1
+from dsd_core.wire.codec import JUDGED_TOP_COUNT
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.v1 import peer_pb2
 
@@ -346,7 +346,7 @@ class Auditor:
         self, claim: Claim, offsets: Sequence[int], checker: Pipeline, params: SamplingParams
     ) -> dict[int, Verdict]:
         """Return the verdicts of `checker` at `offsets` of the completion, sampled with `params`."""
-        rule = replace(claim.rule, params=params, top_count=MAX_TOP_COUNT_V1)
+        rule = replace(claim.rule, params=params, top_count=JUDGED_TOP_COUNT)
         # The choice at an offset is the verdict of the preceding token.
         wanted = {len(claim.prompt) + offset - 1: offset for offset in offsets}
         text = np.concatenate([claim.prompt, claim.tokens])[: max(wanted) + 1].tolist()

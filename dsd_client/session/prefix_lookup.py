@@ -15,10 +15,10 @@ from dsd_core.errors import DsdError
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
 from dsd_core.pipelines.failover.timers import SIDE_CALL_SECONDS
-from dsd_core.wire import VERSIONS
 from dsd_core.wire.activations import activations_to_wire
 from dsd_core.wire.codec import prefix_to_wire
 from dsd_core.wire.v1 import stage_pb2
+from dsd_core.wire.versions import describe_request
 
 CACHE_LOOKUP_MIN_TOKENS = 512
 """The prompt length from which the client waits for a prefix cache lookup. Such a prefill takes longer than a round trip."""
@@ -63,7 +63,7 @@ def _pipeline_of(stages: Sequence[Stage], wishes: RouteConstraints) -> tuple[Sta
 
 
 async def _cached_tokens(route: Sequence[Stage], index: int, keeping: PrefixCaching, beginning: stage_pb2.Beginning) -> int:
-    request = stage_pb2.DescribeRequest(protocol_version=VERSIONS.newest, oldest_protocol_version=VERSIONS.oldest)
+    request = describe_request()
     request.lookup.beginning.CopyFrom(beginning)
     request.lookup.caller_tag = caller_tag(keeping, route, index)
     request.lookup.activations = activations_to_wire(activations_of(route))

@@ -19,7 +19,7 @@ from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE
 from dsd_core.decoding.lookahead.streaming import WarmState
 from dsd_core.decoding.session import Session, SessionConfig
 from dsd_core.errors import UsageError
-from dsd_core.wire.codec import MAX_FRAME_ROWS, MAX_TOP_COUNT_V1
+from dsd_core.wire.codec import JUDGED_TOP_COUNT, MAX_FRAME_ROWS
 
 FRAME_BYTES = 1 << 20
 """The maximum size of the hidden states of a prompt's frame, in bytes. Older stages forward a frame as one message."""
@@ -67,7 +67,7 @@ def rule_beside_head(rule: ChoiceRule, given: ConversationOptions, asked: Accept
 
 
 def _needed_top_count(given: ConversationOptions, asked: AcceptanceOptions) -> int:
-    return max(given["logprobs"], MAX_TOP_COUNT_V1 if asked.is_lossy else 0)
+    return max(given["logprobs"], JUDGED_TOP_COUNT if asked.is_lossy else 0)
 
 
 def may_use_head(given: ConversationOptions, drafts: DrafterSource | None) -> bool:

@@ -17,7 +17,6 @@ from dsd_core.pipelines.failover.events import Found, NoRoute, Shortfall, Wait, 
 from dsd_core.pipelines.failover.health import Witness
 from dsd_core.pipelines.failover.search import PipelineSearch
 from dsd_core.pipelines.failover.timers import POLL_SECONDS, PROBE_WAIT_SECONDS
-from dsd_core.reporting.missing_machines import describe_outage
 from dsd_core.reporting.swarm_wait import wait_for
 
 log = logging.getLogger(__name__)
@@ -70,8 +69,8 @@ class RequestWait:
         return NoRoute(error, self._shortfall(wishes), self._swarm.dialler.relay_failed_at >= began, self._swarm.is_new)
 
     def _shortfall(self, wishes: RouteConstraints) -> Shortfall:
-        unsuited, listed = self._swarm.stages.unsuited, self._swarm.stages.listed
-        outage = describe_outage(self._model, listed.alive, listed.departed)
+        unsuited = self._swarm.stages.unsuited
+        outage = self._swarm.stages.listed.outage(self._model)
         return Shortfall(unsuited(wishes), unsuited(RouteConstraints(tokens=wishes.tokens)), outage)
 
     async def pause(self, wait: Wait, *, reports: bool = True) -> None:
@@ -107,8 +106,7 @@ class RequestWait:
             listing = await self._swarm.roster.listing_of(self._model)
         except DsdError:
             return None
-        departed = self._swarm.stages.listed.departed
-        if outage := self._swarm.roster.informants.silence or describe_outage(self._model, listing.records, departed):
+        if outage := self._swarm.roster.informants.silence or self._swarm.stages.listed.outage(self._model):
             return outage
         wait = wait_for(model, listing.records) if (model := listing.held(self._model)) else None
         return wait.message if wait else None

@@ -11,8 +11,7 @@ from dsd_client.terminal.status_table import describe_progress, describe_weak_po
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import PeerRecord, Role, State
 from dsd_core.membership.relays import lost_relays, sole_relay
-from dsd_core.membership.releases import release_of
-from dsd_core.reporting.missing_machines import describe_leaving, describe_sole_relay, machine_name
+from dsd_core.reporting.missing_machines import describe_leaving, describe_set_aside, describe_sole_relay, machine_name
 from dsd_core.reporting.other_models import OtherModel
 from dsd_core.sizes import format_bytes
 
@@ -38,12 +37,19 @@ def render(model: str, found: Survey, records: Sequence[PeerRecord], others: Seq
     table = ["  ".join(map(set_cell_size, row, widths)).rstrip() for row in rows] if len(rows) > 1 else []
     notes = list(_notes(found, records))
     blocks = [Text(strip_controls(line)) for block in (table, notes) if block for line in ("", *block)]
-    return [verdict, *render_others(others), *blocks]
+    # A verdict that names those machines has said so already.
+    unnamed = [record for record in records if f"{machine_name(record)} runs" not in verdict.plain]
+    return [verdict, *render_others(others), *render_set_aside(unnamed), *blocks]
 
 
 def render_others(others: Sequence[OtherModel]) -> list[Text]:
     """Return a line for each further model of the swarm."""
     return [Text(strip_controls(f"also: {model.describe()}"), "yellow" if model.problem else "green") for model in others]
+
+
+def render_set_aside(records: Sequence[PeerRecord]) -> list[Text]:
+    """Return a line for each machine of another protocol."""
+    return [Text(strip_controls(text), "yellow") for record in records if (text := describe_set_aside([record]))]
 
 
 def _rows(found: Survey, records: Sequence[PeerRecord]) -> list[tuple[str, ...]]:
@@ -53,10 +59,16 @@ def _rows(found: Survey, records: Sequence[PeerRecord]) -> list[tuple[str, ...]]
         hardware = f"{peer.gpu or 'CPU'}, {format_bytes(peer.memory_bytes)}" if peer.memory_bytes else "-"
         rows[peer.peer_id or peer.address] = peer.name or peer.address, peer.release or "?", layers, hardware, _state(peer)
     without_layers = [(each.record, describe_leaving(each)) for each in found.departed]
-    without_layers += [(each, "paused" if each.is_paused else "relay") for each in records if each.role is Role.RELAY]
+    without_layers += [(each, _state_without_layers(each)) for each in records if each.role is Role.RELAY]
     for record, state in without_layers:
-        rows[record.peer] = machine_name(record), release_of(record) or "?", "-", "-", state
+        rows[record.peer] = machine_name(record), record.release or "?", "-", "-", state
     return list(rows.values())
+
+
+def _state_without_layers(record: PeerRecord) -> str:
+    if record.is_set_aside:
+        return "set aside"
+    return "paused" if record.is_paused else "relay"
 
 
 def _state(peer: PeerView) -> str:

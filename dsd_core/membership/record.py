@@ -13,6 +13,7 @@ from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.profile import Profile
 from dsd_core.membership.resources import Resources
 from dsd_core.membership.traffic import Traffic
+from dsd_core.release import PROTOCOL_VERSION
 
 REQUEST_SHARE = 7 / 8
 """The share of a node's KV cells that one request may use in a public swarm, where a stranger could otherwise lock all others
@@ -25,7 +26,7 @@ class Role(Enum):
     TARGET = "target"
     DRAFTER = "drafter"
     RELAY = "relay"
-    """The peer has no model, or is paused. It only bootstraps and relays."""
+    """The peer has no model, is paused, or is set aside. It only bootstraps and relays."""
 
 
 class Reachability(StrEnum):
@@ -219,8 +220,7 @@ class PeerRecord:
     sequence: int
     ttl_seconds: int
     """The record's lifetime, measured from its arrival on the receiver's clock."""
-    protocol_versions: tuple[int, ...]
-    """The oldest and the newest protocol that it speaks. Up to 0.6.0, those in between are listed too."""
+    protocol: int
     addresses: tuple[Address, ...]
     """The peer's addresses, in order of preference."""
     role: Role
@@ -247,7 +247,9 @@ class PeerRecord:
     credential: bytes = field(default=b"", repr=False)
     """Shows under whose invitation the peer runs. `network.access.control.AccessControl` verifies it."""
     release: str = ""
-    """The release of DSD that the peer names. `releases.release_of` also knows those that name none."""
+    """The release of DSD that the peer names; "" if its record had no space for it."""
+    unused_holding: Holding = NO_HOLDING
+    """What a peer that is set aside would serve after an upgrade."""
 
     @property
     def handle(self) -> Handle:
@@ -262,6 +264,11 @@ class PeerRecord:
     def second_model(self) -> str:
         """The name of the model of this machine's second node, or "". It too counts only in a private swarm."""
         return self.machine.second_model if self.swarm else ""
+
+    @property
+    def is_set_aside(self) -> bool:
+        """Whether the peer speaks another protocol. It stays a member, with the role of a relay, so that it can be named."""
+        return self.protocol != PROTOCOL_VERSION
 
     @property
     def is_paused(self) -> bool:

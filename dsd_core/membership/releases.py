@@ -1,23 +1,18 @@
-"""Which release of DSD a peer runs. Up to 0.5.0 a record names none, but its protocol and its fields tell."""
+"""Which release of DSD a peer runs, and which machines of another protocol a model is waiting for."""
 
 import re
+from collections.abc import Sequence
 
-from dsd_core.membership.record import PeerRecord, State
+from dsd_core.errors import ErrorText
+from dsd_core.membership.record import ModelIdentity, PeerRecord, State, is_same_model
+from dsd_core.release import PROTOCOL_VERSION
 
-_RELEASE_BY_PROTOCOL = {1: "0.1.0", 2: "0.1.0", 4: "0.2.0", 6: "0.3.0", 7: "0.5.0"}
+_RELEASE = re.compile(r"[0-9][0-9A-Za-z.+]{0,31}")
 
 
-def release_of(record: PeerRecord) -> str:
-    """Return a release such as "0.4.0", or "" if the record does not tell."""
-    if record.release:
-        return record.release
-    protocol = max(record.protocol_versions)
-    # 0.4.0 has the protocol of 0.3.0, and added these fields.
-    if protocol == 6 and (record.placement.profile or record.machine.layout or record.adapters):
-        return "0.4.0"
-    if protocol == 6 and record.state is State.JOINING:  # It has no layout yet.
-        return "0.3.0 or 0.4.0"
-    return _RELEASE_BY_PROTOCOL.get(protocol, "")
+def clean_release(stated: str) -> str:
+    """Return the release that a peer states, or "" if that is no version number."""
+    return stated if _RELEASE.fullmatch(stated) else ""
 
 
 def release_order(release: str) -> tuple[int, ...]:
@@ -26,5 +21,23 @@ def release_order(release: str) -> tuple[int, ...]:
 
 
 def describe_member(record: PeerRecord) -> str:
-    """Return words such as "east, DSD 0.4.0", for the log."""
-    return f"{record.machine.name or record.addresses[0]}, DSD {release_of(record) or 'of an unknown release'}"
+    """Return words such as "east, DSD 0.13.0", for the log."""
+    return f"{record.machine.name or record.addresses[0]}, DSD {record.release or 'of an unknown release'}"
+
+
+def describe_mismatch(machine: str, protocol: int, release: str) -> ErrorText:
+    """Say that `machine` speaks another protocol, and which side to upgrade."""
+    runs = f"DSD {release}" if clean_release(release) else "a release of DSD"
+    if protocol < PROTOCOL_VERSION:
+        return ErrorText(f"{machine} runs {runs}, which is too old for this machine", "upgrade DSD there")
+    return ErrorText(f"{machine} runs {runs}, which is too new for this machine", "upgrade DSD here")
+
+
+def needed_but_set_aside(model: ModelIdentity, records: Sequence[PeerRecord]) -> list[PeerRecord]:
+    """Return the machines of another protocol that hold layers of `model`, unless the other machines hold all of it."""
+    set_aside = [record for record in records if record.is_set_aside and is_same_model(record.unused_holding, model)]
+    if not set_aside:
+        return []
+    holdings = [record.holding for record in records if record.state is not State.DRAINING]
+    held = {layer for holding in holdings if is_same_model(holding, model) for layer in holding.span}
+    return [record for record in set_aside if not held.issuperset(range(record.unused_holding.num_layers))]

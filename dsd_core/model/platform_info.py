@@ -6,9 +6,9 @@ import re
 import sys
 from pathlib import Path
 
-from dsd_core.installed_release import installed_release
 from dsd_core.model.cpu_cores import default_threads, fixed_threads
 from dsd_core.model.interface import Runtime
+from dsd_core.release import RELEASE
 from dsd_core.wire.v1 import stage_pb2
 
 WINDOWS_CPU_KEY = r"HARDWARE\DESCRIPTION\System\CentralProcessor\0"
@@ -22,7 +22,7 @@ def describe_platform(runtime: Runtime | None) -> stage_pb2.Platform:
         threads=min(fixed_threads() or default_threads(), 2**32 - 1),
         backend=runtime.build if runtime else "",
         device=runtime.device if runtime else "",
-        dsd_version=installed_release(),
+        dsd_version=RELEASE,
     )
 
 

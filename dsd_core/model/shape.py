@@ -16,8 +16,6 @@ class ModelShape:
     vocab_size: int
     max_positions: int
     """The model's maximum context length in tokens."""
-    formerly_stated: int | None = field(default=None, compare=False)
-    """The context length as earlier releases compute it, which is too large for some RoPE-scaled models."""
     fingerprint: str = ""
     """Hex SHA-256 over samples of every kind of tensor, which tells fine-tunes apart; "" if unknown."""
     quantisation: str = field(default="", compare=False)
@@ -32,14 +30,6 @@ class ModelShape:
 
     def with_settings(self, settings: ModelSettings) -> "ModelShape":
         return replace(self, manifest_hash=toggle_settings(self.files_hash, str(settings)), settings=settings)
-
-    @property
-    def stated_positions(self) -> int:
-        """The context length announced to peers, which clients of earlier releases require to match their own value.
-
-        It is not a limit: clients request, and nodes grant, at most `max_positions`.
-        """
-        return self.formerly_stated or self.max_positions
 
     def size_relative_to(self, other: "ModelShape") -> float:
         """Estimate this model's compute per token as a share of the other's. A layer's grows with the square of its width."""

@@ -7,6 +7,7 @@ from dsd_core.errors import ErrorText
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import ModelIdentity, PeerRecord, Role, State, is_same_model
 from dsd_core.membership.relays import lost_relays, sole_relay
+from dsd_core.membership.releases import describe_mismatch, needed_but_set_aside
 from dsd_core.waiting import Reason
 
 MAX_NAMED_MACHINES = 3
@@ -19,6 +20,8 @@ def machine_name(record: PeerRecord) -> str:
 def describe_machine(record: PeerRecord) -> str:
     """Return words such as "laptop (layers 14:30)"."""
     span = record.holding.span
+    if record.is_set_aside:
+        return machine_name(record)
     if record.role is Role.RELAY:
         return f"{machine_name(record)} (a relay)"
     return f"{machine_name(record)} (layers {span.start}:{span.stop})"
@@ -59,8 +62,32 @@ def missed_machines(model: ModelIdentity, records: Sequence[PeerRecord], departe
     return [each for each in gone if not held.issuperset(each.record.holding.span)]
 
 
+def describe_set_aside(records: Iterable[PeerRecord]) -> ErrorText | None:
+    """Name the machines of another protocol among `records`, and say to upgrade. Return None if there is none."""
+    machines = {machine_name(record): record for record in records if record.is_set_aside}
+    texts = [describe_mismatch(name, record.protocol, record.release) for name, record in sorted(machines.items())]
+    named = texts[:MAX_NAMED_MACHINES]
+    if not named:
+        return None
+    remedies = dict.fromkeys(remedy for text in named for remedy in text.remedies)
+    return ErrorText(", and ".join(text.cause for text in named), " and ".join(remedies))
+
+
+def describe_needed_upgrade(
+    model: ModelIdentity, records: Sequence[PeerRecord], departed: Iterable[Departure] = ()
+) -> ErrorText | None:
+    """Name the machines of another protocol, running or stopped, without which `model` is incomplete."""
+    stopped = [each.record for each in departed if each.record.is_set_aside]
+    return describe_set_aside(needed_but_set_aside(model, [*stopped, *records]))
+
+
 def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departed: Sequence[Departure]) -> str | None:
-    """Name the `missed_machines`, or the relay that they were behind, and say what to do. Return None if there is none."""
+    """Name the machines that need an upgrade, the `missed_machines`, or the relay that those were behind, and say what to do.
+
+    Return None if there is none.
+    """
+    if upgrade := describe_needed_upgrade(model, records, departed):
+        return upgrade
     # Peers list departures in different orders, and a reader is told of each new text.
     missed = sorted(missed_machines(model, records, departed), key=_by_layers)[:MAX_NAMED_MACHINES]
     if not missed:
@@ -83,7 +110,9 @@ def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departe
 
 
 def describe_vacancy(missing: str, relays: Sequence[PeerRecord]) -> ErrorText:
-    """Say why no node holds the `missing` layers or model, in a swarm that lists only these relays and paused machines."""
+    """Say why no node holds the `missing` layers or model, in a swarm that lists only these machines without layers."""
+    if upgrade := describe_set_aside(relays):
+        return upgrade
     cause = f"no node holds {missing}"
     if paused := sorted((each for each in relays if each.is_paused), key=machine_name)[:MAX_NAMED_MACHINES]:
         states = (f"{machine_name(each)} is {_describe_pause(each)}" for each in paused)

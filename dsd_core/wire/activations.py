@@ -13,9 +13,6 @@ from dsd_core.errors import ProtocolError
 from dsd_core.wire.hidden import DType, HiddenStates, checked_data, dtype_to_wire, hidden_from_wire, hidden_to_wire
 from dsd_core.wire.v1 import stage_pb2
 
-ROTATED_PROTOCOL = 7
-"""The protocol that every stage must speak for rotated codes, and for a format per hop."""
-
 _BLOCK = np.dtype([("scale", "<u2"), ("values", "i1", BLOCK_VALUES)])
 """A block of `int8`. The scale is a bfloat16, which has the range of a float32."""
 _TO_WIRE = {

@@ -29,15 +29,14 @@ from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.decoding.images import is_image_token
 from dsd_core.decoding.prefix_hashes import BLOCK, HASH_BYTES, MAX_BOUNDARIES, PrefixHashes
 from dsd_core.errors import ErrorText, ProtocolError, UsageError
-from dsd_core.wire import PENALTY_WINDOW_PROTOCOL
 from dsd_core.wire.v1 import stage_pb2
 
 MAX_FRAME_ROWS = 512
 """Maximum rows per frame. Longer prompts use chunked prefill, and other sessions are scheduled between the chunks."""
 MAX_TREE_TOKEN_ID = (1 << 32) - 1
 """The highest id that a frame, or a message on the workers' link, can hold."""
-MAX_TOP_COUNT_V1 = 8
-"""Maximum top tokens per verdict in protocol 1."""
+JUDGED_TOP_COUNT = 8
+"""The top tokens per verdict by which audits and adaptive acceptance judge it. Their thresholds were measured with it."""
 MAX_BIASES = 1024
 """Maximum logit bias entries per session."""
 MAX_SCORED_TOKENS = 1 << 18
@@ -274,19 +273,6 @@ def _statistics_to_wire(verdict: Verdict, entropy: float) -> stage_pb2.Statistic
         scores=[candidate.score for candidate in verdict.top],
         entropy=entropy,
     )
-
-
-def protocol_of(rule: ChoiceRule) -> int:
-    """Return the oldest protocol version that can express a sampling rule. An older stage would silently ignore parts."""
-    if rule.params.penalty_window and rule.params.counts_tokens:
-        return PENALTY_WINDOW_PROTOCOL
-    if rule.grammar and rule.grammar.tags_as_text:
-        return 5
-    if rule.scored_tokens:
-        return 4
-    params = rule.params
-    is_new = rule.needs_prompt_length or params.min_p or params.logit_bias or rule.top_count > MAX_TOP_COUNT_V1
-    return 2 if is_new else 1
 
 
 def rule_to_wire(rule: ChoiceRule) -> stage_pb2.Sampling:

@@ -11,8 +11,6 @@ from dsd_core.wire.activations import Activations, activations_from_wire, decomp
 from dsd_core.wire.hidden import DType, HiddenStates, dtype_from_wire
 from dsd_core.wire.v1 import stage_pb2
 
-IMAGE_PROTOCOL = 6
-"""The protocol that every stage of a session with images must speak. An older one would ignore the embeddings."""
 MAX_IMAGES = 1024
 """Maximum images per session. Each tile counts as one."""
 MAX_IMAGE_FRAME_BYTES = 1 << 20
@@ -36,7 +34,7 @@ def image_support_to_wire(support: ImageSupport | None) -> stage_pb2.ImageSuppor
 def image_support_from_wire(description: stage_pb2.DescribeResponse) -> ImageSupport | None:
     """Return the images that a stage takes, or None if it takes none."""
     said = description.images
-    if description.protocol_version < IMAGE_PROTOCOL or not said.width:
+    if not said.width:
         return None
     return ImageSupport(said.width, said.has_grid, said.max_non_causal_rows)
 

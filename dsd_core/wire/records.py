@@ -1,11 +1,11 @@
 """Converts peer records to and from protobuf. Sizes and counts are checked before any field is iterated.
 
-Records grow only by new fields. Peers of 0.1.0 ignore unknown fields and roles, but reject a whole gossip reply if one record
-has over three addresses, an address that is not HOST:PORT, no layers, or over eight protocol versions.
+A record's envelope has the same fields and limits in every protocol: who the peer is, how to reach it, and what it runs. So
+machines of different protocols still exchange revocations, and can name each other.
 """
 
 import math
-import re
+from contextlib import suppress
 from dataclasses import replace
 
 from google.protobuf.message import DecodeError
@@ -27,6 +27,7 @@ from dsd_core.membership.record import (
     SignedRecord,
     State,
 )
+from dsd_core.membership.releases import clean_release
 from dsd_core.wire.hidden import DType, dtype_from_wire, dtype_to_wire
 from dsd_core.wire.links import adapters_from_bytes, adapters_to_bytes
 from dsd_core.wire.nat_report import nat_report_from_bytes, nat_report_to_bytes
@@ -57,8 +58,8 @@ MAX_LAYERS = 1024
 """The most layers that a record may claim for its model. Placement spends time and memory on every layer."""
 MAX_LISTED_RELAYS = 3
 """The maximum number of dedicated relays in a peer list for clients."""
-
-_RELEASE = re.compile(rb"[0-9][0-9A-Za-z.+]{0,31}")
+MAX_LISTED_SET_ASIDE = 8
+"""The same for machines of another protocol, which follow the relays."""
 
 ROLE_TO_WIRE = {Role.TARGET: peer_pb2.ROLE_TARGET, Role.DRAFTER: peer_pb2.ROLE_DRAFTER, Role.RELAY: peer_pb2.ROLE_RELAY}
 _ROLE_FROM_WIRE = {number: role for role, number in ROLE_TO_WIRE.items()}
@@ -161,7 +162,7 @@ def _required_fields(record: PeerRecord) -> peer_pb2.PeerRecord:
         swarm=record.swarm,
         sequence=record.sequence,
         ttl_seconds=record.ttl_seconds,
-        protocol_versions=record.protocol_versions,
+        protocol_versions=[record.protocol],
         addresses=map(str, record.addresses),
         role=ROLE_TO_WIRE[record.role],
         state=_STATE_TO_WIRE[record.state],
@@ -216,9 +217,33 @@ def signed_to_wire(signed: SignedRecord, age_seconds: float) -> peer_pb2.SignedR
 
 
 def record_from_wire(said: peer_pb2.PeerRecord) -> PeerRecord:
-    """Decode a peer record. Raises ProtocolError if it is malformed, and Refused if it needs a newer release."""
-    _require_counts(said)
+    """Decode a peer record. Raises ProtocolError if it is malformed, and Refused if it needs a newer release.
+
+    A peer of another protocol is set aside: it gets no layers, takes no part in placement, and passes on no orders.
+    """
+    envelope = _envelope(said)
+    if envelope.is_set_aside:
+        return replace(envelope, unused_holding=_unused_holding(said))
     _require_known(said)
+    return replace(
+        envelope,
+        role=_ROLE_FROM_WIRE[said.role],
+        holding=NO_HOLDING if said.role == peer_pb2.ROLE_RELAY else _holding(said.holding),
+        capacity=_capacity(said.capacity),
+        round_trips=_round_trips(said),
+        machine=_machine(said),
+        placement=_placement(said),
+        sharing=_sharing(said),
+        order=said.order,
+        switch=switch_from_bytes(said.switch_info) if said.follows_orders else None,
+        adapters=adapters_from_bytes(said.links),
+        nat=nat_report_from_bytes(said.nat_report),
+    )
+
+
+def _envelope(said: peer_pb2.PeerRecord) -> PeerRecord:
+    """Decode the fields that mean the same in every protocol, as the record of a peer without a model."""
+    _require_counts(said)
     try:
         peer = peer_id_of(said.peer)
         addresses = tuple(map(Address.parse, said.addresses))
@@ -234,26 +259,28 @@ def record_from_wire(said: peer_pb2.PeerRecord) -> PeerRecord:
         swarm=said.swarm,
         sequence=said.sequence,
         ttl_seconds=said.ttl_seconds,
-        protocol_versions=tuple(said.protocol_versions),
+        protocol=max(said.protocol_versions),
         addresses=addresses,
-        role=_ROLE_FROM_WIRE[said.role],
-        state=_STATE_FROM_WIRE[said.state],
-        holding=NO_HOLDING if said.role == peer_pb2.ROLE_RELAY else _holding(said.holding),
-        capacity=_capacity(said.capacity),
-        round_trips=_round_trips(said),
+        role=Role.RELAY,
+        state=_STATE_FROM_WIRE.get(said.state, State.SERVING),
+        holding=NO_HOLDING,
+        capacity=Capacity(0, 0),
         reachability=_REACHABILITY_FROM_WIRE.get(said.reachability, Reachability.UNKNOWN),
         relays=relays,
         relay_round_trip=said.relay_round_trip_micros / 1e6,
-        machine=_machine(said),
-        placement=_placement(said),
-        sharing=_sharing(said),
-        order=said.order,
+        machine=MachineInfo(name=_name(said.name), voucher=_voucher(said)),
         credential=said.credential,
-        release=said.release.decode() if _RELEASE.fullmatch(said.release) else "",
-        switch=switch_from_bytes(said.switch_info) if said.follows_orders else None,
-        adapters=adapters_from_bytes(said.links),
-        nat=nat_report_from_bytes(said.nat_report),
+        release=clean_release(said.release.decode(errors="replace")),
     )
+
+
+def _unused_holding(said: peer_pb2.PeerRecord) -> Holding:
+    """Decode the layers of a peer that is set aside. Its protocol may state them otherwise, so no error is raised."""
+    with suppress(ProtocolError, Refused):
+        _require_known(said)
+        if said.role == peer_pb2.ROLE_TARGET:
+            return _holding(said.holding)
+    return NO_HOLDING
 
 
 def with_listed_figures(record: PeerRecord) -> PeerRecord:
@@ -291,7 +318,7 @@ def _require_known(said: peer_pb2.PeerRecord) -> None:
     known = said.role in _ROLE_FROM_WIRE and said.state in _STATE_FROM_WIRE
     if not known or said.holding.dtype not in stage_pb2.DataType.values():
         raise Refused("a peer record has a role, a state or a type that this release does not know", "update DSD")
-    if said.holding.num_layers > MAX_LAYERS:  # Not a ProtocolError, since earlier releases forward such records.
+    if said.holding.num_layers > MAX_LAYERS:  # Not a ProtocolError, since a later release may forward such records.
         raise Refused(f"a peer record describes a model of more than {MAX_LAYERS} layers", "update DSD")
 
 
@@ -385,10 +412,14 @@ def _machine(said: peer_pb2.PeerRecord) -> MachineInfo:
         computed_tokens=said.computed_tokens,
         layout=_line(said.layout),
         second_model=_second_model(said.second_model[: 4 * MAX_MODEL_CHARACTERS].decode(errors="ignore")),
-        voucher=said.voucher if len(said.voucher) == VOUCHER_BYTES else b"",
+        voucher=_voucher(said),
         resources=resources_from_bytes(said.resources),
         link_problem=_line(said.link_problem),
     )
+
+
+def _voucher(said: peer_pb2.PeerRecord) -> bytes:
+    return said.voucher if len(said.voucher) == VOUCHER_BYTES else b""
 
 
 def _line(said: bytes) -> str:

@@ -6,11 +6,11 @@ from dataclasses import replace
 from itertools import combinations
 
 from dsd_client.peers.swarm_listing import SwarmListing
-from dsd_core.errors import Code, DsdError, Refused
+from dsd_core.errors import DsdError, Refused
 from dsd_core.home_files import Phase
 from dsd_core.membership.record import NOT_DIALLABLE, PeerRecord, Role, State
 from dsd_core.membership.relays import runs_relay, sole_relay
-from dsd_core.membership.releases import release_of, release_order
+from dsd_core.membership.releases import describe_mismatch, needed_but_set_aside, release_order
 from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.pipelines.partition.members import members_of
 from dsd_core.pipelines.partition.shortfall import missing_memory
@@ -31,8 +31,8 @@ SLOW_FACTOR, SLOW_SECONDS = 4.0, 0.1
 
 def diagnose(facts: Facts) -> list[Finding]:
     """Return the findings, worst first. Within a level, a check precedes those that would only show its consequences."""
-    checks = [_refusals, _machine, _disk, _launcher, _cut_off, _address, _absences, _node, _problems, _paths, _layers]
-    checks += [_second_model, _pairing, _releases, _bottleneck, _relays]
+    checks = [_refusals, _protocols, _machine, _disk, _launcher, _cut_off, _address, _absences, _node, _problems, _paths]
+    checks += [_layers, _second_model, _pairing, _releases, _bottleneck, _relays]
     found = [finding for check in checks for finding in check(facts)]
     found = [replace(each, says=printable(each.says), machine=printable(each.machine)) for each in found]
     return sorted(dict.fromkeys(found), key=lambda finding: list(Level).index(finding.level))
@@ -151,13 +151,20 @@ def _address(facts: Facts) -> Iterator[Finding]:
 def _refusals(facts: Facts) -> Iterator[Finding]:
     for member in facts.swarm.members:
         if member.error and _is_refusal(member.error):
-            subject = "release" if member.error.code == Code.PRIVATE_SWARM and not facts.peer else "admission"
-            yield Finding(subject, _gravity(facts), str(member.error), machine_name(member.record))
+            yield Finding("admission", _gravity(facts), str(member.error), machine_name(member.record))
     for seed in () if _others(facts) else facts.swarm.seed_failures:
-        if seed.error.code == Code.PRIVATE_SWARM and not facts.peer:
-            yield Finding("release", Level.WRONG, str(seed.error), f"the node at {seed.address}")
-        elif _is_refusal(seed.error):
+        if _is_refusal(seed.error):
             yield Finding("admission", Level.WRONG, str(seed.error), facts.name)
+
+
+def _protocols(facts: Facts) -> Iterator[Finding]:
+    for record in facts.swarm.present:
+        if record.is_set_aside and record.peer == facts.peer:
+            says = "its node runs another release than this command; restart it with `dsd down` and `dsd up`"
+            yield Finding("release", Level.WRONG, says, machine_name(record))
+        elif record.is_set_aside:
+            says = describe_mismatch("it", record.protocol, record.release)
+            yield Finding("release", _gravity(facts), says, machine_name(record))
 
 
 def _absences(facts: Facts) -> Iterator[Finding]:
@@ -270,7 +277,9 @@ def _relays(facts: Facts) -> Iterator[Finding]:
 
 
 def _releases(facts: Facts) -> Iterator[Finding]:
-    releases = {machine_name(record): release for record in facts.swarm.present if (release := release_of(record))}
+    if any(record.is_set_aside for record in facts.swarm.present):
+        return
+    releases = {machine_name(record): record.release for record in facts.swarm.present if record.release}
     releases = ({facts.name: facts.release} if facts.release else {}) | releases
     newest = max([facts.release, *releases.values()], key=release_order)
     older = {name: release for name, release in releases.items() if release_order(release) < release_order(newest)}
@@ -292,6 +301,8 @@ def _layers(facts: Facts) -> Iterator[Finding]:
     holders, name, present = stages.holders(model), model.names[0], facts.swarm.present
     if stages.is_ready(model):
         yield Finding("layers", Level.OK, f"all {holders[0].holding.num_layers} of {name} are served")
+    elif outdated := needed_but_set_aside(model, present):
+        yield Finding("layers", Level.WRONG, f"{name} is incomplete until all machines run one release", _names(outdated))
     elif lost := [each.record for each in facts.swarm.members if each.record not in present and _behind(each, facts)]:
         yield Finding("layers", Level.WRONG, f"{name} is incomplete while the homes are cut off", _names(lost))
     elif missing := missing_memory(holders, model):

@@ -12,7 +12,6 @@ from dsd_core.address import DEFAULT_PORT, Address
 from dsd_core.disk.stored_models import root
 from dsd_core.errors import UsageError
 from dsd_core.home_files import HOW_TO_START, Setup, State
-from dsd_core.installed_release import installed_release
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.network.identity import KEY_FILE, Identity
@@ -21,6 +20,7 @@ from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.links.interfaces import local_hosts
 from dsd_core.network.seeds import Seeds
 from dsd_core.node_files import node_directories, running_nodes
+from dsd_core.release import RELEASE
 from dsd_core.waiting import Reason, describe_problem
 from dsd_launcher.doctor.facts import Facts
 from dsd_launcher.doctor.probes import probe_swarm
@@ -62,7 +62,7 @@ async def examine(home: Home, setup: Setup, state: State | None) -> Facts:
         name=published_name(chosen(setup, node_cli, "name"), is_private=True) or "this machine",
         peer=peer,
         is_founder=setup.is_founder,
-        release=installed_release(),
+        release=RELEASE,
         state=state,
         has_network=bool(local_hosts()),
         checks=checks,

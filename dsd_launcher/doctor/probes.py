@@ -69,7 +69,7 @@ async def _ask_seed(
             with shared as channel:
                 return await list_stages(channel, "", swarm, FOR_ROUTING, [own] if own else [])
         except DsdError as error:
-            failures.append(SeedFailure(address, peer, dialler.too_old_for_invitation(Contact(address, peer), error) or error))
+            failures.append(SeedFailure(address, peer, error))
     return failures[0]  # Its further addresses are of its LAN, and may be other machines' in this one.
 
 
@@ -80,7 +80,7 @@ async def _call(dialler: Dialler, record: PeerRecord, departure: Departure | Non
             await measure_round_trip(channel)  # The first call includes the handshake.
             return Member(record, departure, None, await measure_round_trip(channel), shared.is_relayed)
     except DsdError as error:
-        return Member(record, departure, dialler.too_old_for_invitation(Contact.of(record), error) or error)
+        return Member(record, departure, error)
 
 
 async def _test_paths(dialler: Dialler, members: Sequence[Member], own: PeerId | None) -> dict[tuple[PeerId, PeerId], bool]:

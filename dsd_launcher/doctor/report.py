@@ -9,7 +9,6 @@ from pathlib import Path
 
 from dsd_core.errors import without_codes
 from dsd_core.home_files import Setup
-from dsd_core.membership.releases import release_of
 from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.reporting.missing_machines import machine_name
 from dsd_core.sizes import format_bytes
@@ -43,7 +42,7 @@ def render_report(setup: Setup, facts: Facts, found: Sequence[Finding]) -> str:
 def _describe(member: Member) -> str:
     record, machine, span = member.record, member.record.machine, member.record.holding.span
     parts = (
-        f"DSD {release_of(record) or '?'}",
+        f"DSD {record.release or '?'}",
         "no answer" if member.error else record.state.value,
         f"layers {span.start}:{span.stop} of {record.holding.model}" if span else "no layers",
         f"{machine.gpu or 'CPU'} with {format_bytes(machine.memory_bytes)}",

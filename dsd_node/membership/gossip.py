@@ -10,7 +10,6 @@ from dataclasses import replace
 
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, PeerLost, Refused, TimedOut
-from dsd_core.installed_release import installed_release
 from dsd_core.membership.departures import MAX_DEPARTURES, Departure
 from dsd_core.membership.events import (
     Action,
@@ -50,8 +49,8 @@ from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
 from dsd_core.network.transport import Secure
 from dsd_core.pipelines.routes.round_trips import RoundTrips
+from dsd_core.release import PROTOCOL_VERSION, RELEASE
 from dsd_core.tasks import TaskSet, cancel_all
-from dsd_core.wire import VERSIONS
 from dsd_core.wire.gossip import request_to_wire, response_from_wire
 from dsd_core.wire.records import MAX_ROUND_TRIPS, signed_from_wire
 from dsd_core.wire.v1 import peer_pb2
@@ -363,7 +362,7 @@ class Gossiper:
             swarm=self._config.swarm,
             sequence=self._sequence,
             ttl_seconds=ttl_seconds,
-            protocol_versions=VERSIONS.ends,
+            protocol=PROTOCOL_VERSION,
             addresses=endpoints.addresses,
             role=own.role,
             state=own.state,
@@ -381,7 +380,7 @@ class Gossiper:
             adapters=self.links.adapters,
             nat=self.links.nat,
             credential=self.access.credential,
-            release=installed_release(),
+            release=RELEASE,
         )
 
     # -- calls ---------------------------------------------------------------------------------------------------------

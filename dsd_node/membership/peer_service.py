@@ -20,7 +20,7 @@ from dsd_core.network.tls.certificates import caller, peer_id_at
 from dsd_core.pipelines.partition.sample import MAX_WANTED, WHOLE_LIST, sample_halves, sample_pipelines
 from dsd_core.pipelines.routes.nearby import MAX_LANDMARKS
 from dsd_core.wire.gossip import request_from_wire, response_to_wire
-from dsd_core.wire.records import MAX_LISTED_RELAYS, ROLE_TO_WIRE, signed_to_wire
+from dsd_core.wire.records import MAX_LISTED_RELAYS, MAX_LISTED_SET_ASIDE, ROLE_TO_WIRE, signed_to_wire
 from dsd_core.wire.v1 import peer_pb2, peer_pb2_grpc
 from dsd_node.membership.audit_reports import AuditReports
 from dsd_node.membership.gossip import Gossiper
@@ -76,13 +76,14 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
         departed = [last for last in gone if last.signed.record.role is Role.RELAY or _is_listed(last.signed, request)]
         if request.limit and len(listed) < len(holders):
             suspected, departed = suspected[:MAX_SAMPLED_ABSENT], departed[:MAX_SAMPLED_ABSENT]
-        relays = [signed for signed in alive if signed.record.role is Role.RELAY]
+        set_aside = [signed for signed in alive if signed.record.is_set_aside][:MAX_LISTED_SET_ASIDE]
+        relays = [signed for signed in alive if signed.record.role is Role.RELAY and not signed.record.is_set_aside]
         relays = sorted(relays, key=lambda each: (bool(each.record.relays), each.record.is_paused))[:MAX_LISTED_RELAYS]
         return peer_pb2.ListPeersResponse(
             records=[signed_to_wire(signed, 0.0) for signed in listed],
             nearby=[signed_to_wire(signed, 0.0) for signed in nearby],
             suspected=[signed_to_wire(signed, 0.0) for signed in suspected[:MAX_RECORDS]],
-            relays=[signed_to_wire(signed, 0.0) for signed in relays],
+            relays=[signed_to_wire(signed, 0.0) for signed in (*relays, *set_aside)],
             departed=[signed_to_wire(last.signed, last.age_seconds) for last in departed],
             omitted=len(holders) - len(listed) - len(nearby),
             version=version,
@@ -129,7 +130,6 @@ def _is_listed(signed: SignedRecord, request: peer_pb2.ListPeersRequest) -> bool
     record = signed.record
     if request.role and request.role != ROLE_TO_WIRE[record.role]:
         return False
-    # Earlier clients warn about each record of a role that they do not know.
     return record.role is not Role.RELAY and request.manifest_hash.hex() in ("", record.holding.manifest_hash)
 
 

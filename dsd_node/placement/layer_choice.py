@@ -12,6 +12,7 @@ from typing import Any
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State
 from dsd_core.membership.traffic import Traffic
+from dsd_core.pipelines.absence import is_worth_waiting
 from dsd_core.pipelines.switch.switching import form_pipeline
 from dsd_core.wire.records import with_listed_figures
 from dsd_node.membership.gossip import Gossiper
@@ -68,6 +69,12 @@ class LayerChoice:
         """The peers that nobody waits for: those that are paused, outside their hours or revoked."""
         records = (*self.known_records, *(departure.record for departure in self._gossiper.departed))
         return {record.peer for record in records if record.is_paused} | self._gossiper.expelled
+
+    @property
+    def upgrading(self) -> list[PeerRecord]:
+        """The members of another protocol that have left so recently that they may be in the middle of their upgrade."""
+        recent = (last for last in self._gossiper.last_records if is_worth_waiting(last.age_seconds))
+        return [last.signed.record for last in recent if last.signed.record.is_set_aside]
 
     @property
     def has_distant_peers(self) -> bool:
@@ -174,7 +181,7 @@ class LayerChoice:
         for _ in range(MAX_CLAIMS):
             records, links = self.records if elders is None else self.all_records, (self._traffic, self._gossiper.round_trips)
             earlier = frozenset(record.peer for record in records) if elders is None else elders
-            layers = await asyncio.to_thread(plan.layers, self.peer, records, earlier, *links)
+            layers = await asyncio.to_thread(plan.layers, self.peer, [*records, *self.upgrading], earlier, *links)
             if _open_claims(self.records).items() <= _open_claims(records).items():
                 break
         return layers, earlier

@@ -6,6 +6,7 @@ from dsd_core.errors import NoPeers
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.network.seeds import NOT_ON_LAN
 from dsd_core.pipelines.needs import wanted_model
+from dsd_core.reporting.missing_machines import describe_set_aside
 from dsd_core.tasks import in_background
 from dsd_core.waiting import Reason
 from dsd_node.membership.swarm_membership import SwarmMembership
@@ -41,6 +42,8 @@ async def choose_model(
         raise NoPeers(membership.lan.blocked.problem or NOT_ON_LAN)
     if config.join and not records:
         raise NoPeers("no peer given by --join responded with a model", "check that they are running", "pass --model")
+    if mismatch := describe_set_aside(records):
+        raise NoPeers(mismatch)
     if records and all(record.role is Role.RELAY for record in records):
         raise NoPeers("this swarm has only relays so far", "pass --model to choose what it serves")
     status.fell_back_to_toy = True
@@ -67,6 +70,8 @@ async def _wait_for_model(config: NodeConfig, membership: SwarmMembership, statu
 
 
 def _what_is_missing(membership: SwarmMembership, records: list[PeerRecord]) -> str:
+    if mismatch := describe_set_aside(records):
+        return mismatch
     if records or membership.gossiper.has_met.is_set():
         return "no node of the swarm has a model yet; if none is starting, start one with --model"
     if membership.lan.blocked.has_found_any:

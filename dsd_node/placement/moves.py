@@ -194,6 +194,8 @@ class Mover:
         members = await asyncio.to_thread(self.plan.members, self._choice.all_records)
         if not any(member.peer == self._choice.peer for member in members) or self._awaits_followers():
             return Decision()
+        if self.plan.awaits_upgrade([*self._choice.known_records, *self._choice.upgrading]):
+            return Decision()
         self._awake_rounds += min(self._rounds() - self._decided_at, MAX_STEP_ROUNDS)
         self._decided_at, quiet = self._rounds(), self._quiet_rounds()
         decision = await asyncio.to_thread(self._rebalancer.step, members, self._awake_rounds, self._choice.given_up, quiet)

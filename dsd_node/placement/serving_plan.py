@@ -16,7 +16,7 @@ from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.names import clean_name
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State, is_same_model
-from dsd_core.membership.releases import release_of, release_order
+from dsd_core.membership.releases import needed_but_set_aside
 from dsd_core.membership.traffic import Traffic
 from dsd_core.model.interface import Model, Runtime, Span
 from dsd_core.model.shape import ModelShape
@@ -172,7 +172,7 @@ class ServingPlan:
     def layers(
         self,
         peer: PeerId,
-        records: Iterable[PeerRecord] = (),
+        records: Sequence[PeerRecord] = (),
         elders: frozenset[PeerId] = frozenset(),
         traffic: Traffic | None = None,
         round_trips: Mapping[Handle, float] | None = None,
@@ -181,6 +181,8 @@ class ServingPlan:
 
         `traffic` and `round_trips` describe its links while it has no record. Without them, its uplink counts as the slowest.
         """
+        if self.last_layers and self.awaits_upgrade(records) and self.fits(self.last_layers):
+            return self.last_layers
         members = {member.peer: member for member in self.members(records)}
         if (claimed := members.pop(peer, None)) is None:
             ids = {handle_of(PeerId(each)): each for each in members}
@@ -199,6 +201,13 @@ class ServingPlan:
         )
         ordered = [members[each] for each in sorted(members)]
         return self.rebalancer(peer).first_span(ordered, elders, on_gpu=self.runtime.device != "cpu")
+
+    def awaits_upgrade(self, records: Sequence[PeerRecord]) -> bool:
+        """Return whether the model lacks a machine of another protocol. Its upgrade is cheaper than two moves.
+
+        In a public swarm nobody is waited for, since any stranger could claim to be such a machine.
+        """
+        return any(record.swarm for record in needed_but_set_aside(self.source.shape, records))
 
     def members(self, records: Iterable[PeerRecord]) -> list[SpanHolder]:
         """Describe the nodes with which this one can form a pipeline."""
@@ -261,10 +270,8 @@ def plan_serving(
     else:
         source = find_pinned(model, held, last_commit) if model else find_wanted(wanted)
     if wanted and dtype == "auto" and is_same_model(wanted, source.shape):
-        # A client before 0.8.0 would audit a GPU's 16 bits as strictly as the swarm's dtype allows.
-        has_older = any(release_order(release_of(record)) < release_order("0.8.0") for record in records)
         states = next((each for each in DType if each.value == wanted.dtype), None)
-        dtype = "auto" if states and not has_older else wanted.dtype
+        dtype = "auto" if states else wanted.dtype
     runtime = runtime_sending(source, device, states, dtype) if states else source.runtime(device, dtype)
     has_snapshots = sizing.options.has_snapshots and has_llama_cpp_1_0(runtime)
     sizing = replace(sizing, options=replace(sizing.options, budget=memory, has_snapshots=has_snapshots))

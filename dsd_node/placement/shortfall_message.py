@@ -39,7 +39,7 @@ def warn_of_shortfall_before_download(plan: ServingPlan, layers: range, records:
 
     A starting node does not refuse that model, since the first machine of a swarm cannot know which others will join.
     """
-    if plan.size.span_bytes(layers) < LARGE_DOWNLOAD_BYTES or plan.runtime.is_stored(layers):
+    if plan.size.span_bytes(layers) < LARGE_DOWNLOAD_BYTES or plan.runtime.is_stored(layers) or plan.awaits_upgrade(records):
         return
     if missing := missing_memory(records, plan.source.shape):
         log.warning(

@@ -8,7 +8,7 @@ from dsd_core.model.images import image_support_of
 from dsd_core.model.interface import Model
 from dsd_core.model.replay import CheckpointingSpan, ReplayingSpan
 from dsd_core.network.cpu_tag import cpu_tag, gpu_tags
-from dsd_core.wire import VERSIONS
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.activations import Activations, activations_to_wire
 from dsd_core.wire.costs import costs_to_wire
 from dsd_core.wire.heads import MAX_TAPS, head_info_to_wire
@@ -24,8 +24,7 @@ def describe_span(source: Model, scheduler: Scheduler, cpu_salt: bytes) -> stage
     computes_in = getattr(span, "compute_dtype", span.states)
     pass_rows, pass_micros = costs_to_wire(scheduler.costs.curve())
     return stage_pb2.DescribeResponse(
-        protocol_version=VERSIONS.newest,
-        oldest_protocol_version=VERSIONS.oldest,
+        protocol_version=PROTOCOL_VERSION,
         model=source.name,
         manifest_hash=bytes.fromhex(shape.manifest_hash),
         fingerprint=bytes.fromhex(shape.fingerprint),
@@ -37,7 +36,7 @@ def describe_span(source: Model, scheduler: Scheduler, cpu_salt: bytes) -> stage
         vocab_size=shape.vocab_size,
         dtype=dtype_to_wire(span.states),
         compute_dtype=stage_pb2.DATA_TYPE_UNSPECIFIED if computes_in is span.states else dtype_to_wire(computes_in),
-        max_positions=shape.stated_positions,
+        max_positions=shape.max_positions,
         llguidance=RELEASE,
         sessions_grow=True,
         pass_rows=pass_rows,

@@ -19,11 +19,11 @@ from dsd_core.model.drafter_memory import DrafterMemory
 from dsd_core.model.interface import Model
 from dsd_core.model.tokenizer import vocabulary_hash
 from dsd_core.network.transport import Transport
-from dsd_core.wire import VERSIONS
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.codec import SESSION_ID_BYTES, rule_from_wire
 from dsd_core.wire.drafts import TrunkReceiver, proposals_to_wire
 from dsd_core.wire.v1 import drafter_pb2, drafter_pb2_grpc
-from dsd_core.wire.versions import versions_from_wire
+from dsd_core.wire.versions import require_current_caller
 from dsd_node.limits.quotas import Quotas
 from dsd_node.metrics import Metrics
 from dsd_node.rpc.open_request import MAX_IDLE_SECONDS
@@ -79,11 +79,9 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
     async def DescribeDrafter(
         self, request: drafter_pb2.DescribeDrafterRequest, context: Context
     ) -> drafter_pb2.DescribeDrafterResponse:
-        theirs = versions_from_wire(request.protocol_version, request.oldest_protocol_version)
-        VERSIONS.agree(theirs, peer="the caller")
+        require_current_caller(request.protocol_version)
         return drafter_pb2.DescribeDrafterResponse(
-            protocol_version=VERSIONS.newest,
-            oldest_protocol_version=VERSIONS.oldest,
+            protocol_version=PROTOCOL_VERSION,
             model=self._source.name,
             vocabulary_hash=self._vocabulary,
             vocab_size=self._source.shape.vocab_size,

@@ -24,13 +24,12 @@ from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.status import LOADING
 from dsd_core.network.transport import PLAINTEXT_PEER_ID, Transport
 from dsd_core.tasks import cancel_all, first_of
-from dsd_core.wire import VERSIONS
 from dsd_core.wire.activations import Activations
 from dsd_core.wire.bandwidth import bandwidths_to_wire
 from dsd_core.wire.codec import caller_tag_from_wire, prefix_from_wire, session_id_from_wire
 from dsd_core.wire.profile import profile_to_wire
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
-from dsd_core.wire.versions import versions_from_wire
+from dsd_core.wire.versions import require_current_caller
 from dsd_node.limits.admission import AdmissionPhase
 from dsd_node.limits.quotas import MAX_SESSIONS, Quotas
 from dsd_node.metrics import Metrics
@@ -110,9 +109,9 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         return self.sessions.has_arrivals or time.monotonic() < self._awaited_until
 
     async def Describe(self, request: stage_pb2.DescribeRequest, context: Context) -> stage_pb2.DescribeResponse:
+        require_current_caller(request.protocol_version)
         if self.sessions.reloads:
             self.sessions.require_serving()
-        VERSIONS.agree(versions_from_wire(request.protocol_version, request.oldest_protocol_version), peer="the caller")
         if request.awaits_stage:
             self._awaited_until = time.monotonic() + AWAITING_PROBE_SECONDS
         description = self.describe(caller := self._transport.caller(context), request.cpu_salt)

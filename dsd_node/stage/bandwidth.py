@@ -23,9 +23,8 @@ from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
 from dsd_core.network.transport import Transport
 from dsd_core.tasks import first_of
-from dsd_core.wire import VERSIONS
 from dsd_core.wire.bandwidth import MAX_LINKS
-from dsd_core.wire.v1 import stage_pb2
+from dsd_core.wire.versions import describe_request
 from dsd_node.uplink.links import Uplink
 
 log = logging.getLogger(__name__)
@@ -172,9 +171,7 @@ async def measure_bandwidth(transport: Transport, paths: Paths, peer: PeerId) ->
 
 
 async def _time_call(channel: grpc.aio.Channel, nbytes: int) -> float:
-    request = stage_pb2.DescribeRequest(
-        protocol_version=VERSIONS.newest, oldest_protocol_version=VERSIONS.oldest, padding=bytes(nbytes)
-    )
+    request = describe_request(padding=bytes(nbytes))
     began = time.perf_counter()
     await stage_stub(channel).Describe(request, timeout=CALL_SECONDS)
     return time.perf_counter() - began

@@ -15,6 +15,7 @@ from dsd_core.membership.ids import PeerId, parse_peer_id
 from dsd_core.membership.record import NO_HOLDING, Capacity, PeerRecord, Reachability, Role, State
 from dsd_core.network.channels import RELAYED_SERVER_OPTIONS
 from dsd_core.network.transport import Secure
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.tasks import cancel_all
 from dsd_node.commands.relay import serve_relay
 from dsd_node.metrics import Metrics
@@ -42,7 +43,7 @@ async def relayed_echo(transport: Secure, relay: Address, relay_id: PeerId) -> A
     local = Address(ANY_PORT.host, transport.listen(server, ANY_PORT))
     await server.start()
     offer = Role.RELAY, State.SERVING, NO_HOLDING, Capacity(0, 0)
-    record = PeerRecord(relay_id, b"", 1, 60, (1,), (relay,), *offer, reachability=Reachability.DIRECT)
+    record = PeerRecord(relay_id, b"", 1, 60, PROTOCOL_VERSION, (relay,), *offer, reachability=Reachability.DIRECT)
     registered = asyncio.Event()
     registering = asyncio.create_task(RelayClient(transport, b"", local, lambda: [record], registered.set).run())
     try:

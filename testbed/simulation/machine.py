@@ -15,8 +15,8 @@ from dsd_core.errors import DsdError
 from dsd_core.network.identity import Identity
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
-from dsd_core.wire import VERSIONS
 from dsd_core.wire.v1 import stage_pb2
+from dsd_core.wire.versions import describe_request
 from dsd_launcher.backup_file import Backup
 from dsd_node.commands.start import serve
 from dsd_node.control import AT_ONCE_FILE, PAUSE_FILE, REQUEST_FILE
@@ -214,7 +214,7 @@ class Machine:
 
     async def describe(self) -> stage_pb2.DescribeResponse:
         """Call Describe as a member that has never had a session. Raises DsdError."""
-        request = stage_pb2.DescribeRequest(protocol_version=VERSIONS.newest, oldest_protocol_version=VERSIONS.oldest)
+        request = describe_request()
         async with await self.world.channel_to(self) as channel:
             with errors_of(self.name):
                 return await stage_stub(channel).Describe(request, timeout=5.0)

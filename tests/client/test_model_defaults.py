@@ -9,7 +9,7 @@ import pytest
 from dsd_client import SamplingParams
 from dsd_client.client import Client
 from dsd_core.decoding.choice.target import ChoiceRule, Grammar
-from dsd_core.wire.codec import protocol_of, rule_from_wire, rule_to_wire
+from dsd_core.wire.codec import rule_from_wire, rule_to_wire
 from tests.client.gateway.conftest import served
 from tests.conftest import swarm_of
 
@@ -47,8 +47,7 @@ async def test_an_html_token_is_generated_under_a_schema(target, other_files, pr
     assert result.text.endswith("<html><html>")
 
 
-@pytest.mark.parametrize(("tags_as_text", "protocol"), [(False, 2), (True, 5)])
-def test_only_a_grammar_with_text_tags_needs_protocol_5(tags_as_text, protocol):
+@pytest.mark.parametrize("tags_as_text", [False, True])
+def test_a_grammar_keeps_its_text_tags_on_the_wire(tags_as_text):
     rule = ChoiceRule(SamplingParams(seed=1), grammar=Grammar("{}", (0,), tags_as_text))
-    assert protocol_of(rule) == protocol
     assert rule_from_wire(rule_to_wire(rule)) == rule

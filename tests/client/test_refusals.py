@@ -35,6 +35,7 @@ from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure
 from dsd_core.pipelines.failover.timers import CAPACITY_RETRY_SECONDS
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
 from dsd_node.limits import retry_hints
 from dsd_node.limits.quotas import Limits
@@ -364,7 +365,7 @@ class Liar(stage_pb2_grpc.StageServiceServicer):
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def liar(one_stage: InProcessSwarm) -> AsyncIterator[tuple[Liar, str]]:
-    request = stage_pb2.DescribeRequest(protocol_version=1)
+    request = stage_pb2.DescribeRequest(protocol_version=PROTOCOL_VERSION)
     async with dial(one_stage.nodes[0]) as channel:
         liar = Liar(await stage_stub(channel).Describe(request))
     server = grpc.aio.server(options=SERVER_OPTIONS)
@@ -429,7 +430,7 @@ async def test_protocol_1_clients_get_the_rope_scaled_context_length_that_they_e
     model = save(scaled, tokenizer, tmp_path)
     node = await new_swarm.start(model, range(LAYERS))
     async with dial(node) as channel:
-        said = await stage_stub(channel).Describe(stage_pb2.DescribeRequest(protocol_version=1))
+        said = await stage_stub(channel).Describe(stage_pb2.DescribeRequest(protocol_version=PROTOCOL_VERSION))
     assert said.max_positions == 32 * 64
     async with Client([node.address], str(model), "none") as client:
         assert client.target.shape.max_positions == POSITIONS

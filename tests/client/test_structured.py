@@ -140,37 +140,36 @@ async def test_structured_output_is_unchanged_by_a_failover(
 
 
 @pytest.fixture
-def start_old(new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch) -> Callable[[], Awaitable[Any]]:
-    """A stage of protocol 1: what that has no word for it does not see."""
+def start_other(new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch) -> Callable[[], Awaitable[Any]]:
+    """A stage with another llguidance, which allows other tokens: here, all."""
     describe = StageService.Describe
 
-    async def describe_as_then(service: StageService, request: Any, context: Any) -> stage_pb2.DescribeResponse:
+    async def describe_other(service: StageService, request: Any, context: Any) -> stage_pb2.DescribeResponse:
         said = await describe(service, request, context)
-        said.protocol_version = 1
-        said.ClearField("llguidance")
+        said.llguidance = "0.0.1"
         return said
 
     async def start() -> None:
         with monkeypatch.context() as patched:
-            patched.setattr(StageService, "Describe", describe_as_then)
+            patched.setattr(StageService, "Describe", describe_other)
             node = await new_swarm.start(target, range(LAYERS))
         open_session = node.service._open
 
-        def obey_what_was_known(session_id: bytes, options: SessionOptions, *others: Any) -> Any:
+        def ignore_grammar(session_id: bytes, options: SessionOptions, *others: Any) -> Any:
             rule = options.rule and replace(options.rule, grammar=None, answer_at=0)
             return open_session(session_id, replace(options, rule=rule), *others)
 
-        node.service._open = obey_what_was_known  # type: ignore[method-assign]
+        node.service._open = ignore_grammar  # type: ignore[method-assign]
 
     return start
 
 
 @pytest.mark.faults("grammars")
-async def test_requests_and_audits_with_a_schema_avoid_old_stages(
-    start_old: Callable[[], Awaitable[Any]], new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int]
+async def test_requests_and_audits_with_a_schema_avoid_stages_with_another_llguidance(
+    start_other: Callable[[], Awaitable[Any]], new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
-    """Neither old nor new stages may get a strike for the difference."""
-    await start_old()
+    """No stage may get a strike for the difference."""
+    await start_other()
     new = [await new_swarm.start(target, range(LAYERS)) for _ in range(2)]
     async with Client(new_swarm.addresses, str(target), "none", audit=1.0) as client:
         assert client._shared.auditor is not None
@@ -186,12 +185,12 @@ async def test_requests_and_audits_with_a_schema_avoid_old_stages(
         assert {client._shared.auditor.book.standing(node.peer).strikes for node in new_swarm.nodes} == {0}
 
 
-async def test_a_schema_is_refused_when_every_stage_is_too_old(
-    start_old: Callable[[], Awaitable[Any]], new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int]
+async def test_a_schema_is_refused_when_every_stage_has_another_llguidance(
+    start_other: Callable[[], Awaitable[Any]], new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
-    await start_old()
+    await start_other()
     async with Client(new_swarm.addresses, str(target), "none") as client:
-        with pytest.raises(Refused, match="too old"):
+        with pytest.raises(Refused, match=r"has llguidance 0\.0\.1"):
             await client.generate(prompt, max_new_tokens=8, schema=SCHEMA)
         assert len((await client.generate(prompt, max_new_tokens=8)).token_ids) == 8
 

@@ -22,7 +22,7 @@ from packaging.requirements import Requirement
 
 from benchmarks.__main__ import MODULES as BENCHMARKS
 from dsd_client.__main__ import cli as client_cli
-from dsd_core.wire import PROTOCOL_VERSION
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_launcher.__main__ import cli as launcher_cli
 from dsd_node.__main__ import cli as node_cli
 from testbed.processes import spawn

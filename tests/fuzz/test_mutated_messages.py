@@ -22,6 +22,7 @@ from dsd_core.errors import DsdError
 from dsd_core.membership.ids import public_bytes_of
 from dsd_core.network.identity import Identity
 from dsd_core.network.status import ERROR_KEY
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.codec import (
     ComputeTime,
     frame_from_wire,
@@ -55,7 +56,7 @@ RECORD = peer_pb2.PeerRecord(
     swarm=b"home",
     sequence=7,
     ttl_seconds=60,
-    protocol_versions=[1],
+    protocol_versions=[PROTOCOL_VERSION],
     addresses=["127.0.0.1:4100", "node.example.org:4100"],
     role=peer_pb2.ROLE_TARGET,
     state=peer_pb2.STATE_SERVING,
@@ -148,7 +149,7 @@ def test_mutated_messages_are_parsed_or_refused_without_leaking_memory() -> None
 # -- a live node -------------------------------------------------------------------------------------------------------
 
 STAGE_MESSAGES: dict[str, Message] = {
-    "Describe": stage_pb2.DescribeRequest(protocol_version=1, oldest_protocol_version=1),
+    "Describe": stage_pb2.DescribeRequest(protocol_version=PROTOCOL_VERSION, oldest_protocol_version=1),
     "OpenSession": stage_pb2.OpenSessionRequest(session_id=bytes(16), capacity=64, sampling=rule_to_wire(RULE)),
     "CloseSession": stage_pb2.CloseSessionRequest(session_id=bytes(16)),
     "StreamFrames": stage_pb2.StreamFramesRequest(session_id=bytes(16), frame=frame_to_wire(FRAME, ComputeTime())),

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from dsd_core.home_files import State
-from dsd_core.installed_release import installed_release
+from dsd_core.release import RELEASE
 from dsd_launcher import __main__ as main
 from dsd_launcher.home import Home
 from dsd_launcher.output import Output
@@ -26,7 +26,7 @@ COMMANDS = (
 def test_a_second_dsd_up_names_both_releases_first_and_says_to_restart(home):
     home.publish(replace(RUNNING, release="0.1.0"))
     done = dsd_up(home, "--no-browser")
-    both = f"warning: the `dsd up` that runs here is DSD 0.1.0, but this command is DSD {installed_release()}; "
+    both = f"warning: the `dsd up` that runs here is DSD 0.1.0, but this command is DSD {RELEASE}; "
     assert (done.exit_code, done.output.splitlines()[0]) == (0, both + "restart it with `dsd down` and `dsd up`")
 
 
@@ -53,7 +53,7 @@ def test_a_release_that_publishes_none_is_known_by_its_log(home):
 
 
 def test_nothing_is_said_of_the_same_release_or_a_stopped_launcher(home, tmp_path):
-    home.publish(replace(RUNNING, release=installed_release()))
+    home.publish(replace(RUNNING, release=RELEASE))
     stopped = Home(tmp_path / "stopped")
     stopped.save_setup(SETUP)
     stopped.publish(replace(RUNNING, release="0.1.0"))

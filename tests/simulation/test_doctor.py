@@ -12,10 +12,10 @@ from dsd_client.commands.status import status
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
 from dsd_core.home_files import Phase, Setup, State
-from dsd_core.installed_release import installed_release
 from dsd_core.membership.record import Reachability
 from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
+from dsd_core.release import RELEASE
 from dsd_launcher.clients import _show_machine
 from dsd_launcher.doctor.diagnosis import diagnose
 from dsd_launcher.doctor.examination import examine
@@ -29,6 +29,7 @@ from dsd_node.commands.doctor import check_gpu
 from dsd_node.commands.invitations import Invitations
 from dsd_node.llama_setup.build_status import fallback_in_use, kernels_in_use
 from dsd_node.llama_setup.hardware import gpu_vendors
+from dsd_node.membership.gossip import Gossiper
 from dsd_node.reachability.port_mapping import router_host
 from dsd_node.reachability.system_firewall import check_system_firewall, is_local_network_denied, watch_local_network
 from dsd_node.stage.worker_links import WorkerLinks
@@ -293,14 +294,18 @@ async def test_a_missing_link_between_workers_is_named_by_the_doctor_and_the_sta
 @slow
 @simulated
 async def test_an_old_release_is_named_by_the_doctor_the_status_and_the_log(club, world, capsys, caplog):
-    world.patches.everywhere(installed_release, lambda: "0.9.0" if PROCESS.get().machine is club.east else "0.10.0")
+    def record_of_release(*given):
+        return replace(record(*given), release="0.9.0" if PROCESS.get().machine is club.east else RELEASE)
+
+    record = Gossiper._record
+    world.patches.setattr(Gossiper, "_record", record_of_release)
     with caplog.at_level(logging.INFO):
         await club.start()
     assert "is in the swarm: east, DSD 0.9.0" in caplog.text
-    await club.expect([club.north, club.east, club.guest], "east", "it runs DSD 0.9.0, not 0.10.0; upgrade")
+    await club.expect([club.north, club.east, club.guest], "east", f"it runs DSD 0.9.0, not {RELEASE}; upgrade")
     capsys.readouterr()
     await club.status(as_json=True)
-    assert [peer["release"] for peer in json.loads(capsys.readouterr().out)["peers"]] == ["0.10.0", "0.9.0", "0.10.0"]
+    assert [peer["release"] for peer in json.loads(capsys.readouterr().out)["peers"]] == [RELEASE, "0.9.0", RELEASE]
 
 
 @slow
@@ -345,7 +350,7 @@ async def test_the_status_leads_with_a_verdict_and_has_one_line_for_each_machine
     await club.status(as_json=False, summary=True)
     verdict, table, notes = capsys.readouterr().out.split("\n\n")
     assert verdict.startswith("ready: sim/small runs on north -> east -> south")
-    assert [row.split()[:3] for row in table.splitlines()[1:]] == [[name, installed_release(), LAYERS[name]] for name in LAYERS]
+    assert [row.split()[:3] for row in table.splitlines()[1:]] == [[name, RELEASE, LAYERS[name]] for name in LAYERS]
     assert "no replica: north" in notes
 
     await club.south.stop()

@@ -15,7 +15,6 @@ from dsd_core.pipelines.partition.leaving import can_do_without
 from dsd_core.reporting.missing_machines import (
     describe_departure,
     describe_machine,
-    describe_outage,
     gone_from,
     machine_name,
     missed_machines,
@@ -52,7 +51,7 @@ class HomeReport:
         client, shape = served.client, served.client.target.shape
         with served.in_use():
             listing = await client.listing(follow=True)
-            outage = describe_outage(shape, listing.records, listing.departed)
+            outage = listing.outage(shape)
             is_ready = listing.is_ready(shape) and outage is None
             layout = shape, is_ready, sorted(map(_place_of, listing.records))
             if layout != self._layout:  # Asking for the context length probes the stages.

@@ -19,7 +19,7 @@ from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import ModelIdentity, is_same_model
 from dsd_core.pipelines.needs import held_models, second_models
 from dsd_core.pipelines.partition.shortfall import missing_memory
-from dsd_core.reporting.missing_machines import describe_departure, describe_outage, gone_from
+from dsd_core.reporting.missing_machines import describe_departure, gone_from
 from dsd_core.reporting.other_models import other_models
 from dsd_core.reporting.swarm_wait import SwarmWait, wait_for
 from dsd_core.tasks import first_of
@@ -119,7 +119,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
             found, context_length, takes_images = await asyncio.gather(*queries)
             reasoning = await asyncio.to_thread(_reasoning_of, gateway, client)
             if found.problem:
-                outage = describe_outage(client.target.shape, (await client.listing()).records, found.departed)
+                outage = replace(await client.listing(), departed=tuple(found.departed)).outage(client.target.shape)
         model, peers, missing, shown = served.name, found.peers, found.missing_memory_bytes, client.target.shape
         departed, download = gone_from(client.target.shape, found.departed), projector_download(client)
         drafts = drafts_of(client, gateway.metrics.recent, has_head=any(peer.in_route and peer.draft_head for peer in peers))
@@ -188,7 +188,7 @@ async def _survey_of_outage(client: Client) -> Survey:
     while True:
         await asyncio.sleep(OUTAGE_POLL_SECONDS)
         found, shape = await client.listing(), client.target.shape
-        if outage := describe_outage(shape, found.records, found.departed):
+        if outage := found.outage(shape):
             absent = {each.record.peer for each in found.departed}
             records = [record for record in found.records[:MAX_PROBED_PEERS] if record.peer not in absent]
             missing = await asyncio.to_thread(missing_memory, records, shape)
@@ -209,4 +209,4 @@ def _advertised(wait: SwarmWait) -> tuple[list[PeerView], int | None]:
         if model and not is_same_model(record.holding, model):
             peer = replace(peer, state=REFUSED, problem=describe_problem(Reason.OTHER_MODEL), problem_code=Reason.OTHER_MODEL)
         peers.append(peer)
-    return listing(peers), missing_memory(wait.records, model) if model else None
+    return listing(peers), missing_memory(wait.records, model) if model and wait.reason is not Reason.UPGRADE else None

@@ -5,7 +5,7 @@ import { layers, size } from "./format.js";
 import { facts, hardware, heading, problem, progress } from "./machines.js";
 import { follow } from "./scrolling.js";
 
-const TITLES = { peers: "Looking for the swarm", hub: "Waiting for the model hub" };
+const TITLES = { peers: "Looking for the swarm", hub: "Waiting for the model hub", upgrade: "A machine needs an upgrade" };
 const STATES_WITH_RECORD = ["downloading", "loading", "serving", "draining"];
 
 /** Draw or hide the panel. `swarm` is null while the gateway does not answer, and `machine` without controls. */

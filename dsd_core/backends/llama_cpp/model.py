@@ -69,8 +69,7 @@ class GgufModel:
             raise InvalidWeights(cause, how_to_repair(weights.file))
         sizes = model.num_layers, cutter.hidden_size, cutter.vocab_size, max_positions(model)
         quantisation = quantisation_name(weights.header.value("general.file_type"), weights.tensors.values())
-        stated = model.number("context_length")
-        shape = ModelShape(_manifest_hash(model, weights), *sizes, stated, weights.fingerprint(), quantisation)
+        shape = ModelShape(_manifest_hash(model, weights), *sizes, weights.fingerprint(), quantisation)
         return cls(name, shape, weights, cutter, revision, _weights_id(weights, revision))
 
     @property
@@ -86,7 +85,7 @@ class GgufModel:
         shape, model = self.shape.with_settings(settings), self.cutter.model
         if yarn := settings.yarn_for(self.architecture, model.number("context_length")):
             require_yarn(model, self.weights.places)
-            shape = replace(shape, max_positions=min(int(yarn[0] * yarn[1]), MAX_NUMBER), formerly_stated=None)
+            shape = replace(shape, max_positions=min(int(yarn[0] * yarn[1]), MAX_NUMBER))
         return replace(self, shape=shape)
 
     def runtime(self, device: str = "auto", dtype: str = "auto") -> GgufRuntime:

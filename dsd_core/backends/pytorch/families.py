@@ -138,18 +138,10 @@ def fixed_positions(config: Any) -> int | None:
 
 def max_positions(config: Any) -> int:
     """Return the model's maximum context length in tokens."""
-    return _longest(config, [rope for rope in _ropes(config) if not _states_scaled_length(config, rope)])
-
-
-def legacy_max_positions(config: Any) -> int:
-    """Return the context length as earlier releases compute it: they apply a RoPE factor even if it is already included."""
-    return _longest(config, _ropes(config))
-
-
-def _longest(config: Any, lengthening: list[dict[str, Any]]) -> int:
     limit = fixed_positions(config)
     if limit is not None:
         return limit
+    lengthening = [rope for rope in _ropes(config) if not _states_scaled_length(config, rope)]
     scaled = [_original_length(config, rope) * rope["factor"] for rope in lengthening if rope.get("factor")]
     return int(max([config.max_position_embeddings, *scaled]))
 

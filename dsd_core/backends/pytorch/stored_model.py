@@ -50,9 +50,8 @@ class StoredModel:
 
     @property
     def shape(self) -> ModelShape:
-        stated = families.legacy_max_positions(self.config)
         sizes = self.num_layers, self.hidden_size, self.vocab_size, self.max_positions
-        return ModelShape(self.manifest_hash, *sizes, stated, self.fingerprint).with_settings(self.settings)
+        return ModelShape(self.manifest_hash, *sizes, self.fingerprint).with_settings(self.settings)
 
     @property
     def num_layers(self) -> int:

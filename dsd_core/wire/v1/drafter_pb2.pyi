@@ -25,7 +25,7 @@ class DescribeDrafterRequest(google.protobuf.message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: builtins.int
     OLDEST_PROTOCOL_VERSION_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
-    """The caller's newest and oldest protocol versions. Without an oldest, it supports only the newest."""
+    """As in DescribeRequest."""
     oldest_protocol_version: builtins.int
     def __init__(
         self,
@@ -42,13 +42,11 @@ class DescribeDrafterResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     PROTOCOL_VERSION_FIELD_NUMBER: builtins.int
-    OLDEST_PROTOCOL_VERSION_FIELD_NUMBER: builtins.int
     MODEL_FIELD_NUMBER: builtins.int
     VOCABULARY_HASH_FIELD_NUMBER: builtins.int
     VOCAB_SIZE_FIELD_NUMBER: builtins.int
     MAX_POSITIONS_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
-    oldest_protocol_version: builtins.int
     model: builtins.str
     """The operator's name for the model."""
     vocabulary_hash: builtins.bytes
@@ -60,13 +58,12 @@ class DescribeDrafterResponse(google.protobuf.message.Message):
         self,
         *,
         protocol_version: builtins.int = ...,
-        oldest_protocol_version: builtins.int = ...,
         model: builtins.str = ...,
         vocabulary_hash: builtins.bytes = ...,
         vocab_size: builtins.int = ...,
         max_positions: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["max_positions", b"max_positions", "model", b"model", "oldest_protocol_version", b"oldest_protocol_version", "protocol_version", b"protocol_version", "vocab_size", b"vocab_size", "vocabulary_hash", b"vocabulary_hash"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["max_positions", b"max_positions", "model", b"model", "protocol_version", b"protocol_version", "vocab_size", b"vocab_size", "vocabulary_hash", b"vocabulary_hash"]) -> None: ...
 
 global___DescribeDrafterResponse = DescribeDrafterResponse
 

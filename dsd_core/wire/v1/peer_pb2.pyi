@@ -256,7 +256,7 @@ class PeerRecord(google.protobuf.message.Message):
     """Why the peer's worker has no link to a neighbour's (`StageService.LinkWorkers`), and the remedy. UTF-8, for display only."""
     @property
     def protocol_versions(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """The oldest and the newest version that the peer speaks; up to 0.6.0 also those in between. At most eight numbers."""
+        """At most eight numbers, of which the highest is the protocol that the peer speaks."""
 
     @property
     def addresses(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:

@@ -146,11 +146,9 @@ class DescribeRequest(google.protobuf.message.Message):
     LOOKUP_FIELD_NUMBER: builtins.int
     PADDING_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
-    """The caller's newest protocol version. Peers use the newest common one; the stage refuses if there is
-    none.
-    """
+    """The caller's protocol. The stage refuses one that is earlier than its own."""
     oldest_protocol_version: builtins.int
-    """The caller's oldest protocol version. If absent, it supports only the newest."""
+    """Always 1: a stage of any protocol may describe itself, so that the caller can name its release."""
     cpu_salt: builtins.bytes
     """16 random bytes, the same for all stages whose `cpu_tag` the caller will compare."""
     awaits_stage: builtins.bool
@@ -192,7 +190,6 @@ class DescribeResponse(google.protobuf.message.Message):
     DTYPE_FIELD_NUMBER: builtins.int
     COMPUTE_DTYPE_FIELD_NUMBER: builtins.int
     MAX_POSITIONS_FIELD_NUMBER: builtins.int
-    OLDEST_PROTOCOL_VERSION_FIELD_NUMBER: builtins.int
     DRAINING_FIELD_NUMBER: builtins.int
     LLGUIDANCE_FIELD_NUMBER: builtins.int
     SESSIONS_GROW_FIELD_NUMBER: builtins.int
@@ -227,7 +224,7 @@ class DescribeResponse(google.protobuf.message.Message):
     WAKE_MILLIS_FIELD_NUMBER: builtins.int
     LATE_INPUTS_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
-    """The stage's newest protocol version."""
+    """The caller uses the stage only if this is its own protocol."""
     model: builtins.str
     """The operator's name for the model. Models are matched by manifest hash, not by name."""
     manifest_hash: builtins.bytes
@@ -246,8 +243,6 @@ class DescribeResponse(google.protobuf.message.Message):
     """The type in which the stage computes, if that is not `dtype`. Audits allow for its rounding."""
     max_positions: builtins.int
     """The model's maximum context length in tokens."""
-    oldest_protocol_version: builtins.int
-    """The stage's oldest protocol version. If absent, it supports only the newest."""
     draining: builtins.bool
     """The stage accepts no new sessions, and exits once its current ones have migrated."""
     llguidance: builtins.str
@@ -353,7 +348,6 @@ class DescribeResponse(google.protobuf.message.Message):
         dtype: global___DataType.ValueType = ...,
         compute_dtype: global___DataType.ValueType = ...,
         max_positions: builtins.int = ...,
-        oldest_protocol_version: builtins.int = ...,
         draining: builtins.bool = ...,
         llguidance: builtins.str = ...,
         sessions_grow: builtins.bool = ...,
@@ -389,7 +383,7 @@ class DescribeResponse(google.protobuf.message.Message):
         late_inputs: global___LateInputsReport | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "_rewind_tokens", b"_rewind_tokens", "cached_tokens", b"cached_tokens", "head", b"head", "images", b"images", "late_inputs", b"late_inputs", "load", b"load", "platform", b"platform", "rewind_tokens", b"rewind_tokens"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "_rewind_tokens", b"_rewind_tokens", "accepts_prunes", b"accepts_prunes", "activations", b"activations", "cached_tokens", b"cached_tokens", "compute_dtype", b"compute_dtype", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "has_queue", b"has_queue", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "late_inputs", b"late_inputs", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "oldest_protocol_version", b"oldest_protocol_version", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "rewind_tokens", b"rewind_tokens", "rollback_rows", b"rollback_rows", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "wake_millis", b"wake_millis", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "_rewind_tokens", b"_rewind_tokens", "accepts_prunes", b"accepts_prunes", "activations", b"activations", "cached_tokens", b"cached_tokens", "compute_dtype", b"compute_dtype", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "has_queue", b"has_queue", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "late_inputs", b"late_inputs", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "rewind_tokens", b"rewind_tokens", "rollback_rows", b"rollback_rows", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "wake_millis", b"wake_millis", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_cached_tokens", b"_cached_tokens"]) -> typing.Literal["cached_tokens"] | None: ...
     @typing.overload

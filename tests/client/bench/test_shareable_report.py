@@ -34,6 +34,7 @@ from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.profile import GraphCounts, PlainTimes
 from dsd_core.wire.v1 import stage_pb2
 from dsd_launcher.home import Home
@@ -111,7 +112,7 @@ def facts(machine=None, **described):
     peer, address = Identity.ephemeral().peer_id, Address.parse(ROUTE[0])
     holding = Holding("m", "00", "float32", range(4), 4, 32, 320, 512)
     record = machine and PeerRecord(
-        peer, b"", 1, 60, (1,), (address,), Role.TARGET, State.SERVING, holding, Capacity(1, 1), machine=machine
+        peer, b"", 1, 60, PROTOCOL_VERSION, (address,), Role.TARGET, State.SERVING, holding, Capacity(1, 1), machine=machine
     )
     said = stage_pb2.DescribeResponse(end_layer=4, num_layers=4, dtype=stage_pb2.DATA_TYPE_FLOAT32, **described)
     target = SimpleNamespace(name="qwen3-8b", architecture="qwen35", shape=ModelShape("00", 4, 32, 320, 512))

@@ -16,7 +16,7 @@ from dsd_core.model.tokenizer import vocabulary_hash
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.transport import Secure
-from dsd_core.wire import VERSIONS
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.v1 import drafter_pb2, drafter_pb2_grpc
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.rpc.drafter import DraftService
@@ -65,7 +65,7 @@ class Scripted(drafter_pb2_grpc.DraftServiceServicer):
         if self.stalls_at == "describing":
             await asyncio.Event().wait()
         return drafter_pb2.DescribeDrafterResponse(
-            protocol_version=VERSIONS.newest, vocabulary_hash=bytes.fromhex(self.vocabulary), max_positions=512
+            protocol_version=PROTOCOL_VERSION, vocabulary_hash=bytes.fromhex(self.vocabulary), max_positions=512
         )
 
     async def StreamDrafts(self, request_iterator: Any, context: Any) -> AsyncIterator[drafter_pb2.StreamDraftsResponse]:

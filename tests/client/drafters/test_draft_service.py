@@ -27,6 +27,7 @@ from dsd_core.wire.v1.drafter_pb2 import (
     StreamDraftsRequest,
     StreamDraftsResponse,
 )
+from dsd_core.wire.versions import describe_drafter_request
 from dsd_node.limits.quotas import Limits
 from tests.client.drafters.conftest import DrafterNode
 from tests.conftest import LAYERS, POSITIONS, TinyModel, eventually, time_limit
@@ -103,10 +104,10 @@ async def test_describe_returns_the_model_and_refuses_an_unknown_protocol(
 ) -> None:
     node = await start_drafter(drafter)
     async with node.dial() as channel:
-        said = await draft_stub(channel).DescribeDrafter(DescribeDrafterRequest(protocol_version=1), timeout=SECONDS)
+        said = await draft_stub(channel).DescribeDrafter(describe_drafter_request(), timeout=SECONDS)
         assert (said.model, said.vocab_size, said.max_positions) == (str(drafter), 320, POSITIONS)
         with pytest.raises(grpc.aio.AioRpcError) as refused:
-            await draft_stub(channel).DescribeDrafter(DescribeDrafterRequest(protocol_version=99, oldest_protocol_version=98))
+            await draft_stub(channel).DescribeDrafter(DescribeDrafterRequest(protocol_version=8))
         assert isinstance(error_of(refused.value, "it"), Refused)
 
 

@@ -13,7 +13,7 @@ from dsd_core.network.access.signed_record import sign
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
-from dsd_core.wire import VERSIONS
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.hidden import DType, dtype_to_wire
 from dsd_core.wire.records import MAX_ROUND_TRIPS
 from dsd_core.wire.v1 import peer_pb2_grpc, stage_pb2, stage_pb2_grpc
@@ -54,7 +54,7 @@ class Member(PeerService, stage_pb2_grpc.StageServiceServicer):
         neighbours.sort(key=lambda other: (other.peer < self.peer, other.peer))
         stated = self.claims or dict.fromkeys(neighbours[:MAX_ROUND_TRIPS], 2 * LINK_SECONDS)
         return PeerRecord(
-            *(self.peer, self.swarm.swarm_id, 1, 3600, VERSIONS.ends, (self.machine.address,), Role.TARGET, State.SERVING),
+            *(self.peer, self.swarm.swarm_id, 1, 3600, PROTOCOL_VERSION, (self.machine.address,), Role.TARGET, State.SERVING),
             replace(HOLDING, span=range(self.layer, self.layer + 1), num_layers=STAGES),
             Capacity(4096, 4096, self.layer_seconds),
             round_trips={handle_of(other.peer): seconds for other, seconds in stated.items()},
@@ -68,7 +68,7 @@ class Member(PeerService, stage_pb2_grpc.StageServiceServicer):
 
     async def Describe(self, request, context):
         return stage_pb2.DescribeResponse(
-            protocol_version=VERSIONS.newest,
+            protocol_version=PROTOCOL_VERSION,
             manifest_hash=bytes.fromhex(MODEL.manifest_hash),
             first_layer=self.layer,
             end_layer=self.layer + 1,

@@ -12,6 +12,7 @@ from dsd_core.errors import NoPeers, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import Capacity, Holding, PeerRecord, Role, State
 from dsd_core.network.transport import PLAINTEXT_PEER_ID
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.v1 import stage_pb2
 
 HERE, THERE = Address("192.0.2.1", 4100), Address("192.0.2.2", 4100)
@@ -20,7 +21,7 @@ ALICE, BOB = PeerId("alice"), PeerId("bob")
 
 def record(peer: PeerId, address: Address = HERE, state: State = State.SERVING) -> PeerRecord:
     holding = Holding("tiny", "00", "float32", range(4), 4, 32, 320, 512)
-    return PeerRecord(peer, b"", 1, 60, (1,), (address,), Role.TARGET, state, holding, Capacity(1, 1))
+    return PeerRecord(peer, b"", 1, 60, PROTOCOL_VERSION, (address,), Role.TARGET, state, holding, Capacity(1, 1))
 
 
 def told(*records: PeerRecord, named: tuple[tuple[Address, PeerId | None], ...] = ()) -> Directory:

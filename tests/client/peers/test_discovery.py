@@ -35,6 +35,7 @@ from dsd_core.network.rpc import shared_channels
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
 from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.membership.peer_service import PeerService
 from dsd_node.membership.swarm_membership import SwarmMembership, find_seeds
@@ -242,7 +243,7 @@ async def test_a_peer_that_does_not_match_its_record_is_excluded(
 def claim(address: Address, holding: Holding, peer: PeerId | None = None) -> PeerRecord:
     """What anybody may sign: that somebody is at an address."""
     peer = peer or Secure.from_data_dir(None).peer_id
-    return PeerRecord(peer, b"", 1, 60, (1,), (address,), Role.TARGET, State.SERVING, holding, Capacity(1000, 1000))
+    return PeerRecord(peer, b"", 1, 60, PROTOCOL_VERSION, (address,), Role.TARGET, State.SERVING, holding, Capacity(1000, 1000))
 
 
 def known(client: Client) -> Swarm:

@@ -9,10 +9,8 @@ from dsd_client.peers.stage import Stage
 from dsd_core.activations.formats import Activations
 from dsd_core.address import Address
 from dsd_core.membership.ids import peer_id_of
-from dsd_core.membership.record import MachineInfo
 from dsd_core.wire.activations import activations_to_wire
 from dsd_core.wire.v1.stage_pb2 import DATA_TYPE_FLOAT32, DescribeResponse, DraftHead, LateInputsReport
-from tests.client.peers.test_peer_view import record
 
 KEYS = [bytes([number]) * 32 for number in (1, 2, 3)]
 NAMES = dict(zip(map(peer_id_of, KEYS), ("desk", "den", "attic"), strict=True))
@@ -24,13 +22,6 @@ def stage(number, *, links=None, report=None, **said):
     links = [LateInputsReport.Link(peer=key, is_up=True) for key in KEYS] if links is None else links
     description = DescribeResponse(dtype=DATA_TYPE_FLOAT32, late_inputs=LateInputsReport(links=links, **report or {}), **said)
     return Stage(Address(f"192.168.1.{number + 2}", 4100), peer_id_of(KEYS[number]), None, description, 0.001)
-
-
-def released(number, release, link_problem=""):
-    old = stage(number)
-    old.description.ClearField("late_inputs")
-    machine = MachineInfo(link_problem=link_problem)
-    return replace(old, record=replace(record(), peer=old.peer, release=release, machine=machine))
 
 
 def answered(obstacle, late_frames=0):
@@ -73,13 +64,6 @@ def test_a_swarm_that_never_has_them_is_told_once(field, cause):
 def test_a_compressed_hop_is_named_with_its_format():
     stages = [stage(number, links=[], activations=activations_to_wire(Activations.BF16)) for number in range(2)]
     assert line(*stages) == "late inputs are off: the hop from desk to den is compressed to bf16; leave out --activations"
-
-
-def test_only_a_release_before_0_11_counts_as_too_old():
-    assert "off: den runs an older release" in line(stage(0, links=[]), released(1, "0.10.0"))
-    assert line(stage(0), released(1, "0.11.0")) == "late inputs are on"
-    assert line(released(0, "0.11.0", "allow port 4110"), stage(1, links=[])) == f"{NO_LINK}allow port 4110"
-    assert "does not tell" in line(released(0, "0.11.0"), released(1, "0.11.0"))
 
 
 def test_a_hybrid_needs_snapshots_only_for_a_heads_drafts():

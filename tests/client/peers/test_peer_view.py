@@ -8,6 +8,7 @@ from dsd_core.address import Address
 from dsd_core.errors import PeerLost, ProtocolError, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import Capacity, Holding, MachineInfo, PeerRecord, PlacementInfo, Reachability, Role, State
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.waiting import describe_problem
 from dsd_core.wire.v1 import stage_pb2
 
@@ -20,7 +21,7 @@ SAID = stage_pb2.DescribeResponse(
 
 def record(state: State = State.SERVING) -> PeerRecord:
     holding = Holding("tiny", "00", "float32", range(1, 3), 4, 32, 320, 512)
-    return PeerRecord(PEER, b"", 1, 60, (1,), (HERE,), Role.TARGET, state, holding, Capacity(100, 400, 0.03, 0.01))
+    return PeerRecord(PEER, b"", 1, 60, PROTOCOL_VERSION, (HERE,), Role.TARGET, state, holding, Capacity(100, 400, 0.03, 0.01))
 
 
 def stage(record: PeerRecord | None = None) -> Stage:

@@ -2,11 +2,8 @@
 
 from dataclasses import replace
 
-import pytest
-
 from dsd_client.peers.pipeline_choice import select_pipeline
 from dsd_core.address import Address
-from dsd_core.errors import Refused
 from dsd_core.wire.v1 import stage_pb2
 from tests.client.peers.test_routes import PEERS, record, stage
 from tests.conftest import LAYERS
@@ -14,10 +11,10 @@ from tests.conftest import LAYERS
 FIRST, LAST = range(2), range(2, LAYERS)
 
 
-def described(name, layers, *, relay_round_trip=None, is_old=False, round_trip=0.01, **round_trips):
+def described(name, layers, *, relay_round_trip=None, round_trip=0.01, **round_trips):
     found = stage(layers, replace(record(PEERS[name], **round_trips), relay_round_trip=relay_round_trip or 0.0), round_trip)
-    found.description.num_layers, found.description.protocol_version = LAYERS, 1
-    found.description.dtype, found.description.dials_relays = stage_pb2.DATA_TYPE_FLOAT32, not is_old
+    found.description.num_layers = LAYERS
+    found.description.dtype = stage_pb2.DATA_TYPE_FLOAT32
     return found if relay_round_trip is None else replace(found, relays=(Address("203.0.113.1", 4100),))
 
 
@@ -30,16 +27,3 @@ def test_an_unmeasured_hop_into_a_relayed_stage_includes_the_relay():
 def test_a_neighbour_that_was_measured_on_the_lan_is_not_charged_for_its_relay():
     first, relayed = described("a", FIRST, b=0.001), described("b", LAST, relay_round_trip=0.1)
     assert select_pipeline([first, relayed, described("c", LAST, round_trip=0.03)]) == (first, relayed)
-
-
-def test_an_old_stage_never_precedes_a_relayed_one_however_near():
-    old, relayed = described("a", FIRST, is_old=True), described("b", LAST, relay_round_trip=0.001, a=0.001)
-    far = described("c", FIRST, round_trip=5.0)
-    assert select_pipeline([old, relayed, far]) == (far, relayed)
-    with pytest.raises(Refused, match="too old to reach the next stage by a relay"):
-        select_pipeline([old, relayed])
-
-
-def test_an_old_stage_may_follow_a_relayed_one():
-    pipeline = described("a", FIRST, relay_round_trip=0.001), described("b", LAST, is_old=True)
-    assert select_pipeline(pipeline) == pipeline

@@ -104,7 +104,7 @@ def following(count, round_trip=0.05, host="203.0.113.1", between=None):
     stages = [wide_stage(range(index, index + 1)) for index in range(count)]
     round_trips = {} if between is None else {handle_of(each.peer): between for each in stages}
     for each in stages:
-        each.description.MergeFrom(stage_pb2.DescribeResponse(protocol_version=7, follows_link=True, weight_bits=4))
+        each.description.MergeFrom(stage_pb2.DescribeResponse(follows_link=True, weight_bits=4))
     return [
         replace(each, address=Address(host, port), round_trip=round_trip, record=replace(each.record, round_trips=round_trips))
         for port, each in enumerate(stages, start=1)
@@ -200,12 +200,6 @@ def test_a_prefix_that_an_earlier_stage_computed_in_16_bits_is_not_continued_in_
     in_fp32 = last_tag(stages)
     stages[0].description.compute_dtype = stage_pb2.DATA_TYPE_BFLOAT16
     assert last_tag(stages) != in_fp32
-
-
-def test_an_older_stage_gets_no_rotated_code_even_if_it_is_fixed():
-    stages = [wide_stage(range(index, index + 1), "rot8") for index in range(2)]
-    stages[0].description.protocol_version, stages[1].description.protocol_version = 7, 6
-    assert hop_formats(stages) == ("fp32",)
 
 
 def test_image_embeddings_are_coded_only_for_a_distant_first_stage():

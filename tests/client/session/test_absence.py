@@ -24,7 +24,6 @@ from dsd_core.network.seeds import Seeds
 from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
 from dsd_core.pipelines.failover.health import Status
 from dsd_core.tasks import in_background
-from dsd_core.wire import VERSIONS
 from dsd_node import control
 from dsd_node.sizing import Sizing
 from testbed.simulation.machine import Computer
@@ -340,9 +339,9 @@ async def test_a_request_for_a_feature_that_the_stages_lack_does_not_wait_for_a_
     async with club_of(world, prompt=SHORT) as club:
         swarm, shape = club.client._swarm, club.client.target.shape
         monkeypatch.setattr(swarm.stages.health, "repair_seconds_left", lambda *_: MAX_ABSENCE_SECONDS)
-        wait, too_new = RequestWait(swarm, shape, 60.0, math.inf), RouteConstraints(protocol=VERSIONS.newest + 1)
-        with pytest.raises(Refused, match="too old"):
-            await asyncio.wait_for(wait.outlast(partial(swarm.pipeline, shape, too_new), too_new), 5)
+        wait, unmet = RequestWait(swarm, shape, 60.0, math.inf), RouteConstraints(llguidance="0.0.1")
+        with pytest.raises(Refused, match="llguidance"):
+            await asyncio.wait_for(wait.outlast(partial(swarm.pipeline, shape, unmet), unmet), 5)
         too_long = RouteConstraints(tokens=10**9)
         with pytest.raises(TimeoutError):  # A move may lengthen the context.
             await asyncio.wait_for(wait.outlast(partial(swarm.pipeline, shape, too_long), too_long), 30)

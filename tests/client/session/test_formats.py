@@ -86,17 +86,13 @@ async def test_only_the_slow_hop_is_compressed_and_stats_and_status_say_so(nodes
 
 
 @pytest.mark.sampled("sessions")
-@pytest.mark.parametrize("reason", ["--activations fp32", "--deterministic", "an older stage"])
+@pytest.mark.parametrize("reason", ["--activations fp32", "--deterministic"])
 async def test_one_stage_keeps_the_whole_pipeline_uncompressed(nodes, sent, monkeypatch, reason):
     service = nodes[1].service
     if reason == "--activations fp32":
         monkeypatch.setattr(service, "_activations", lambda: Activations.FP32)
-    elif reason == "--deterministic":
-        monkeypatch.setattr(service, "_is_deterministic", True)
     else:
-        description = service.describe(nodes[0].peer)
-        description.protocol_version = 6
-        monkeypatch.setattr(service, "describe", lambda *_: description)
+        monkeypatch.setattr(service, "_is_deterministic", True)
     assert (await ask(nodes)).stats.activations == ("fp32", "fp32")
     assert sent == {"fp32"}
 

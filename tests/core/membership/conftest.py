@@ -7,6 +7,7 @@ from dsd_core.address import Address
 from dsd_core.membership.record import Capacity, Holding, PeerRecord, Role, SignedRecord, State
 from dsd_core.network.access.signed_record import sign
 from dsd_core.network.identity import Identity
+from dsd_core.release import PROTOCOL_VERSION
 
 HOLDING = Holding("target", "ab" * 32, "float32", range(1, 3), 4, 32, 320, 512)
 
@@ -17,7 +18,7 @@ def record_of(identity: Identity, sequence: int = 1, **changes: Any) -> PeerReco
         swarm=b"",
         sequence=sequence,
         ttl_seconds=120,
-        protocol_versions=(1,),
+        protocol=PROTOCOL_VERSION,
         addresses=(Address("127.0.0.1", 4100),),
         role=Role.TARGET,
         state=State.SERVING,

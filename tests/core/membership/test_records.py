@@ -26,7 +26,7 @@ ALICE, BOB = Identity.ephemeral(), Identity.ephemeral()
     "record",
     [
         record_of(ALICE),
-        record_of(ALICE, 2**64 - 1, role=Role.DRAFTER, state=State.JOINING, swarm=b"private", protocol_versions=(1, 2)),
+        record_of(ALICE, 2**64 - 1, role=Role.DRAFTER, state=State.JOINING, swarm=b"private"),
         record_of(ALICE, round_trips={handle_of(BOB.peer_id): 0.25}, state=State.DRAINING),
         record_of(ALICE, addresses=(Address("alice.example.org", 4100), Address("::1", 1)), capacity=Capacity(0, 0)),
     ],
@@ -57,7 +57,6 @@ def test_the_largest_valid_record_fits_the_size_limit() -> None:
         2**64 - 1,
         swarm=b"s" * 64,
         ttl_seconds=86_400,
-        protocol_versions=(2**32 - 1,) * 8,
         addresses=(far,) * 3,
         holding=replace(holding, hidden_size=2**32 - 1, vocab_size=2**32 - 1, max_positions=2**32 - 1),
         round_trips=dict.fromkeys(handles, 4000.0),

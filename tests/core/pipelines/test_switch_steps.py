@@ -23,6 +23,7 @@ from dsd_core.pipelines.switch.switch_follower import (
 )
 from dsd_core.pipelines.switch.switch_leader import GAP_ROUNDS, LOAD_ROUNDS, Downloads, SwitchLeader, TooLarge, Turn
 from dsd_core.pipelines.switch.switching import ANSWER_ROUNDS, prospective_members
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_node.placement.shortfall_message import describe_shortfall
 
 MIB = 1 << 20
@@ -39,7 +40,7 @@ def reach(layers):
 def node(name, answer=None, model=OLD, span=range(8), state=State.SERVING):
     holding = Holding(model.name, model.manifest_hash, "float32", span, 8, 32, 320, 512)
     address = Address("127.0.0.1", 4100)
-    record = PeerRecord(name * 52, b"", 1, 120, (1,), (address,), Role.TARGET, state, holding, Capacity(100, 200))
+    record = PeerRecord(name * 52, b"", 1, 120, PROTOCOL_VERSION, (address,), Role.TARGET, state, holding, Capacity(100, 200))
     return replace(record, machine=MachineInfo(name), switch=answer or SwitchInfo())
 
 

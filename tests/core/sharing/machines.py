@@ -22,6 +22,7 @@ from dsd_core.network.seeds import Seeds
 from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure
 from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.node_config import NodeConfig
 from dsd_node.rpc.interceptor import Admission
@@ -68,8 +69,8 @@ class Machine:
     def record(self):
         shape = self.model.shape if self.model else NO_HOLDING
         holding = replace(NO_HOLDING, manifest_hash=shape.manifest_hash, fingerprint=shape.fingerprint)
-        fields = self.transport.peer_id, b"", 1, 60, (1,), (self.address,), Role.TARGET, State.SERVING, holding, Capacity(0, 0)
-        return PeerRecord(*fields, sharing=self.sharing.info(holding), order=self.swarm.order)
+        fields = self.transport.peer_id, b"", 1, 60, PROTOCOL_VERSION, (self.address,), Role.TARGET, State.SERVING
+        return PeerRecord(*fields, holding, Capacity(0, 0), sharing=self.sharing.info(holding), order=self.swarm.order)
 
     async def run(self, work, *arguments):
         """Run blocking work with this machine's cache directory."""

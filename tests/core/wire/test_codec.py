@@ -22,7 +22,6 @@ from dsd_core.wire.codec import (
     ComputeTime,
     frame_from_wire,
     frame_to_wire,
-    protocol_of,
     refuted_from_wire,
     rule_from_wire,
     rule_to_wire,
@@ -83,22 +82,6 @@ def _verdict(draw: st.DrawFn, *, with_statistics: bool) -> Verdict:
 def test_a_frame_round_trips(frame: Frame) -> None:
     message = stage_pb2.Frame.FromString(frame_to_wire(frame, ComputeTime()).SerializeToString())
     assert frame_from_wire(message, vocab_size=VOCABULARY) == frame
-
-
-@pytest.mark.parametrize(
-    ("rule", "protocol"),
-    [
-        (ChoiceRule(SamplingParams(0.7, 0.9, 50, 1.1, seed=3), 2, 8), 1),
-        (ChoiceRule(SamplingParams(), top_count=9), 2),
-        (ChoiceRule(SamplingParams(min_p=0.1)), 2),
-        (ChoiceRule(SamplingParams(frequency_penalty=0.1)), 2),
-        (ChoiceRule(SamplingParams(presence_penalty=-0.1)), 2),
-        (ChoiceRule(SamplingParams(logit_bias=((3, 1.0),))), 2),
-        (ChoiceRule(SamplingParams(), grammar=Grammar("{}", (TokenId(0),))), 2),
-    ],
-)
-def test_a_rule_needs_protocol_2_only_if_it_uses_newer_options(rule: ChoiceRule, protocol: int) -> None:
-    assert protocol_of(rule) == protocol
 
 
 @pytest.mark.faults("core")

@@ -29,9 +29,9 @@ def request(*images):
 def test_images_and_support_survive_the_wire():
     images = Image(1, 16, is_causal=False), Image(17, 300)
     assert images_from_wire(request(*images), PLAIN) == images
-    said = stage_pb2.DescribeResponse(protocol_version=6, images=image_support_to_wire(GRID))
+    said = stage_pb2.DescribeResponse(images=image_support_to_wire(GRID))
     assert image_support_from_wire(said) == GRID
-    assert image_support_from_wire(stage_pb2.DescribeResponse(protocol_version=6)) is None
+    assert image_support_from_wire(stage_pb2.DescribeResponse()) is None
 
 
 def test_a_stage_without_support_refuses_images():

@@ -9,7 +9,6 @@ from types import ModuleType
 import pytest
 from google.protobuf.descriptor import Descriptor
 
-from dsd_core.wire import VERSIONS
 from dsd_core.wire.v1 import drafter_pb2, drafter_pb2_grpc, peer_pb2, peer_pb2_grpc, stage_pb2, stage_pb2_grpc
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -55,8 +54,8 @@ def test_the_stub_calls_the_service_by_its_name(stubs: ModuleType, service: str)
 
 
 @EACH
-def test_the_version_is_in_the_packages_name(stubs: ModuleType) -> None:
-    assert stubs.DESCRIPTOR.package == f"dsd.v{VERSIONS.oldest}"
+def test_the_package_keeps_the_name_by_which_other_protocols_are_recognised(stubs: ModuleType) -> None:
+    assert stubs.DESCRIPTOR.package == "dsd.v1"
 
 
 def test_importing_the_stubs_creates_no_top_level_modules() -> None:

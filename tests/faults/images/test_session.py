@@ -21,7 +21,6 @@ from dsd_client.peers.stage import Stage
 from dsd_core.decoding.choice.audit import AUDIT_TOLERANCE_NATS, QUANTISED
 from dsd_core.errors import InvalidWeights, ModelNotFound, PromptTooLong, Refused, UnsupportedModel, UsageError
 from dsd_core.wire.activations import Activations
-from dsd_core.wire.images import IMAGE_PROTOCOL
 from testbed.pictures import picture
 from testbed.processes import run_to_end
 from testbed.reference.mtmd_loop import MARKER, MtmdLoop
@@ -293,22 +292,19 @@ async def test_a_conversation_continues_after_its_image_and_refuses_another(rig)
         await rig.client.generate(list(prompt))
 
 
-@pytest.mark.parametrize(("change", "reason"), [("released", "too old for images"), ("pytorch", "takes no images")])
-async def test_stages_that_cannot_see_images_are_never_asked(rig, monkeypatch, change, reason):
+async def test_stages_that_cannot_see_images_are_never_asked(rig, monkeypatch):
     describe = Stage.at
 
     async def disguised(address, *given):
         stage = await describe(address, *given)
         if str(address) == rig.swarm.nodes[1].address:
             stage.description.ClearField("images")
-            if change == "released":
-                stage.description.protocol_version = IMAGE_PROTOCOL - 1
         return stage
 
     monkeypatch.setattr(Stage, "at", disguised)
     async with Client(rig.swarm.addresses, str(rig.model), audit=None) as client:
         await client.chat([user("Text works")], **GREEDY)
-        with pytest.raises(Refused, match=reason):
+        with pytest.raises(Refused, match="takes no images"):
             await client.chat([user(SHAPES)], **GREEDY)
         assert client.images.encoded_tiles == 0
     async with rig.other_swarm(two_spans(rig.model)[1:]) as spare:

@@ -39,6 +39,8 @@ class User:
     def publish(self, version, first_line=""):
         project = (CHECKOUT / "pyproject.toml").read_text()
         (self.origin / "pyproject.toml").write_text(re.sub(r"(?m)^version = .*", f'version = "{version}"', project))
+        release = (CHECKOUT / "dsd_core/release.py").read_text()
+        (self.origin / "dsd_core/release.py").write_text(re.sub(r"(?m)^RELEASE = .*", f'RELEASE = "{version}"', release))
         (self.origin / "dsd_node/node.py").write_text(f"{first_line}\n{(CHECKOUT / 'dsd_node/node.py').read_text()}")
         self.output(*GIT, "-C", self.origin, "add", ".")
         self.output(*GIT, "-C", self.origin, "commit", "-m", version)

@@ -19,9 +19,8 @@ from dsd_core.membership.record import PeerRecord, State
 from dsd_core.network.identity import Identity
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import error_of
-from dsd_core.wire import VERSIONS
 from dsd_core.wire.hidden import DType
-from dsd_core.wire.v1 import stage_pb2
+from dsd_core.wire.versions import describe_request
 from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
@@ -148,7 +147,7 @@ async def test_a_loading_node_refuses_calls_until_it_has_loaded(target: TinyMode
 
 
 async def refusal(channel: grpc.aio.Channel) -> DsdError | None:
-    request = stage_pb2.DescribeRequest(protocol_version=VERSIONS.newest, oldest_protocol_version=VERSIONS.oldest)
+    request = describe_request()
     try:
         await stage_stub(channel).Describe(request, timeout=4)
     except grpc.aio.AioRpcError as failure:

@@ -6,12 +6,14 @@ from dataclasses import replace
 from dsd_core.address import Address
 from dsd_core.membership.record import NO_HOLDING, Capacity, PeerRecord, Reachability, Role, State
 from dsd_core.network.identity import Identity
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_node.relay.client import rank_relays
 
 
 def member(host, reachability):
     offer = Role.TARGET, State.SERVING, NO_HOLDING, Capacity(0, 0)
-    return PeerRecord(Identity.ephemeral().peer_id, b"", 1, 60, (1,), (Address(host, 4100),), *offer, reachability=reachability)
+    peer = Identity.ephemeral().peer_id
+    return PeerRecord(peer, b"", 1, 60, PROTOCOL_VERSION, (Address(host, 4100),), *offer, reachability=reachability)
 
 
 def test_nodes_with_the_same_nearest_relays_spread_their_second_over_all_others():

@@ -22,7 +22,7 @@ from dsd_core.network.channels import CLIENT_OPTIONS
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import error_of
 from dsd_core.network.transport import Secure
-from dsd_core.wire import VERSIONS
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.codec import rule_to_wire
 from dsd_core.wire.v1 import peer_pb2, stage_pb2
 from dsd_node.limits.quotas import MAX_CALLS, Limits, Quotas
@@ -286,6 +286,6 @@ async def _open(channel: grpc.aio.Channel, capacity: int) -> DsdError | None:
 
 
 def _describe() -> stage_pb2.DescribeRequest:
-    return stage_pb2.DescribeRequest(protocol_version=VERSIONS.newest)
+    return stage_pb2.DescribeRequest(protocol_version=PROTOCOL_VERSION)
 
 

@@ -19,7 +19,7 @@ from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import abort, error_of
 from dsd_core.network.transport import Secure
-from dsd_core.wire import VERSIONS
+from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
 from dsd_node.rpc import stage as service
 from dsd_node.rpc.early_streams import EarlyStreams
@@ -33,7 +33,7 @@ PROMPT = [5, 6, 7, 8]
 NOWHERE: dict[str, Any] = {"downstream": "127.0.0.1:1", "downstream_peer": public_bytes_of(Identity.ephemeral().peer_id)}
 
 
-async def describe(node: InProcessNode, version: int = VERSIONS.newest) -> Any:
+async def describe(node: InProcessNode, version: int = PROTOCOL_VERSION) -> Any:
     async with dial(node) as channel:
         return await stage_stub(channel).Describe(stage_pb2.DescribeRequest(protocol_version=version), timeout=5)
 
@@ -45,7 +45,7 @@ async def test_describe_reports_the_layers_model_and_dtype(two_stages: InProcess
     first, last = [await describe(node) for node in two_stages.nodes]
     assert (first.first_layer, first.end_layer, last.first_layer, last.end_layer) == (0, 2, 2, LAYERS)
     for said in (first, last):
-        assert said.protocol_version == VERSIONS.newest
+        assert said.protocol_version == PROTOCOL_VERSION
         assert said.model == str(target)
         assert said.manifest_hash.hex() == target.source.manifest_hash
         assert (said.num_layers, said.hidden_size, said.max_positions) == (LAYERS, 32, POSITIONS)
@@ -53,13 +53,13 @@ async def test_describe_reports_the_layers_model_and_dtype(two_stages: InProcess
         assert said.dtype == stage_pb2.DATA_TYPE_FLOAT32
 
 
-@pytest.mark.parametrize("version", [0])
-async def test_a_caller_of_another_version_is_refused(one_stage: InProcessSwarm, version: int) -> None:
+@pytest.mark.parametrize("version", [0, PROTOCOL_VERSION - 1])
+async def test_a_caller_of_an_earlier_protocol_is_told_to_update(one_stage: InProcessSwarm, version: int) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await describe(one_stage.nodes[0], version)
     error = error_of(caught.value, "")
     assert type(error) is Refused
-    assert f"protocol {version}" in str(error)
+    assert str(error).endswith(f"this machine speaks {version}; update DSD on this machine")
 
 
 # -- memory ------------------------------------------------------------------------------------------------------------

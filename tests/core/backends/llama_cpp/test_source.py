@@ -131,7 +131,7 @@ def test_a_files_rope_factor_lengthens_a_context_that_is_stated_without_it(
     scaling = {"type": kind, "factor": 4.0, "original_context_length": original}
     changes = {f"llama.rope.scaling.{name}": value for name, value in scaling.items()} | {"llama.context_length": 512}
     shape = found(write_model(tmp_path / "model.gguf", changes)).shape
-    assert (shape.max_positions, shape.stated_positions) == (expected, 512)
+    assert shape.max_positions == expected
 
 
 def test_a_file_without_a_tokenizer_is_refused(tmp_path: Path) -> None:

@@ -1,0 +1,7 @@
+"""The release of DSD, and the protocol that it speaks."""
+
+RELEASE = "0.12.0"
+"""The version of pyproject.toml. It is not read from the package's metadata, which is stale in a checkout after `git pull`."""
+
+PROTOCOL_VERSION = 9
+"""All machines of a swarm speak this protocol. A change of the wire that is not safe to ignore raises it, with no fallback."""

@@ -19,7 +19,7 @@ IMPURE = {
 """Of the standard library: clocks, chance, threads, the outside world, and ways around this test."""
 CORE = (
     "dsd_core.decoding", "dsd_core.membership", "dsd_core.pipelines", "dsd_core.errors", "dsd_core.address", "dsd_core.sizes",
-    "dsd_core.caller_errors", "dsd_core.activations", "dsd_core.prefix_cache", "numpy",
+    "dsd_core.caller_errors", "dsd_core.activations", "dsd_core.prefix_cache", "dsd_core.release", "numpy",
 )  # fmt: skip
 
 PRODUCT = ("dsd_core", "dsd_node", "dsd_client", "dsd_launcher", "dsd_training")
@@ -79,7 +79,7 @@ def packages_of(path: Path) -> str:
 PURE = [
     *modules("dsd_core/decoding"), *modules("dsd_core/membership"), *modules("dsd_core/pipelines"),
     *modules("dsd_core/activations"), ROOT / "dsd_core/errors.py", ROOT / "dsd_core/address.py",
-    ROOT / "dsd_core/caller_errors.py", *modules("dsd_core/prefix_cache"),
+    ROOT / "dsd_core/caller_errors.py", *modules("dsd_core/prefix_cache"), ROOT / "dsd_core/release.py",
 ]  # fmt: skip
 
 

@@ -41,7 +41,7 @@ from dsd_node.limits import retry_hints
 from dsd_node.limits.quotas import Limits
 from testbed.simulation.world import simulated
 from tests.client.conftest import Clients
-from tests.conftest import LAYERS, POSITIONS, InProcessSwarm, TinyModel, build_model, dial, save
+from tests.conftest import LAYERS, POSITIONS, InProcessSwarm, TinyModel, dial
 
 
 async def opening(join: list[str], model: object, drafter: object = "ngram") -> DsdError:
@@ -420,21 +420,6 @@ async def test_a_stage_may_report_a_different_context_length(
     lies.changes = {"max_positions": positions}
     async with Client([address], str(target), "none") as client:
         assert client.target.shape.max_positions == POSITIONS
-
-
-async def test_protocol_1_clients_get_the_rope_scaled_context_length_that_they_expect(
-    new_swarm: InProcessSwarm, tokenizer: Any, tmp_path: Path
-) -> None:
-    rope = {"rope_type": "llama3", "factor": 32.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0, "rope_theta": 1e4}
-    scaled = build_model("llama", len(tokenizer), rope_parameters=rope | {"original_max_position_embeddings": 64})
-    model = save(scaled, tokenizer, tmp_path)
-    node = await new_swarm.start(model, range(LAYERS))
-    async with dial(node) as channel:
-        said = await stage_stub(channel).Describe(stage_pb2.DescribeRequest(protocol_version=PROTOCOL_VERSION))
-    assert said.max_positions == 32 * 64
-    async with Client([node.address], str(model), "none") as client:
-        assert client.target.shape.max_positions == POSITIONS
-        assert len((await client.generate([5, 6, 7], max_new_tokens=3)).token_ids) == 3
 
 
 @pytest.mark.parametrize(

@@ -125,7 +125,7 @@ async def test_client_peers_reports_serving_suspected_and_draining_states(member
         assert {peer.address: peer.state for peer in await client.peers()} == {
             first.address: "serving", gone.address: "suspected", leaving.address: "draining"
         }  # fmt: skip
-        assert client._swarm.is_suspected(address=Address.parse(gone.address))
+        assert client._swarm.is_suspected(Address.parse(gone.address))
         assert not client._swarm.is_suspected(Address.parse(first.address))
         # It is in no chain, so nobody waits for it.
         assert (await client.generate("the quick", max_new_tokens=3)).stats.reroutes == 0

@@ -3,7 +3,6 @@
 import sys
 import time
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -116,9 +115,7 @@ def chat(words: tuple[str, ...], system: str | None, resume: bool, no_history: b
         raise click.UsageError("the question is empty; write one, or leave it out to chat")
     from dsd_client.commands.chat import chat
 
-    source_of = click.get_current_context().get_parameter_source
-    is_model_named = source_of("model") is ParameterSource.COMMANDLINE
-    options = replace(options, is_reasoning_typed=source_of("reasoning") is ParameterSource.COMMANDLINE)
+    is_model_named = click.get_current_context().get_parameter_source("model") is ParameterSource.COMMANDLINE
     if code := chat(options, system, resume=resume, keeps=not no_history, any_model=not is_model_named, question=question):
         sys.exit(code)  # `dsd chat` would ignore click's own exit.
 

@@ -11,12 +11,11 @@ from pydantic_core import PydanticSerializationError, to_json
 from typing_extensions import TypeVar
 
 from dsd_client.capacity import reduced_capacity
+from dsd_client.chat.answer_reserve import answer_warnings
 from dsd_client.chat.chat_arguments import ChatMessage, Tool, read_messages, read_tools
 from dsd_client.chat.document_parts import has_documents, with_document_texts
 from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.output_parser import OutputPart, ReasoningDelta
-from dsd_client.chat.output_structure import CLOSED_REASONING
-from dsd_client.chat.reasoning_effort import BUDGET
 from dsd_client.chat.request import prepare_chat
 from dsd_client.chat.tools.functions import PythonTool
 from dsd_client.chat.tools.parser import ToolCallFragment
@@ -83,7 +82,7 @@ class ChatAnswer(Generic[Value_co, Result_co]):
     result: Result_co = cast(Any, None)  # noqa: RUF009
     """The tokens, finish reason and statistics of the finished completion."""
     warnings: tuple[str, ...] = ()
-    """What was not read of the messages' files, and whether the reasoning was closed early."""
+    """What was not read of the messages' files, whether the reasoning was closed early, and why the answer is empty."""
 
     @property
     def message(self) -> dict[str, Any]:
@@ -150,10 +149,7 @@ async def chat(
         turns, warnings = await with_document_texts(turns, client.documents, options.get("caller", ""))
     token_cache = client.token_cache(options.get("caller", ""))
     with as_usage_error("the tools, schema or template cannot be put into a prompt", "use only what JSON can hold"):
-        request = await prepare_chat(
-            client, turns, choice, definition, template, context=context, token_cache=token_cache,
-            has_own_budget=template.get(BUDGET) is not None,
-        )  # fmt: skip
+        request = await prepare_chat(client, turns, choice, definition, template, context=context, token_cache=token_cache)
     is_bounded = request.form.budget is not None and request.form.budget.tokens > 0
     if (choice.told or schema is not None or is_bounded) and options.get("grammar"):
         raise UsageError("grammar cannot be combined with a schema or tools, or with a reasoning budget", "leave out grammar")
@@ -186,7 +182,7 @@ async def chat(
             budget = reduced_capacity(full, budget, floor)
     last = _chunk(answer, reader.flush(), functions)
     value = None if schema is None else _value(schema, last.answer, result)
-    warnings += (CLOSED_REASONING,) * result.stats.reasoning_closed
+    warnings += await asyncio.to_thread(answer_warnings, request.structure, result)
     yield replace(last, answer=replace(last.answer, value=value, result=result, warnings=warnings))
 
 

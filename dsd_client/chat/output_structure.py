@@ -5,15 +5,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from dsd_client.chat.output_format import OutputFormat
-from dsd_client.chat.output_parser import OutputParser, OutputPart, reasoning_in, text_in
+from dsd_client.chat.output_parser import OutputParser, OutputPart, text_in
 from dsd_client.chat.tools.parser import ToolCallFragment
 from dsd_client.detokenizer import StopScanner
 from dsd_client.results import Token
 from dsd_core.errors import UsageError
 from dsd_core.grammar.schema import Schema, is_valid
-
-CLOSED_REASONING = "the reasoning was closed to leave room for the answer; lower the reasoning effort, or allow more tokens"
-"""The warning for `Stats.reasoning_closed`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,8 +24,8 @@ class OutputStructure:
     """The grammar that enforces this structure and nothing else, so that it leaves prose and reasoning free."""
     is_infill: bool = field(default=False, kw_only=True)
     """Whether the output fills a gap in a file."""
-    reserves_answer: bool = field(default=False, kw_only=True)
-    """Whether reasoning is closed while the token limit still leaves room for the answer."""
+    reserves_answer: bool = field(default=True, kw_only=True)
+    """Whether reasoning is closed while the token limit still leaves room for the answer; see `keeps_reserve`."""
 
     @property
     def has_schemas(self) -> bool:
@@ -39,12 +36,6 @@ class OutputStructure:
         if self.schema is not None or not any(stop):
             return StopScanner(())
         return StopScanner(stop) if self.form.is_plain else _FreeTextScanner(stop, OutputParser(self.form, self.tools))
-
-    def has_only_reasoning(self, output: Sequence[Token]) -> bool:
-        """Test whether a finished output has reasoning, but neither content nor a call."""
-        reader = OutputParser(self.form, self.tools)
-        parts = [*reader.read(output), *reader.flush()]
-        return bool(reasoning_in(parts)) and not (text_in(parts).strip() or reader.calls)
 
     def validate(self, output: str | Sequence[Token]) -> None:
         """Raise UsageError unless a finished output, as its caller will read it, matches its schemas.

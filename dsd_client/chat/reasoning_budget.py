@@ -7,7 +7,7 @@ from typing import Any
 
 from dsd_client.chat.messages import InvalidRequest
 from dsd_client.chat.output_format import OutputFormat, ReasoningBudget, tokens_in
-from dsd_client.chat.reasoning_effort import BUDGET, EFFORT, SWITCH, has_switch
+from dsd_client.chat.reasoning_effort import BUDGET, EFFORT, SWITCH, UNENFORCED_SWITCH, has_switch
 from dsd_client.detokenizer import special_ids
 from dsd_client.token_bytes import partial_tokens
 from dsd_core.chat.reasoning_formats import handles_reasoning
@@ -54,7 +54,8 @@ def _requested_tokens(variables: Mapping[str, Any]) -> int:
     tokens = variables.get(BUDGET)
     if tokens is None:
         switch = next((variables[name] for name in (SWITCH, "thinking") if name in variables), None)
-        return 0 if switch is False or (switch is None and variables.get(EFFORT) == "none") else -1
+        is_off = switch is False or (switch is None and variables.get(EFFORT) == "none")
+        return 0 if is_off and not variables.get(UNENFORCED_SWITCH) else -1
     if type(tokens) is not int:
         raise InvalidRequest(f"{BUDGET} is not a number of tokens", BUDGET, "send an integer")
     return tokens

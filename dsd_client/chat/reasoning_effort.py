@@ -13,7 +13,9 @@ from dsd_core.errors import UsageError
 
 EFFORT, SWITCH = "reasoning_effort", "enable_thinking"
 BUDGET = "reasoning_budget"
-"""The template variable with the most tokens of reasoning. A negative value leaves even a switch to the template."""
+"""The template variable with the most tokens of reasoning. A negative value lifts every bound, even that of a switch."""
+UNENFORCED_SWITCH = "leaves_switch_to_template"
+"""The variable which says that no grammar stops the reasoning of a model whose template has no switch."""
 LEVELS = ("no_think", "none", "minimal", "low", "medium", "high", "xhigh", "max")
 """The levels of OpenAI's and Anthropic's APIs in ascending order. `no_think` is Hy3's name for `none`."""
 EFFORTS = LEVELS[2:]
@@ -34,9 +36,15 @@ def reasoning_variables(enabled: bool | None, effort: str | None, budget: int | 
         variables |= {"enable_thinking": enabled, "thinking": enabled}
     if enabled is False:
         variables |= {"thinking_budget": 0, "reasoning": False}  # Seed-OSS, Cohere
-    elif budget is not None and budget >= 0:
-        variables |= {"reasoning_budget": budget, "thinking_budget": budget}
+    elif budget is not None:
+        variables |= dict.fromkeys((BUDGET, "thinking_budget"), max(budget, -1))
     return variables
+
+
+def lifts_budget(variables: Mapping[str, Any]) -> bool:
+    """Test whether the variables ask for reasoning without any bound."""
+    budget = variables.get(BUDGET)
+    return isinstance(budget, int) and budget < 0
 
 
 def with_accepted_effort(tokenizer: Any, variables: Mapping[str, Any]) -> Mapping[str, Any]:

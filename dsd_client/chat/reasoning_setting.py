@@ -13,6 +13,7 @@ from dsd_client.chat.reasoning_effort import (
     EFFORT,
     EFFORTS,
     SWITCH,
+    UNENFORCED_SWITCH,
     has_switch,
     known_levels,
     probe_prompt,
@@ -96,7 +97,7 @@ def with_default(tokenizer: Any, variables: Mapping[str, Any], setting: str | No
         return variables
     defaults = _variables_of(setting)
     if setting == OFF and not reasoning_offer(tokenizer).takes_budget:
-        defaults[BUDGET] = -1  # Without known tags, only the template can obey.
+        defaults[UNENFORCED_SWITCH] = True  # Without known tags, only the template can obey.
     return {**defaults, **variables}
 
 

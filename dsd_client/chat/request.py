@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from dsd_client.chat.answer_reserve import keeps_reserve
 from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.messages import FunctionTool, InvalidRequest, Message, has_image, to_template_messages
@@ -55,7 +56,7 @@ class PreparedChat:
     """The messages that are in the prompt without their reasoning."""
     settings: Mapping[str, int] = field(default_factory=dict)
     """See `prompt_settings`."""
-    reserves_answer: bool = False
+    reserves_answer: bool = True
 
     @property
     def structure(self) -> OutputStructure:
@@ -119,12 +120,12 @@ async def prepare_chat(
     context: int | None = None,
     token_cache: TokenCache | None = None,
     drops_turns: bool = True,
-    has_own_budget: bool = False,
+    ignore_eos: bool = False,
 ) -> PreparedChat:
     """Render and tokenize a chat request, and build its grammar. Messages in `token_cache` are not tokenized again.
 
     `answer` is the JSON schema of a completion without tool calls, and `template` holds extra chat template variables.
-    Unless the request `has_own_budget` of reasoning, room is reserved for the answer.
+    `ignore_eos` says that no end token will be sampled.
 
     Old reasoning is dropped to fit `limits`, and if `drops_turns`, then old turns; see `shorten`. Raises PromptTooLong for a
     prompt of far more than `context` tokens, InvalidRequest with the field at fault, or a DsdError.
@@ -171,9 +172,10 @@ async def prepare_chat(
         grammar = completion_grammar(form, tag_ids(target.tokenizer)) if form.budget else None
     sent_images = sum(has_image(part) for message in messages if isinstance(message.content, list) for part in message.content)
     marks, dropped = form.marks(target.tokenizer), (len(turns) - len(history.messages), sent_images - history.image_count)
+    reserves_answer = keeps_reserve(variables, ignore_eos=ignore_eos)
     return PreparedChat(
         prompt, history.stop, form, grammar, schemas, marks, answer, is_tool_step(turns), *dropped, boundaries,
-        dropped_reasoning=history.dropped_reasoning, settings=settings, reserves_answer=not has_own_budget,
+        dropped_reasoning=history.dropped_reasoning, settings=settings, reserves_answer=reserves_answer,
     )  # fmt: skip
 
 

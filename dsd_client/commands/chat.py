@@ -14,7 +14,6 @@ from dsd_client.chat.output_format import tag_ids
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.reasoning_budget import with_budget
-from dsd_client.chat.reasoning_effort import BUDGET
 from dsd_client.chat.reasoning_setting import parse_setting, with_default
 from dsd_client.chat.saved_chats import SavedChat, SavedChats
 from dsd_client.chat.tools.grammar import completion_grammar
@@ -257,8 +256,7 @@ class _Chat:
             if typed:
                 setting = None if typed.lower() == DEFAULT else parse_setting(typed)
             self.history.variables = with_default(tokenizer, {}, setting)
-            is_own = bool(typed) or self.options.is_reasoning_typed
-            self.options = replace(self.options, reasoning=setting, is_reasoning_typed=is_own)
+            self.options = replace(self.options, reasoning=setting)
             self._note(describe_reasoning(tokenizer, setting))
         except DsdError as error:
             self._fail(f"{error}.", error.exit_code)
@@ -360,8 +358,7 @@ class _Chat:
         bounds = self.history.variables, target.tokenizer, target.end_tokens, target.shape.max_positions
         form = with_budget(self.history.output_format, *bounds)
         grammar = completion_grammar(form, tag_ids(target.tokenizer)) if form.budget else None
-        has_own_budget = self.options.is_reasoning_typed and BUDGET in self.history.variables
-        structure = OutputStructure(form, grammar=grammar, reserves_answer=not has_own_budget)
+        structure = OutputStructure(form, grammar=grammar)
         answers = self._open(prompt, grammar)
         stop = (*self.options.stop, *self.history.stop)
         reader, marks = OutputParser(form), form.marks(target.tokenizer)

@@ -31,9 +31,9 @@ def describe_reasoning(tokenizer: Any, setting: str | None) -> str:
 
 
 def missing_answer_notice(reply: Mapping[str, Any], *, is_cut: bool) -> str | None:
-    """Return the notice for an assistant's message that has only reasoning. `is_cut` says that the user's limit ended it."""
-    if "reasoning_content" not in reply or reply["content"].strip():
+    """Return the notice for an assistant's message without content. `is_cut` says that the user's limit ended it."""
+    if reply["content"].strip():
         return None
     if is_cut:
-        return "[The token limit was reached during reasoning; raise --max-new-tokens to get an answer, or lower /think.]"
+        return "[The token limit was reached before the answer began; raise --max-new-tokens, or lower /think.]"
     return "[The model ended its turn without an answer; ask it to answer, or lower /think.]"

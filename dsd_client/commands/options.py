@@ -355,8 +355,6 @@ class GenerationOptions:
     stop: tuple[str, ...]
     reasoning: str | None = None
     """The value of `--reasoning`, which only chats have."""
-    is_reasoning_typed: bool = False
-    """Whether that was typed for this chat. A saved budget is only a default, so room is still kept for the answer."""
 
     @property
     def max_new_tokens(self) -> int:

@@ -283,14 +283,14 @@ def test_reaching_the_token_limit_during_reasoning_prints_advice(
     tokenizer.chat_template = "{{ messages[-1].content }}<think>"
     tokenizer.save_pretrained(thinking)
     endless = [*join[:-1], str(thinking), "--logit-bias", "0:-100"]
-    for options, least, most, advice in (
-        ([], MAX_NEW_TOKENS + 1, POSITIONS, f"[The answer was cut, because the context of {POSITIONS} tokens is full"),
-        (["--max-new-tokens", "12"], 12, 12, "[The token limit was reached during reasoning; raise --max-new-tokens"),
+    for options, least, most, has_answer, advice in (
+        ([], MAX_NEW_TOKENS + 1, POSITIONS, True, f"[The answer was cut, because the context of {POSITIONS} tokens is full"),
+        (["--max-new-tokens", "2"], 2, 2, False, "[The token limit was reached before the answer began; raise --max-new"),
     ):
         chat = commands.start("dsd-client", "chat", *endless, *options, stdin=subprocess.PIPE)
         out, err = chat.communicate("hello\n/stats\n", timeout=SECONDS)
-        assert out == "\n"
-        assert (advice in err, err.count("[The ")) == (True, 1), err
+        assert bool(out.strip()) == has_answer
+        assert (advice in err, err.count("[The ")) == (True, 1 + has_answer), err
         said = re.search(r"(\d+) tokens in", err)
         assert said
         assert least <= int(said[1]) <= most

@@ -3,7 +3,7 @@
 import pytest
 import pytest_asyncio
 
-from dsd_client.session import unclosed_reasoning
+from dsd_client.chat import answer_reserve
 from tests.client.gateway.chat_page import ask, browser, change_setting, exchange, page, screenshot, stream
 from tests.client.gateway.conftest import served
 from tests.client.gateway.page_storage import saved_turns
@@ -70,7 +70,7 @@ async def test_an_answer_that_the_context_cuts_costs_the_earlier_reasoning_befor
 
 
 async def test_reasoning_that_meets_max_tokens_ends_in_an_answer_and_says_so(page, monkeypatch):
-    monkeypatch.setattr(unclosed_reasoning, "MIN_LIMIT", 64)
+    monkeypatch.setattr(answer_reserve, "MIN_RESERVE", 16)
     await page.resize(390, 844)
     await change_setting(page, "max-tokens", "64")
     await change_setting(page, "temperature", "0")

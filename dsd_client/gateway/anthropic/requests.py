@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, StrictBool, model_validator
 
 from dsd_client.chat.messages import MISPLACED, Body, Message, Text, text_of
-from dsd_client.chat.reasoning_effort import BUDGET, reasoning_variables
+from dsd_client.chat.reasoning_effort import UNENFORCED_SWITCH, reasoning_variables
 from dsd_client.chat.rendering import Ending
 from dsd_client.gateway.anthropic.blocks import InputMessage, ReadableBlock
 from dsd_client.gateway.anthropic.tools import MessagesToolChoice, Tool, choose_tools
@@ -67,8 +67,7 @@ class CountTokensRequest(Body):
             messages, is_prefilled = messages[:-1], False
         ending = Ending.CONTINUED if is_prefilled else Ending.NEW_TURN
         tools = choose_tools(self.tools or (), self.tool_choice)
-        budgets = self.thinking.budget_tokens if self.thinking else None, (self.chat_template_kwargs or {}).get(BUDGET)
-        chat = Chat(messages, tools, self._template_variables(), ending, has_own_budget=budgets != (None, None))
+        chat = Chat(messages, tools, self._template_variables(), ending)
         schema = (self.output_config and self.output_config.format) or self.output_format
         names = {
             "response_format": "output_format" if schema is self.output_format else "output_config.format",
@@ -81,7 +80,7 @@ class CountTokensRequest(Body):
         effort = self.output_config.effort if self.output_config else None
         variables = reasoning_variables(self.shows_thinking, effort, self.thinking.budget_tokens if self.thinking else None)
         if self.thinking is None:  # Nobody asked for it, so a model that always reasons is not made to stop.
-            variables["reasoning_budget"] = -1
+            variables[UNENFORCED_SWITCH] = True
         return variables | (self.chat_template_kwargs or {})
 
 

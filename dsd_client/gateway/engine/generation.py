@@ -7,9 +7,10 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from dsd_client.capacity import KvCacheTooSmall, prompt_too_long, reduced_capacity
+from dsd_client.chat.answer_reserve import answer_warnings
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.output_parser import OutputParser
-from dsd_client.chat.output_structure import CLOSED_REASONING, OutputStructure
+from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.client import Client
 from dsd_client.conversation_options import ConversationOptions
 from dsd_client.gateway.engine.admission import Admission, Turn
@@ -42,7 +43,6 @@ PROGRESS_SECONDS = 1.0
 """The shortest interval between two reports of prefill progress."""
 MIN_SHARED_PREFILL = 16
 """The shortest prompt whose further choices wait to reuse the first one's prefill. Waiting costs them a round trip."""
-NO_ANSWER = "the model ended its turn after its reasoning, without an answer; ask again, or lower the reasoning effort"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +61,7 @@ class GenerationRequest:
     marks: frozenset[int] = frozenset()
     """Ids of the special tokens that are kept in the output text."""
     structure: OutputStructure | None = None
+    is_chat: bool = False
     settings: Mapping[str, int] = field(default_factory=dict)
     """A chat's `prompt_settings`."""
     prompt_logprobs: int | None = None
@@ -247,20 +248,17 @@ class CompletionGroup:
                 if choice > 0 and (is_scored or len(self._request.prompts[prompt]) >= MIN_SHARED_PREFILL):
                     await self._prefilled[prompt].wait()  # If the first choice fails instead, the whole request ends.
                 finished = await self._complete_in_turn(index)
-                no_answer = NO_ANSWER if await self._lacks_answer(finished.result) else None
-                closed = CLOSED_REASONING if finished.result.stats.reasoning_closed else None
-                warnings = (*self._request.warnings, *filter(None, [self._slow_encoding, closed, no_answer]))
+                warnings = await self._warnings(finished.result)
                 await self._events.put(replace(finished, truncated=self._request.truncated, warnings=warnings))
         except Exception as error:  # Unexpected errors must reach the reader too, or it would wait forever.
             await self._events.put(error)
 
-    async def _lacks_answer(self, result: Result) -> bool:
-        """Test whether the model itself has ended a completion that has only reasoning, which would pass for a success."""
-        structure = self._request.structure
-        has_ended_itself = result.finish_reason is FinishReason.STOP and result.stop_string is None
-        if structure is None or structure.form.thoughts is None or not has_ended_itself:
-            return False
-        return await asyncio.to_thread(structure.has_only_reasoning, result.tokens)
+    async def _warnings(self, result: Result) -> tuple[str, ...]:
+        request = self._request
+        warnings = (*request.warnings, *filter(None, [self._slow_encoding]))
+        if request.is_chat and request.structure is not None:
+            warnings += await asyncio.to_thread(answer_warnings, request.structure, result)
+        return warnings
 
     async def _complete_in_turn(self, index: int) -> Finished:
         """Run a completion. If the stages are full while others of this request run, retry once one of those has finished."""

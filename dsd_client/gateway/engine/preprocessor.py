@@ -129,7 +129,9 @@ class Preprocessor:
         generation.options["is_tool_step"] = rendered.is_tool_step
         generation.options["boundaries"] = rendered.boundaries
         stop = (*generation.stop, *rendered.stop)
-        return replace(generation, stop=stop, marks=rendered.marks, structure=rendered.structure, settings=rendered.settings)
+        return replace(
+            generation, stop=stop, marks=rendered.marks, structure=rendered.structure, is_chat=True, settings=rendered.settings
+        )
 
     async def _render(
         self, request: InferenceRequest, chat: Chat, caller: str, context: int, allow_oversized: bool = False
@@ -150,7 +152,7 @@ class Preprocessor:
             context=None if allow_oversized else counted_up_to,
             token_cache=self._client.token_cache(caller),
             drops_turns=chat.truncate,
-            has_own_budget=chat.has_own_budget,
+            ignore_eos=request.ignore_eos,
         )
 
     async def _raw(

@@ -11,7 +11,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from pydantic import AfterValidator, Field, Strict, StrictBool, WithJsonSchema, field_validator, model_validator
 
 from dsd_client.chat.messages import Body, Message, Text
-from dsd_client.chat.reasoning_effort import BUDGET, reasoning_variables
+from dsd_client.chat.reasoning_effort import reasoning_variables
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.protocol.extension import DsdOptions
@@ -285,7 +285,7 @@ class TemplateFields(Body):
         is_thinking = thinking.type != "disabled" if thinking else self.thinking
         switches = (is_thinking, self.enable_thinking, reasoning.enabled, effort != "none" if effort else None)
         enabled = next((bool(switch) for switch in switches if switch is not None), None)
-        budget = min((each for each in self._budgets if each >= 0), default=None)
+        budget = min((each for each in self._budgets if each >= 0), default=-1 if self._budgets else None)
         return reasoning_variables(enabled, effort, budget) | (self.chat_template_kwargs or {})
 
     @property
@@ -296,13 +296,11 @@ class TemplateFields(Body):
         return [budget for budget in budgets if budget is not None]
 
     def _chat(self, messages: Sequence[Message], tools: ToolChoice) -> Chat:
-        variables = self.template_variables
         return Chat(
             messages,
             tools,
-            variables,
+            self.template_variables,
             self.ending,
             truncate=self.truncation == "auto",
             drops_reasoning=self.truncation == "reasoning",
-            has_own_budget=bool(self._budgets) or variables.get(BUDGET) is not None,
         )

@@ -29,8 +29,6 @@ class Chat:
     """Whether to drop old reasoning, and then the oldest turns, if the prompt leaves too little of the context."""
     drops_reasoning: bool = False
     """Whether to drop old reasoning even without `truncate`."""
-    has_own_budget: bool = False
-    """Whether the caller has bounded the reasoning, or has asked for no bound. Then no room is reserved for the answer."""
 
 
 @dataclass(frozen=True, slots=True)

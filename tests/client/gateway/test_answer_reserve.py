@@ -8,10 +8,9 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from dsd_client.chat.output_structure import CLOSED_REASONING
+from dsd_client import SamplingParams
+from dsd_client.chat.answer_reserve import CLOSED_REASONING, LIMIT_BEFORE_ANSWER, answer_reserve
 from dsd_client.client import Client
-from dsd_client.session import unclosed_reasoning
-from dsd_client.session.unclosed_reasoning import answer_reserve
 from tests.client.gateway.conftest import served
 from tests.client.gateway.scripted import events_in
 from tests.gguf_swarm.test_hybrid import computed, halves, hybrid  # noqa: F401 (fixtures)
@@ -49,7 +48,7 @@ async def client(halves, hybrid):  # noqa: F811
 
 @pytest.fixture
 def low_limits(monkeypatch):
-    monkeypatch.setattr(unclosed_reasoning, "MIN_LIMIT", LIMIT)
+    monkeypatch.setattr("dsd_client.chat.answer_reserve.MIN_RESERVE", LIMIT // 4)
 
 
 @asynccontextmanager
@@ -62,8 +61,8 @@ async def asking(client, **config):
         yield ask
 
 
-@pytest.mark.parametrize(("limit", "reserve"), [(1023, 0), (1024, 256), (8248, 2062), (16_384, 4096), (200_000, 4096)])
-def test_the_reserve_is_a_quarter_of_the_limit_but_at_most_4096_tokens(limit, reserve):
+@pytest.mark.parametrize(("limit", "reserve"), [(1, 1), (60, 60), (257, 256), (1023, 256), (8248, 2062), (200_000, 4096)])
+def test_the_reserve_is_a_quarter_of_the_limit_within_256_and_4096_tokens(limit, reserve):
     assert answer_reserve(limit) == reserve
 
 
@@ -103,17 +102,53 @@ async def test_a_hybrid_prefills_nothing_again_in_this_turn_or_the_next(client, 
 
 
 @slow
-async def test_the_end_of_the_context_is_a_limit_too(client):
+@pytest.mark.parametrize("path", APIS)
+async def test_a_small_limit_is_all_for_the_answer(client, path):
+    body, _ = APIS[path]
+    async with asking(client) as ask:
+        await ask(body, path)
+        again = (await ask(body, path)).json()
+    assert "reasoning_content" not in str(again)
+    assert "'thinking'" not in str(again)
+    assert (again["dsd"]["warnings"], again["dsd"]["new_tokens"]) == ([CLOSED_REASONING], LIMIT)
+
+
+@slow
+@pytest.mark.parametrize("speculation", ["off", "streaming"])
+async def test_the_answer_to_a_small_limit_continues_an_empty_block_of_reasoning(client, speculation):
+    chat, closing = [{"role": "user", "content": "A title? " * 20}], client.target.encode("\n</think>")
+    prompt = client.target.encode(f"Effort: high.[user]{chat[0]['content']}[assistant]<think>")
+    options = {"speculation": speculation, "sampling": SamplingParams(temperature=1.0, seed=5)}
+    expected = await client.generate([*prompt, *closing], max_new_tokens=60 - len(closing), **options)
+    answer = await client.chat(chat, max_new_tokens=60, **options)
+    assert (list(answer.result.token_ids), answer.thoughts) == ([*closing, *expected.token_ids], "")
+    assert answer.result.stats.cached_tokens <= answer.result.stats.prompt_tokens == len(prompt)
+
+
+@slow
+async def test_a_limit_without_room_for_the_closing_tag_says_why_the_answer_is_empty(client):
+    answer = await client.chat(HI, max_new_tokens=2)
+    assert (answer.text, answer.warnings, answer.result.stats.new_tokens) == ("", (LIMIT_BEFORE_ANSWER,), 2)
+    async with asking(client) as ask:
+        assert (await ask({"messages": HI, "max_tokens": 2})).json()["dsd"]["warnings"] == [LIMIT_BEFORE_ANSWER]
+        assert "warnings" not in (await ask({"messages": HI, "max_tokens": 0}, "/v1/messages")).json()["dsd"]
+
+
+@slow
+@pytest.mark.parametrize("free", [150, 1100])
+async def test_the_end_of_the_context_is_a_limit_too(client, free):
     context = await client.context_length()
     async with asking(client) as ask:
-        whole = (await ask({"messages": [{"role": "user", "content": "7" * (context - 1100)}]})).json()
+        messages = [{"role": "user", "content": "7" * (context - free)}]
+        whole = (await ask({"messages": messages, "reasoning_budget_tokens": context - 1})).json()
     assert (whole["dsd"]["reasoning_closed"], whole["usage"]["total_tokens"]) == (True, context)
     assert len(whole["choices"][0]["message"]["content"]) >= whole["usage"]["completion_tokens"] // 4
 
 
 @slow
-async def test_a_schema_and_a_call_are_valid_after_closed_reasoning(client, low_limits):
-    body = {"messages": HI, "max_tokens": 400}
+@pytest.mark.parametrize("fields", [{"max_tokens": 200}, {"max_tokens": 300}, {"max_tokens": 300, "thinking_token_budget": 99}])
+async def test_a_schema_and_a_call_are_valid_after_closed_reasoning(client, fields):
+    body = {"messages": HI, **fields}
     tools = [{"type": "function", "function": {"name": "note", "parameters": NOTE}}]
     shaped = {"type": "json_schema", "json_schema": {"name": "note", "schema": NOTE}}
     async with asking(client) as ask:
@@ -132,17 +167,18 @@ async def test_a_schema_and_a_call_are_valid_after_closed_reasoning(client, low_
     ("path", "fields", "is_closed"),
     [
         (CHAT, {"reasoning_budget_tokens": -1}, False),
-        (CHAT, {"reasoning": {"max_tokens": 500}}, False),
+        (CHAT, {"reasoning": {"max_tokens": 500}}, True),
+        (CHAT, {"reasoning": {"max_tokens": 5}}, False),
         (CHAT, {"chat_template_kwargs": {"reasoning_budget": -1}}, False),
-        (CHAT, {"max_tokens": LIMIT - 1}, False),
+        (CHAT, {"ignore_eos": True}, False),
         (CHAT, {"n": 2, "logprobs": True, "presence_penalty": 1, "stop": ["never"]}, True),
         (CHAT, {"messages": [*HI, {"role": "assistant", "reasoning_content": "Hm"}], "continue_final_message": True}, True),
-        ("/v1/messages", {"thinking": {"type": "enabled", "budget_tokens": 500}}, False),
+        ("/v1/messages", {"thinking": {"type": "enabled", "budget_tokens": 500}}, True),
         ("/v1/messages", {"thinking": None}, True),
     ],
 )
 @pytest.mark.parametrize("default", [None, "500"])
-async def test_only_an_own_budget_or_a_low_limit_leaves_reasoning_open(client, low_limits, default, path, fields, is_closed):
+async def test_only_minus_one_and_ignore_eos_lift_the_reserve(client, low_limits, default, path, fields, is_closed):
     async with asking(client, reasoning=lambda: default) as ask:
         assert (await ask(APIS[path][0] | fields, path)).json()["dsd"]["reasoning_closed"] == is_closed
 
@@ -150,8 +186,7 @@ async def test_only_an_own_budget_or_a_low_limit_leaves_reasoning_open(client, l
 @slow
 async def test_an_answer_that_has_begun_keeps_its_tokens_and_statistics(client, hybrid, monkeypatch):  # noqa: F811
     monkeypatch.setattr(client.target.tokenizer, "chat_template", TEMPLATE.replace("[assistant]<think>", "[assistant]"))
-    today = (await client.chat(HI, max_new_tokens=LIMIT, speculation="off")).result
-    monkeypatch.setattr(unclosed_reasoning, "MIN_LIMIT", LIMIT)
+    today = (await client.chat(HI, max_new_tokens=LIMIT, speculation="off", template={"reasoning_budget": -1})).result
     crossing = (await client.chat(HI, max_new_tokens=LIMIT, speculation="off")).result
     assert (crossing.token_ids, crossing.finish_reason) == (today.token_ids, today.finish_reason)
     assert (crossing.stats.prompt_tokens, crossing.stats.reasoning_closed) == (today.stats.prompt_tokens, False)

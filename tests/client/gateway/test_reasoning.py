@@ -10,11 +10,11 @@ from click.testing import CliRunner
 
 from dsd_client import SamplingParams
 from dsd_client.__main__ import cli
+from dsd_client.chat.answer_reserve import NO_ANSWER, ONLY_REASONING, STOP_BEFORE_ANSWER
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.output_parser import OutputParser, text_in
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.commands.chat_reasoning import CLOSED_NOTICE, DROPPED_NOTICE
-from dsd_client.gateway.engine.generation import NO_ANSWER
 from dsd_client.session.auditing import Auditor
 from dsd_core.chat.reasoning_formats import REASONING_TAGS
 from tests.client.gateway.conftest import served
@@ -62,7 +62,8 @@ async def test_a_changed_default_reaches_the_next_request_the_count_of_tokens_an
             settings.append(setting)
             answer = (await http.post(CHAT, json={"messages": HI, "max_tokens": 12})).json()
             assert reasoner.prompts[-1].endswith("</think>") == (setting == "off")
-            assert bool(answer["choices"][0]["message"]["content"]) == (setting is not None)
+            assert answer["choices"][0]["message"]["content"]
+            assert answer["dsd"]["reasoning_closed"] == (setting != "off")
             assert (await http.post("/tokenize", json={"messages": HI})).json()["tokens"] == reasoner.last_ids
             offer = {"choices": ["off", "low", "medium", "xhigh"], "default": default, "takes_budget": True}
             assert (await http.get("/v1/dsd/swarm")).json()["reasoning"] == offer | {"default_budget": budget}
@@ -81,13 +82,13 @@ async def test_the_chat_follows_its_flag_and_think(reasoning_swarm, tmp_path):
     assert chats["one"]["text"].startswith("Effort: low.[user]one[assistant]<think>")
     assert chats["two"]["text"].startswith("[user]two[assistant]<think></think>")
     assert chats["four"]["text"].startswith("Effort: xhigh.")
-    assert [bool(chats[name]["messages"][1]["content"]) for name in ("one", "two", "three")] == [False, True, True]
-    assert done.stderr.count("The token limit was reached during reasoning") == 2
+    assert [bool(chats[name]["messages"][1]["content"]) for name in ("one", "two", "three")] == [True, True, True]
+    assert done.stderr.count(CLOSED_NOTICE) == 3
 
 
 @pytest.mark.faults("commands")
 async def test_the_chat_closes_reasoning_and_then_drops_it_from_a_full_context(reasoning_swarm, tmp_path, monkeypatch):
-    monkeypatch.setattr("dsd_client.session.unclosed_reasoning.MIN_LIMIT", 64)
+    monkeypatch.setattr("dsd_client.chat.answer_reserve.MIN_RESERVE", 16)
     addresses, model = reasoning_swarm
     options = [*(f"--join={each}" for each in addresses), f"--model={model}", f"--data-dir={tmp_path}", "--drafter=none"]
     done = await asyncio.to_thread(CliRunner().invoke, cli, ["chat", *options, "--temperature=0"], input="one\ntwo\n")
@@ -101,18 +102,18 @@ async def test_the_chat_closes_reasoning_and_then_drops_it_from_a_full_context(r
 
 @pytest.mark.faults("commands")
 @pytest.mark.parametrize(
-    ("flags", "command", "is_closed"),
-    [([], "/think", True), (["--reasoning=400"], "/think", False), ([], "/think 400", False)],
+    ("flags", "command"),
+    [([], "/think"), (["--reasoning=400"], "/think"), ([], "/think 400")],
     ids=["saved", "flag", "command"],
 )
-async def test_a_saved_budget_leaves_the_chat_room_to_answer(reasoning_swarm, tmp_path, monkeypatch, flags, command, is_closed):
-    monkeypatch.setattr("dsd_client.session.unclosed_reasoning.MIN_LIMIT", 64)
+async def test_a_budget_leaves_the_chat_room_to_answer(reasoning_swarm, tmp_path, monkeypatch, flags, command):
+    monkeypatch.setattr("dsd_client.chat.answer_reserve.MIN_RESERVE", 16)
     monkeypatch.setenv("DSD_REASONING", "400")  # as `dsd chat` passes on that of `dsd up`
     addresses, model = reasoning_swarm
     options = [*(f"--join={each}" for each in addresses), f"--model={model}", f"--data-dir={tmp_path}", "--drafter=none"]
     arguments = ["chat", *options, "--temperature=0", "--max-new-tokens=64", *flags]
     done = await asyncio.to_thread(CliRunner().invoke, cli, arguments, input=f"{command}\none\n")
-    assert (done.exit_code, CLOSED_NOTICE in done.stderr) == (0, is_closed), done.stderr
+    assert (done.exit_code, CLOSED_NOTICE in done.stderr) == (0, True), done.stderr
 
 
 @pytest.mark.faults("sessions")
@@ -154,7 +155,7 @@ async def test_an_end_token_within_the_reasoning_becomes_the_closing_tag_in_ever
     prompt, closing = reasoner.target.encode("Hi"), reasoner.target.encode(tags.closes + tags.content)
     *thought, end = await completed(reasoner, prompt, 4, sampling=sampling)
     form = OutputFormat(tags, is_thinking=True, text=tags.content)
-    options = {"marks": closing, "structure": OutputStructure(form), "sampling": sampling}
+    options = {"marks": closing, "structure": OutputStructure(form, reserves_answer=False), "sampling": sampling}
     with ending_at(reasoner, end):
         expected = await completed(reasoner, prompt + thought + closing, 5, sampling=sampling)
         asked = reasoner.question(prompt, max_new_tokens=len(thought + closing) + 5, **options)
@@ -171,7 +172,7 @@ async def test_the_reasoning_and_its_replaced_end_token_are_audited_even_if_no_v
     prompt, closing = reasoner.target.encode("Hi"), reasoner.target.encode(tags.closes)
     *thought, end = await completed(reasoner, prompt, 4, sampling=sampling)
     monkeypatch.setattr(Auditor, "submit_claim", lambda _, claim: claims.append(claim))
-    structure = OutputStructure(OutputFormat(tags, is_thinking=True))
+    structure = OutputStructure(OutputFormat(tags, is_thinking=True), reserves_answer=False)
     with ending_at(reasoner, end):
         async with reasoner.question(prompt, max_new_tokens=9, structure=structure, sampling=sampling) as (chunks, _):
             while [token.id for token in (await anext(chunks)).tokens] != closing:
@@ -185,7 +186,7 @@ async def test_the_reasoning_and_its_replaced_end_token_are_audited_even_if_no_v
 @pytest.mark.faults("sessions")
 @pytest.mark.parametrize("fields", [{}, {"presence_penalty": 1.5, "logprobs": True, "stop": ["never"]}])
 async def test_an_answer_follows_such_an_end_token_unless_the_limit_leaves_no_room(reasoner, fields):
-    body = {"messages": HI, "temperature": 1, "seed": 3, "dsd": {"tokens": True}} | fields
+    body = {"messages": HI, "temperature": 1, "seed": 3, "reasoning_budget_tokens": -1, "dsd": {"tokens": True}} | fields
     async with gateway_of(reasoner) as http:
         uncut = (await http.post(CHAT, json=body | {"max_tokens": 4})).json()
         with ending_at(reasoner, uncut["dsd"]["tokens"][-1]["id"]):
@@ -197,7 +198,7 @@ async def test_an_answer_follows_such_an_end_token_unless_the_limit_leaves_no_ro
     assert content == "".join(delta.get("content") or "" for delta in deltas) != ""
     assert whole["usage"]["prompt_tokens"] == uncut["usage"]["prompt_tokens"]
     assert "warnings" not in whole["dsd"]
-    assert crowded["dsd"]["warnings"] == [NO_ANSWER]
+    assert crowded["dsd"]["warnings"] == [ONLY_REASONING]
 
 
 @pytest.mark.faults("sessions")
@@ -205,4 +206,14 @@ async def test_a_turn_that_ends_right_after_its_reasoning_has_a_warning(reasoner
     reasoner.script[:] = [["Hm.", reasoner.target.tokenizer.get_vocab()["</think>"]]]
     async with gateway_of(reasoner) as http:
         answer = (await http.post("/v1/messages", json=APIS["/v1/messages"][0] | {"max_tokens": 20})).json()
-    assert (answer["stop_reason"], answer["dsd"]["warnings"]) == ("end_turn", [NO_ANSWER])
+    assert (answer["stop_reason"], answer["dsd"]["warnings"]) == ("end_turn", [ONLY_REASONING])
+
+
+@pytest.mark.faults("sessions")
+async def test_an_answer_without_reasoning_says_why_it_is_empty(reasoner):
+    reasoner.script[:] = ["\n", "Stop here", "\n"]
+    body = {"messages": HI, "max_tokens": 20, "enable_thinking": False}
+    async with gateway_of(reasoner) as http:
+        assert (await http.post(CHAT, json=body)).json()["dsd"]["warnings"] == [NO_ANSWER]
+        assert (await http.post(CHAT, json=body | {"stop": "Stop"})).json()["dsd"]["warnings"] == [STOP_BEFORE_ANSWER]
+        assert "warnings" not in (await http.post("/v1/completions", json={"prompt": "Hi"})).json()["dsd"]

@@ -45,14 +45,14 @@ class Script:
         yield tuple(CommittedToken(token, Origin.BONUS, Verdict(1, token, 1.0), None) for token in tokens)
 
 
-async def completed(model, form, thought, *replies):
+async def completed(model, form, thought, *replies, limit=LIMIT):
     """Return the tokens of a completion under the grammar of its tools, and the lengths of its stretches."""
     end = model.tokenizer.eos_token_id
     matcher = Matcher(model.vocabulary, Grammar(completion_grammar(form, tag_ids(model.tokenizer), tools=SCHEMAS), (end,)))
     script, output = Script(model, form, thought, replies), []
     text = Detokenizer(model.tokenizer, model.tokens("the"), marks=form.marks(model.tokenizer))
-    structure, target = OutputStructure(form, SCHEMAS, reserves_answer=True), replace(model.target, end_tokens=frozenset({end}))
-    closer = ReasoningCloser(script, target, structure, [], output, LIMIT, matcher, None, True, has_drift_budget=False)
+    structure, target = OutputStructure(form, SCHEMAS), replace(model.target, end_tokens=frozenset({end}))
+    closer = ReasoningCloser(script, target, structure, [], output, limit, matcher, None, True, has_drift_budget=False)
     async for committed in closer.tokens():
         output += [Token(each.token, text.push(each.token), each.origin) for each in committed]
     assert (closer.has_closed_at_limit, output[-1].id) == (True, end)
@@ -75,6 +75,17 @@ async def test_a_call_or_an_answer_follows_in_every_format(name):
         assert model.admits(tokens, form=form)
         assert model.read(tokens, form)[1:] == (content, calls)
         assert LIMIT - RESERVE - 16 <= len(tokens) - len(reply) <= LIMIT - RESERVE
+
+
+@pytest.mark.sampled("grammars")
+@pytest.mark.parametrize("name", FAMILIES)
+async def test_a_small_limit_has_no_reasoning_in_any_format(name):
+    model = model_of(name)
+    form = model.form()
+    for content, calls in ("", [("count", {"of": "shells"})]), ("Forty.", []):
+        tokens, _ = await completed(model, form, "so it is. ", after_reasoning(model, form, content, calls), limit=RESERVE)
+        assert model.admits(tokens, form=form)
+        assert model.read(tokens, form) == ("", content, calls)
 
 
 @pytest.mark.parametrize("thought", ["🙂", "a.\n\n", "ß, 漢 "])

@@ -53,7 +53,7 @@ def rendered(monkeypatch):
     [
         ("low", [], (True, "low", None)),
         ("2000", [], (True, None, 2000)),
-        ("off", [], (False, "low", -1)),
+        ("off", [], (False, "low", None)),
         ("2000", ["--effort", "medium"], (True, "medium", None)),
     ],
 )

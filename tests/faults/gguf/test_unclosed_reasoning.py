@@ -2,9 +2,9 @@
 
 import pytest
 
+from dsd_client.chat import answer_reserve
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.output_structure import OutputStructure
-from dsd_client.session import unclosed_reasoning
 from dsd_core.chat.reasoning_formats import REASONING_TAGS
 from tests.client.gateway.test_reasoning import ending_at
 from tests.faults.gguf.test_late_inputs import rig, snapshots
@@ -20,7 +20,7 @@ ANSWER_TOKENS, LIMIT = 12, 64
 async def test_the_answer_continues_the_closed_reasoning_and_is_cached(rig, mode):
     uncut = list((await rig.ordinary(**PLAIN, **SAMPLED)).token_ids)
     closing = rig.client.target.encode(TAGS.closes)
-    structure = OutputStructure(OutputFormat(TAGS, is_thinking=True))
+    structure = OutputStructure(OutputFormat(TAGS, is_thinking=True), reserves_answer=False)
     first_uses = [place for place in range(8, len(uncut)) if uncut[place] not in uncut[:place]]
     for place in first_uses[:4]:  # An end token may be any row of a frame.
         reasoning, caller = uncut[:place] + closing, f"{mode} {place}"
@@ -38,10 +38,10 @@ async def test_the_answer_continues_the_closed_reasoning_and_is_cached(rig, mode
 
 @pytest.mark.parametrize("mode", [PLAIN, HEAD, {}], ids=["plain", "head", "default"])
 async def test_reasoning_that_is_closed_before_the_limit_has_the_usual_tokens_and_is_cached(rig, mode, monkeypatch):
-    monkeypatch.setattr(unclosed_reasoning, "MIN_LIMIT", LIMIT)
+    monkeypatch.setattr(answer_reserve, "MIN_RESERVE", 16)
     uncut = list((await rig.ordinary(max_new_tokens=LIMIT, **PLAIN, **SAMPLED)).token_ids)
     closing, caller = rig.client.target.encode(TAGS.closes), f"{mode} at the limit"
-    structure = OutputStructure(OutputFormat(TAGS, is_thinking=True), reserves_answer=True)
+    structure = OutputStructure(OutputFormat(TAGS, is_thinking=True))
     options = {"max_new_tokens": LIMIT, "structure": structure, "caller": caller}
     async with rig.client.question(PROMPT, **options, **mode, **SAMPLED) as (chunks, answers):
         streamed = [token.id async for chunk in chunks for token in chunk.tokens]

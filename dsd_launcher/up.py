@@ -39,6 +39,8 @@ from dsd_node.reachability.announced_address import dns_advice, is_numeric_publi
 
 LOCK_ATTEMPTS, LOCK_PAUSE_SECONDS = 5, 0.1
 """Other commands hold the lock for an instant, to see whether a launcher runs."""
+BROWSER_SECONDS = 2.0
+"""How long a command that is about to exit waits for the browser to start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +88,7 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
         with closing(Output(home.log_file, verbose=presentation.verbose)) as output:
             output.log("dsd", LOG_LINE + installed_release())
             _say_notes(output, home, setup, previous, ports)
-            progress = Progress(state, output, partial(open_page, home) if presentation.opens_browser else lambda _: None)
+            progress = Progress(state, output, partial(_hand_over_page, home, presentation))
             programs = _Programs(home, setup, ports, output, progress.second)
             progress.on_switch = programs.keep_model
             try:
@@ -138,12 +140,9 @@ def _show_running(home: Home, setup: Setup, presentation: Presentation) -> None:
     show(f"`dsd up` is already running here ({printable(state.describe())}); `dsd down` stops it")
     if state.url:
         show(f"page: {state.describe_page()}")
+        _hand_over_page(home, presentation, state.url, BROWSER_SECONDS)
     if not presentation.is_service:
-        if state.url:
-            show(f"your own link, with this machine's controls: {owners_link(state.url, home.owner_key())}")
         _show_invitation(home, setup, state)
-    if state.url and presentation.opens_browser:
-        open_page(home, state.url, wait_seconds=2.0)
 
 
 def _wait_for_orphans(home: Home) -> None:
@@ -202,6 +201,21 @@ class _Programs:
 
 
 # -- what the user sees ----------------------------------------------------------------------------------------------------
+
+
+def _hand_over_page(home: Home, presentation: Presentation, url: str, wait_seconds: float = 0.0) -> None:
+    """Give the owner's key to the browser, and print its link for other browsers. That bypasses the log."""
+    if presentation.is_service:
+        return
+    try:
+        link = owners_link(url, home.owner_key())
+    except (StorageFull, UsageError) as error:  # The page still chats.
+        show(f"warning: the page has no controls: {error}")
+        link = None
+    else:
+        show(f"your own link, with this machine's controls: {link}")
+    if presentation.opens_browser:
+        open_page(home, url, link, wait_seconds)
 
 
 def _show_invitation(home: Home, setup: Setup, state: State) -> None:

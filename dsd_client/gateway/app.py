@@ -21,6 +21,7 @@ from dsd_client.gateway.http.edge import Edge, respond
 from dsd_client.gateway.http.endpoint import error_responses
 from dsd_client.gateway.http.keys import WRONG_KEY, Keys
 from dsd_client.gateway.http.large_bodies import LargeBodies
+from dsd_client.gateway.http.owner import OwnerKey, account_caller
 from dsd_client.gateway.llama_cpp.routes import llama_cpp_routes
 from dsd_client.gateway.llama_cpp.tokenization import tokenization_routes
 from dsd_client.gateway.monitoring.readiness import Readiness
@@ -30,8 +31,8 @@ from dsd_client.gateway.openai.routes import openai_routes
 from dsd_client.gateway.openai_responses.routes import responses_routes
 from dsd_client.gateway.protocol.errors import ErrorBody, Failure, Unauthorised, failure, failure_of, invalid_body
 from dsd_client.gateway.web import controls, page
+from dsd_client.gateway.web.control_access import NotOwner, controls_access
 from dsd_client.gateway.web.documents import document_routes
-from dsd_client.gateway.web.local_requests import NotLocal
 from dsd_core.errors import DsdError
 from dsd_core.written_text import describe_fault
 
@@ -56,10 +57,11 @@ def create_app(gateway: Gateway, paired_key: str | None = None) -> FastAPI:
     app.include_router(_open_routes(readiness))
     app.include_router(page.routes())
     keys, large_bodies = Keys([paired_key]) if paired_key else gateway.config.keys, Depends(LargeBodies(gateway))
+    authentication = _key_required(keys) if keys else _account_identified(gateway.config.owner_key)
     backlog = Depends(RequestBacklog(gateway.admission, gateway.remembered))
     apis = (openai_routes, responses_routes, anthropic_routes, ollama_routes, llama_cpp_routes, tokenization_routes)
     for routes in (*apis, embedding_routes, document_routes, partial(_monitoring_routes, is_owner=not paired_key)):
-        app.include_router(routes(gateway), dependencies=[*_key_required(keys), backlog, large_bodies])
+        app.include_router(routes(gateway), dependencies=[*authentication, backlog, large_bodies])
     app.add_middleware(EmbeddingAdmission, budget=gateway.embedding_memory, keys=keys)
     if not paired_key:
         app.include_router(control_routes(gateway))
@@ -115,21 +117,27 @@ def control_routes(gateway: Gateway) -> APIRouter:
     config = gateway.config
     if config.controls is None:
         return APIRouter()
-    return controls.routes(config.controls, _key_required(config.keys), lambda: gateway.router.records)
+    access = controls_access(config.owner_key, config.api_key, config.keys)
+    return controls.routes(config.controls, access, config.owner_key, lambda: gateway.router.records)
 
 
 # -- authentication --------------------------------------------------------------------------------------------------------
 
 
+def _account_identified(owner_key: OwnerKey) -> list[Any]:
+    async def identify(request: Request) -> None:
+        request.state.caller = await account_caller(request, owner_key)
+
+    return [Depends(identify)]
+
+
 def _key_required(keys: Keys) -> list[Any]:
-    if not keys:
-        return []
     bearer, header = HTTPBearer(auto_error=False), APIKeyHeader(name="x-api-key", auto_error=False)
 
     async def require_key(request: Request) -> None:
         if (caller := keys.caller_in(request.headers)) is None:
             raise Unauthorised(WRONG_KEY)
-        request.state.caller = caller
+        request.state.caller = request.state.sender = caller
 
     return [Depends(bearer), Depends(header), Depends(require_key)]  # The first two describe the headers in the schema.
 
@@ -156,9 +164,9 @@ def _add_error_handlers(app: FastAPI) -> None:
         code = "invalid_api_key" if error.status_code == 401 else None
         return respond(failure(error.status_code, message, code=code, headers=error.headers))
 
-    @app.exception_handler(NotLocal)
-    async def on_not_local(_: Request, error: NotLocal) -> Response:
-        return respond(failure(error.status_code, error.detail, code="not_local"))
+    @app.exception_handler(NotOwner)
+    async def on_not_owner(_: Request, error: NotOwner) -> Response:
+        return respond(failure(error.status_code, error.detail, code="not_owner"))
 
     @app.exception_handler(ClientDisconnect)
     async def on_disconnect(_: Request, error: ClientDisconnect) -> Response:

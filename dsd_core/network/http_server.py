@@ -1,7 +1,8 @@
 """An embeddable HTTP server that leaves signal handling and logging to the host program."""
 
+import asyncio
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -9,6 +10,7 @@ import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from dsd_core.errors import AddressInUse
+from dsd_core.network.peer_account import Connection
 
 KEEP_ALIVE_SECONDS = 620
 """The HTTP keep-alive timeout in seconds.
@@ -18,6 +20,7 @@ and some cloud load balancers to 600 s.
 """
 MAX_PORT_ATTEMPTS = 8
 """Maximum attempts to find a port that is free on both IPv4 and IPv6."""
+_CONNECTION = "dsd.connection"
 
 
 class HttpServer(uvicorn.Server):
@@ -38,10 +41,22 @@ class HttpServer(uvicorn.Server):
 
 
 class _Http(H11Protocol):
-    """uvicorn's HTTP/1.1 protocol without the warning for HTTP/2 upgrade offers, which Java clients send."""
+    """uvicorn's HTTP/1.1 protocol, with the connection in each request's state."""
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        local, peer = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
+        if local and peer:  # A connection that was reset at once has no peer.
+            self.app_state = {**self.app_state, _CONNECTION: Connection(local[:2], peer[:2])}
 
     def _unsupported_upgrade_warning(self) -> None:
-        pass
+        """Log nothing for HTTP/2 upgrade offers, which Java clients send."""
+
+
+def connection_of(scope: Mapping[str, Any]) -> Connection | None:
+    """Return the connection of a request to an `HttpServer`. The scope's `client` may come from X-Forwarded-For instead."""
+    connection: Connection | None = scope.get("state", {}).get(_CONNECTION)
+    return connection
 
 
 @contextmanager

@@ -66,12 +66,12 @@ def _advice(home: Home | None, endpoint: Endpoint, tokens: int) -> str:
 
 
 def _own_gateway(home: Home) -> tuple[str, str]:
-    """Return the address and the key of the gateway of `dsd up`."""
+    """Return the address and the key of the gateway of `dsd up`. Without API keys, the owner's key selects the caches."""
     setup, url = home.require_setup(), home.read_state().url
     if not home.is_running() or url is None:
         raise NoPeers("`dsd up` is not running on this machine", "start it", "name a gateway with --url")
     key, file = chosen(setup, client_cli, "api-key"), chosen(setup, client_cli, "api-keys")
-    return url.rstrip("/"), key or (read_keys(Path(file).expanduser())[0] if file else "")
+    return url.rstrip("/"), key or (read_keys(Path(file).expanduser())[0] if file else home.owner_key())
 
 
 def _ask_gateway(url: str, key: str, model: str | None) -> Endpoint:

@@ -116,7 +116,7 @@ async def assert_fits(page, name, *, in_drawer=False):
 @asynccontextmanager
 async def waiting_page(browser, **config):
     """Yield a gateway that has no client yet, and its page."""
-    async with served(None, max_new_tokens=4, **config) as gateway, browser.page(gateway.url) as page:
+    async with served(None, max_new_tokens=4, **config) as gateway, browser.page(gateway.page_url) as page:
         await until_text(page, "#waiting-title", "Looking for the swarm")
         yield gateway.gateway, page
         assert page.complaints == []
@@ -375,12 +375,13 @@ async def test_without_controls_the_page_offers_the_node_command(browser, client
         assert page.complaints == []
 
 
-async def test_through_a_proxy_without_a_key_the_controls_are_hidden_and_say_why(browser, client):
-    async with served(client, controls=Controls()) as gateway, ready_page(browser, gateway) as page:
-        await until_text(page, "#pause", "Pause")
-        await page.call("Network.enable")
-        await page.call("Network.setExtraHTTPHeaders", headers={"X-Forwarded-For": "192.0.2.7"})
-        await page.until("document.getElementById('this-machine').hidden")
+async def test_a_page_without_the_owners_key_chats_and_says_how_to_get_the_controls(browser, client):
+    async with served(client, controls=Controls(), max_new_tokens=4) as gateway, browser.page(gateway.url) as page:
+        await page.until("document.querySelector('#ready.yes') && !document.getElementById('no-controls').hidden")
+        await ask(page, "Hello")
+        assert (await page.texts(".turn .error"), await is_visible(page, "#this-machine")) == ([], False)
         await page.click("#add-machine")
-        await page.until("document.querySelector('#invite .error')?.textContent.includes('DSD_API_KEY')")
+        await page.until("document.querySelector('#invite .error')?.textContent.includes('run `dsd up` there')")
         await assert_fits(page, "invite-refused")
+        await page.evaluate(f"location.href = {gateway.page_url!r}")
+        await page.until("!document.getElementById('this-machine').hidden && document.getElementById('no-controls').hidden")

@@ -3,7 +3,7 @@
 import httpx
 import pytest
 
-from dsd_launcher.browser import _address_to_open
+from dsd_launcher.browser import _redirect_to
 from dsd_launcher.home import Home
 from testbed.machines.homes import printed, up
 from tests.client.gateway.chat_page import browser
@@ -50,10 +50,10 @@ async def test_only_the_founders_own_browser_invites_lists_and_revokes(browser, 
         key = link.partition("=")[2]
         async with browser.page(url) as page:
             await page.resize(1366, 850)
-            assert "this browser lacks the owner's key" in await click(page, "#open-members")
-            assert not await is_visible(page, "#member-form")
+            await page.until("!document.getElementById('no-controls').hidden")
+            assert not await is_visible(page, "#open-members")
 
-        async with browser.page(_address_to_open(Home(north), url)) as page:
+        async with browser.page(_redirect_to(Home(north), link)) as page:
             await page.until("location.protocol === 'http:' && location.hash === '' && document.readyState === 'complete'")
             await page.reload()
             await page.resize(1366, 850)
@@ -61,6 +61,7 @@ async def test_only_the_founders_own_browser_invites_lists_and_revokes(browser, 
             assert "a name is one word" in await invite(page, MARKUP)
             assert "north is this machine's name" in await invite(page, "north", to_serve=True)
             await invite(page, "Guest")
+            assert await page.evaluate("document.activeElement.matches('#member-form *')")
             guest = await shown_code(page)
             await invite(page, "east", to_serve=True)
             assert await page.texts("#member-list .person") == ["guest", "east", "The shared code"]
@@ -77,9 +78,10 @@ async def test_only_the_founders_own_browser_invites_lists_and_revokes(browser, 
             async with up(tmp_path / "south", f"--join={shared}", "--drafter=none", f"--name={MARKUP}") as south:
                 members_url = await printed(south, r"page: (\S+)")
                 await page.until("document.querySelectorAll('#peers .machine-name').length === 2", 120)
-                assert (await http.get(f"{members_url}/v1/dsd/machine")).json()["is_founder"] is False
-                refused = await http.get(f"{members_url}/v1/dsd/machine/members", headers={"X-DSD-Owner-Key": key})
-                assert refused.status_code == 403
+                controls, own = f"{members_url}/v1/dsd/machine", {"X-DSD-Owner-Key": Home(tmp_path / "south").owner_key()}
+                assert (await http.get(controls, headers={"X-DSD-Owner-Key": key})).status_code == 403
+                assert (await http.get(controls, headers=own)).json()["is_founder"] is False
+                assert (await http.get(f"{controls}/members", headers=own)).status_code == 400
                 assert MARKUP in await click(page, "#member-list li:last-child button")
                 await assert_fits(page, "members-retire")
                 await click(page, "#member-outcome .primary")

@@ -29,6 +29,7 @@ async def test_a_phone_pairs_is_remembered_and_is_locked_out(browser, tmp_path):
     home = tmp_path / "home"
     async with up(home, SMALL, "--drafter=none") as output, httpx.AsyncClient(trust_env=False) as http:
         url = await printed(output, r"page: (\S+)")
+        owners_link = await printed(output, r"your own link.*: (\S+)")
         await printed(output, r"(ready): .*")
         shown = (await dsd(home, "pair")).stdout
         link = re.search(r"http://\S+", shown)[0]
@@ -57,7 +58,7 @@ async def test_a_phone_pairs_is_remembered_and_is_locked_out(browser, tmp_path):
             assert key not in await later.evaluate("JSON.stringify(localStorage)")
             await until_text(await browser.tab(address, phone.context), "#ready", "API key missing or wrong")
 
-        async with browser.page(url) as page:
+        async with browser.page(owners_link) as page:
             await page.until("!document.getElementById('pair-phone').hidden")
             await page.resize(1366, 850)
             await page.click("#pair-phone")

@@ -8,6 +8,7 @@ import pytest
 
 from dsd_client import Client
 from dsd_core.errors import ModelNotFound, NoPeers, Refused, UsageError
+from dsd_core.home_files import Setup, State
 from dsd_launcher.agents import launch
 from dsd_launcher.agents.claude_effort import EFFORT_VARIABLE, effort_settings
 from dsd_launcher.agents.settings import AGENTS, OPENCODE_VARIABLE, Endpoint
@@ -102,6 +103,15 @@ def test_an_effort_in_the_users_arguments_or_environment_stays(claude_home, monk
     assert effort_settings("2000", "model", ["--effort", "high"]) == effort_settings("off", "model", ["--effort=high"]) == {}
     monkeypatch.setenv(EFFORT_VARIABLE, "high")
     assert effort_settings("2000", "model", []) == {}
+
+
+def test_without_api_keys_an_agent_gets_the_owners_key(tmp_path, monkeypatch):
+    home = Home(tmp_path / "home")
+    home.publish(State(url="http://127.0.0.1:4180"))
+    home.save_setup(Setup(("127.0.0.1:4100",)))
+    monkeypatch.setattr(home, "is_running", lambda: True)
+    monkeypatch.delenv("DSD_API_KEY", raising=False)
+    assert launch._own_gateway(home) == ("http://127.0.0.1:4180", home.owner_key())
 
 
 def test_a_missing_agent_gets_its_install_command(tmp_path, monkeypatch):

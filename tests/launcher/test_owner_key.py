@@ -15,6 +15,7 @@ from tests.launcher.test_backup import FROZEN, dsd, file, found, new, north  # n
 # ruff: noqa: F811
 
 URL = "http://127.0.0.1:4180"
+LINK = f"{URL}/#owner=abc"
 
 
 def key_of(home):
@@ -32,17 +33,18 @@ def opened(monkeypatch, tmp_path):
 
 
 def test_the_browser_gets_the_key_in_a_private_file(north, opened):
-    open_page(north, URL, wait_seconds=5)
+    open_page(north, URL, LINK, wait_seconds=5)
     redirect = north.directory / "open-page.html"
     assert opened == [redirect.as_uri()]
-    assert f"url={URL}/#owner={key_of(north)}" in redirect.read_text()
+    assert f"url={LINK}" in redirect.read_text()
     assert sys.platform == "win32" or redirect.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_browser_that_cannot_read_the_file_gets_the_page_without_the_key(north, opened, tmp_path):
-    (tmp_path / "snap" / "firefox").mkdir(parents=True)
-    open_page(north, URL, wait_seconds=5)
-    assert opened == [URL]
+def test_a_snap_gets_the_file_in_its_own_folder_and_one_of_two_gets_the_page_without_the_key(north, opened, tmp_path):
+    for name in ("firefox", "chromium"):
+        (tmp_path / "snap" / name / "common").mkdir(parents=True)
+        open_page(north, URL, LINK, wait_seconds=5)
+    assert opened == [(tmp_path / "snap/firefox/common/dsd/open-page.html").as_uri(), URL]
 
 
 def test_a_member_and_a_plain_gateway_have_lasting_keys_of_their_own(north, new, tmp_path):

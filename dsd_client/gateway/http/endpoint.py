@@ -41,13 +41,14 @@ def error_responses(model: type) -> dict[int | str, dict[str, Any]]:
 
 
 def caller_of(request: Request) -> str:
-    """Return the caller id of the request's API key. Without keys, all requests share the id ""."""
+    """Return the caller id of the request's API key or, without keys, of its account on this machine."""
     return getattr(request.state, "caller", "")
 
 
 def sender_of(request: Request) -> Hashable:
     """Return the request's API key or, without keys, what tells a script from the chat page."""
-    return caller_of(request) or (request.client and request.client.host, request.headers.get("user-agent"))
+    host = request.client and request.client.host
+    return getattr(request.state, "sender", None) or (caller_of(request), host, request.headers.get("user-agent"))
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ const PLAIN_COMMAND = "dsd-node start --listen 0.0.0.0:4100 --join TOKEN";
 /** This machine's node as the gateway reports it, or null if it does not. */
 export let machine = null;
 let hasControls = false;
-let isRefused = false; // the controls do not answer to this browser, as through a proxy without an API key
+let isRefused = false; // the controls do not answer to this browser, which lacks the owner's key
 let clicks = 0;
 let listener = () => {};
 
@@ -38,6 +38,7 @@ export async function refreshMachine() {
 function show(found) {
   machine = found;
   byId("this-machine").hidden = byId("pair-phone").hidden = !machine;
+  byId("no-controls").hidden = !isRefused;
   byId("open-members").hidden = !machine?.is_founder;
   if (machine) {
     byId("machine-state").textContent = machine.state;
@@ -88,6 +89,14 @@ async function openInvitation() {
   byId("invite").showModal();
 }
 
+/** Ask for the controls again, since this browser may have a new key. */
+function retry() {
+  isRefused = false;
+  refreshMachine();
+}
+
+document.addEventListener("ownerchange", retry);
+byId("settings").addEventListener("close", retry);
 byId("pause").addEventListener("click", () => setPaused(!machine.is_paused));
 byId("pause-now").addEventListener("click", () => setPaused(true));
 byId("waiting-resume").addEventListener("click", () => setPaused(false));

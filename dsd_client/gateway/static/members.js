@@ -19,6 +19,7 @@ export function openMembers(toServe) {
 
 /** Run one action at a time, and show its failure. */
 async function act(action) {
+  const focused = document.activeElement; // a disabled field loses the focus
   byId("member-fields").disabled = true;
   showOutcome();
   await action().catch((error) => {
@@ -26,6 +27,8 @@ async function act(action) {
     showOutcome(create("div", "error", create("p", "", error.message)));
   });
   byId("member-fields").disabled = false;
+  if (!byId("members").open || document.activeElement !== document.body) return;
+  (focused.checkVisibility() ? focused : byId("close-members")).focus({ preventScroll: true });
 }
 
 function showOutcome(...elements) {

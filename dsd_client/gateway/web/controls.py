@@ -1,19 +1,20 @@
 """The owner's controls of this machine: its state, pause, resume, the swarm's model, and adding a machine or a phone.
 
 They exist only in a gateway that `dsd up` started. The join code admits anyone to the swarm, so the rules are stricter than for
-the rest of the API: `--cors-origin` does not apply, and without an API key a request must come straight from this machine.
+the rest of the API: `--cors-origin` does not apply, and every request needs a key, even on loopback (`control_access.py`).
 """
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NotRequired, Protocol
 
-from fastapi import APIRouter, Depends, Response
+from fastapi import APIRouter, Response
 from pydantic import Field
 from typing_extensions import TypedDict
 
 from dsd_client.chat.messages import Body, Text
-from dsd_client.gateway.web.local_requests import require_same_origin, require_this_machine
+from dsd_client.gateway.http.owner import OwnerKey
+from dsd_client.gateway.web.control_access import owner_only
 from dsd_client.gateway.web.members import MemberControls, member_routes
 from dsd_core.membership.record import PeerRecord
 
@@ -115,6 +116,8 @@ class UseRequest(Body):
 class Controls(MemberControls, Protocol):
     """The launcher's side of the controls. The methods may block, and may raise DsdError."""
 
+    def owner_key(self) -> str: ...
+
     def machine(self) -> Machine: ...
 
     def set_paused(self, is_paused: bool) -> None: ...
@@ -142,11 +145,12 @@ class Controls(MemberControls, Protocol):
         """Return the saved default of reasoning, if there is one."""
 
 
-def routes(controls: Controls, key_required: list[Any], records: Callable[[], Sequence[PeerRecord]] = tuple) -> APIRouter:
-    """Return the routes of the controls. Without the dependencies `key_required`, they answer only on this machine."""
-    guards = [Depends(require_same_origin), *(key_required or [Depends(require_this_machine)])]
-    router = APIRouter(prefix=PREFIX, dependencies=guards)
-    router.include_router(member_routes(controls))
+def routes(
+    controls: Controls, access: list[Any], owner_key: OwnerKey, records: Callable[[], Sequence[PeerRecord]]
+) -> APIRouter:
+    """Return the routes of the controls, behind the dependencies `access`."""
+    router = APIRouter(prefix=PREFIX, dependencies=access)
+    router.include_router(member_routes(controls), dependencies=owner_only(owner_key))
 
     @router.get("")
     def machine() -> Machine:

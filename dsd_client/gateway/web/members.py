@@ -1,23 +1,12 @@
-"""The routes with which the founder's page invites, lists and revokes members.
+"""The routes with which the founder's page invites, lists and revokes members. No API key opens them, only the owner's."""
 
-They need the owner's key besides a request from this machine. An API key is for using the swarm, and a proxy or a tunnel that
-adds no header makes its visitors look local.
-"""
+from typing import Any, NotRequired, Protocol
 
-import hmac
-from typing import Annotated, Any, NotRequired, Protocol
-
-from fastapi import APIRouter, Depends, Request, Response
-from fastapi.security import APIKeyHeader
+from fastapi import APIRouter, Depends, Response
 from pydantic import Field
 from typing_extensions import TypedDict
 
 from dsd_client.chat.messages import Body, Text
-from dsd_client.gateway.web.local_requests import NotLocal, is_from_this_machine
-
-OWNER_KEY = APIKeyHeader(name="x-dsd-owner-key", scheme_name="OwnerKey", auto_error=False)
-NOT_OWNER = "only the founder can manage members; run `dsd up` on the machine that created the swarm, and open its link there"
-NO_KEY = "this browser lacks the owner's key, or has a replaced one; run `dsd up` again, and open the link that it prints"
 
 
 class Member(TypedDict):
@@ -73,9 +62,6 @@ class RevokeRequest(Body):
 class MemberControls(Protocol):
     """The launcher's side of these routes. The methods may raise DsdError, and those that are not async may block."""
 
-    def owner_key(self) -> str:
-        """Return the key in the link of `dsd up`."""
-
     def invite(self, name: str, *, may_serve: bool) -> Invited: ...
 
     async def members(self) -> dict[str, Any]:
@@ -85,14 +71,10 @@ class MemberControls(Protocol):
 
 
 def member_routes(controls: MemberControls) -> APIRouter:
-    def require_owner(request: Request, response: Response, given: Annotated[str | None, Depends(OWNER_KEY)]) -> None:
-        if not (is_from_this_machine(request) and (key := controls.owner_key())):
-            raise NotLocal(NOT_OWNER)
-        if not hmac.compare_digest((given or "").encode(), key.encode()):
-            raise NotLocal(NO_KEY)
+    async def forbid_caching(response: Response) -> None:
         response.headers["Cache-Control"] = "no-store"
 
-    router = APIRouter(prefix="/members", dependencies=[Depends(require_owner)])
+    router = APIRouter(prefix="/members", dependencies=[Depends(forbid_caching)])
 
     @router.get("", response_model=MemberList)
     async def members() -> dict[str, Any]:

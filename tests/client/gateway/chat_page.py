@@ -44,7 +44,7 @@ async def page(browser, served_gateway):
 
 @asynccontextmanager
 async def ready_page(browser, gateway):
-    async with browser.page(gateway.url) as opened:
+    async with browser.page(gateway.page_url) as opened:
         await opened.until("document.querySelector('#ready.yes') && document.querySelector('#peers li')")
         yield opened
 

@@ -17,6 +17,8 @@ from dsd_core.network.http_server import listen
 from tests.client.gateway.scripted import KEY, Scripted, ScriptedClient, scripted_model
 from tests.conftest import InProcessSwarm, TinyModel, swarm_of
 
+OWNER_KEY = "0123456789abcdef"
+
 
 class ServedGateway:
     """Where a gateway listens, and what it is."""
@@ -24,6 +26,7 @@ class ServedGateway:
     def __init__(self, gateway: Gateway, url: str) -> None:
         self.gateway = gateway
         self.url = url
+        self.page_url = f"{url}/#owner={OWNER_KEY}" if gateway.config.controls else url
 
     @property
     def model(self) -> str:
@@ -39,7 +42,7 @@ Serving = Callable[..., AbstractAsyncContextManager[ServedGateway]]
 @asynccontextmanager
 async def served(client: Client, **config: Any) -> AsyncIterator[ServedGateway]:
     """A gateway that serves until the block ends."""
-    gateway = Gateway(client, GatewayConfig(**config))
+    gateway = Gateway(client, GatewayConfig(**{"owner_key": lambda: OWNER_KEY} | config))
     with listen("127.0.0.1", 0) as listener:
         serving = asyncio.create_task(serve(gateway, listener))
         try:

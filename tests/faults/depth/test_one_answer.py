@@ -47,7 +47,8 @@ async def test_all_commands_give_one_answer_for_the_memory_that_the_swarm_would_
             assert listed[MODEL]["swarm"]["tokens_per_second"] == pytest.approx(swarm["tokens_per_second"], rel=0.2)
             assert [listed[name]["fits"] for name in ("qwen3.6-35b", TOO_LARGE, "qwen3.5-397b")] == [True, False, False]
             async with httpx.AsyncClient(base_url=second.url, timeout=REQUEST_SECONDS, trust_env=False) as http:
-                picked = (await http.post("/v1/dsd/machine/plan", json={"model": MODEL})).json()
+                as_owner = {"X-DSD-Owner-Key": second.home.owner_key()}
+                picked = (await http.post("/v1/dsd/machine/plan", json={"model": MODEL}, headers=as_owner)).json()
             assert picked["rows"]["context"] == [f"{swarm['context_length']:,} tokens"]
 
 

@@ -156,10 +156,12 @@ def test_a_reverse_proxy_on_the_same_machine_does_not_hand_out_the_code(lan):
             wait_until((pc.directory / "nginx.pid").exists)
             for port in (8080, 8081):
                 answer = visitor.host.run(sys.executable, "-c", POST, f"http://{pc.host.ip}:{port}/v1/dsd/machine/invite")
-                assert (answer[:3], "not_local" in answer) == ("403", True)
+                assert (answer[:3], "not_owner" in answer) == ("403", True)
         finally:
             nginx.terminate()
-    assert up.code in pc.host.run(sys.executable, "-c", POST, "http://127.0.0.1:4180/v1/dsd/machine/invite")
+    invite = sys.executable, "-c", POST, "http://127.0.0.1:4180/v1/dsd/machine/invite"
+    assert pc.host.run(*invite).startswith("403")
+    assert up.code in pc.host.run(*invite, up.wait_for("#owner=(.*)"))
 
 
 def test_a_service_keeps_the_key_and_the_pause_and_prints_no_secret(lan):

@@ -20,12 +20,13 @@ async def test_the_gateway_page_and_chat_follow_a_switch_from_the_picker(browser
     home, exported, users = tmp_path / "home", tmp_path / "chat.json", Users()
     async with asyncio.timeout(200), up(home, SMALL) as output:
         url = await printed(output, r"page: (\S+)")
+        owners_link = await printed(output, r"your own link.*: (\S+)")
         await printed(output, r"(ready): .*")
         command = sys.executable, "-m", "dsd_launcher", "chat", f"--data-dir={home}", "--max-new-tokens=4"
         async with spawn_async(*command, stdin=PIPE, stdout=PIPE, stderr=PIPE, stop=KILL) as chat:
             chat.stdin.write(b"One.\n")
             await chat.stdout.readline()
-            async with browser.page(url) as page, in_background(users.keep_asking(url)):
+            async with browser.page(owners_link) as page, in_background(users.keep_asking(url)):
                 await page.until("!document.getElementById('open-models').disabled")
                 await page.click("#open-models")
                 await page.until("document.querySelector('#choices .tag')")

@@ -86,7 +86,7 @@ class ModelPicker:
         stored = dict(named).get(name.removesuffix(":latest")) or next(called, None)
         if stored is None and not inventory.is_final and not inventory.models:
             raise NotReady("the founder does not say which models are stored", "try again, or see `dsd status`")
-        if stored is None or (inventory.refusal and router.is_former(name)):
+        if stored is None:
             return None
         if self._is_ordered(stored.model):
             return stored
@@ -151,10 +151,10 @@ class ModelPicker:
             if self.router.is_served(name or ""):
                 raise
             if self._inventory.refusal == FOUNDER_IS_AWAY:  # Without it, nobody knows which models are stored.
-                raise type(error)(f"{error}, and {FOUNDER_IS_AWAY}") from None
+                raise type(error)(f"{error}. If it is a stored one: {FOUNDER_IS_AWAY}") from None
             if not (offered := self._offered(self._inventory)):
                 raise
-            raise type(error)(f"{error}, and a request can switch to {' or '.join(map(repr, offered))}") from None
+            raise type(error)(f"{error}. A request can also switch to {' or '.join(map(repr, offered))}") from None
 
     async def unserved(self, name: str | None) -> ServedModel | None:
         """Return the model that `get` would switch to, for reading a request only, or None if there is no such model."""

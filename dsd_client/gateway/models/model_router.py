@@ -24,8 +24,6 @@ log = logging.getLogger(__name__)
 
 MAX_LISTED_MODELS = 32
 """The most models that are offered, the most widespread first. Strangers in a public swarm may advertise very many."""
-MAX_FORMER_MODELS = 16
-"""The number of earlier default models whose names still reach the default."""
 MAX_WAITING = MAX_ADMITTED
 """The most requests that wait for a switch, or for the first model: as many as a gateway with the default limits admits."""
 SWITCH_SECONDS = 300.0
@@ -53,8 +51,6 @@ class ModelRouter:
         """The model that becomes the default as soon as it is ready."""
         self._is_switching = False
         """Whether there is no default model, and the next one is on its way."""
-        self._former: list[tuple[str, ...]] = []
-        """The names of the default models that the founder has replaced, oldest first."""
         self.second_tokenizers: dict[str, Any] = {}
         """The tokenizer of each second model that has been loaded, by name. It tells what an absent one could do."""
         self._changed = asyncio.Event()
@@ -152,9 +148,10 @@ class ModelRouter:
             return None if is_next else self.pool.find(others[listed]) or (others[listed], listed)
         if loaded := next((model for model in self.pool.loaded if model.is_called(name)), None):
             return loaded  # It lacks layers for now, which is a 503 and not a 404.
-        if default is None or self.is_former(name):
-            return None
-        raise ModelNotFound("there is no such model here", f"there is {' and '.join(map(repr, self.names))}")
+        if default is None:
+            return None  # It may be the name of the default that is on its way. `get` asks again once there is one.
+        choices = " or ".join(map(repr, self.names))
+        raise ModelNotFound("there is no such model here", f"name {choices}, or none for the default")
 
     def is_served(self, name: str) -> bool:
         """Return whether `name` means the default model, or another that takes requests now."""
@@ -169,10 +166,6 @@ class ModelRouter:
     def second_called(self, name: str) -> OtherModel | None:
         """Return the model of a `dsd up --also` that `name` means, even if it is not loaded now."""
         return next((model for model in self.listing.kept if is_name_of(name, model.name)), None)
-
-    def is_former(self, name: str) -> bool:
-        """Return whether `name` is that of a default model which the founder has replaced."""
-        return any(is_name_of(name, own) for names in self._former for own in names)
 
     def _means_default(self, name: str) -> bool:
         default = self.pool.default
@@ -266,8 +259,6 @@ class ModelRouter:
         """Give up a default model that the swarm no longer serves. New requests wait for the next one."""
         self.wait(SwarmWait(Reason.LOADING, "the swarm is switching to another model"))
         self._is_switching = True
-        if self.listing.order is not None:  # Clients that were set up with its name follow the founder's switch.
-            self._former = [*self._former[1 - MAX_FORMER_MODELS :], (default.name, default.client.target.name)]
         self._retire(default)
 
     def _retire(self, model: ServedModel) -> None:

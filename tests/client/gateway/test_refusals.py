@@ -186,7 +186,7 @@ async def test_a_template_exception_returns_400_for_messages(
 
 
 async def test_an_unknown_model_returns_404_naming_the_served_one(openai: AsyncOpenAI, model: str) -> None:
-    with pytest.raises(sdk.NotFoundError, match=f"there is '{model}'") as refused:
+    with pytest.raises(sdk.NotFoundError, match=f"name '{model}'") as refused:
         await openai.chat.completions.create(model="gpt-9", messages=HELLO)
     assert refused.value.param == "model"
     with pytest.raises(sdk.NotFoundError):
@@ -200,7 +200,7 @@ async def test_model_aliases_are_listed_and_accepted(client: Client, http: httpx
         assert listed == [model, "gpt-9", "org/other"]
         assert (await openai.models.retrieve("org/other")).id == "org/other"
         assert (await openai.chat.completions.create(model="gpt-9", messages=HELLO)).choices
-        with pytest.raises(sdk.NotFoundError, match="'gpt-9' and 'org/other'"):
+        with pytest.raises(sdk.NotFoundError, match="'gpt-9' or 'org/other'"):
             await openai.completions.create(model="gpt-8", prompt="the")
     assert (await http.post("/v1/completions", json={"prompt": "the", "max_tokens": 1})).json()["model"] == model
 

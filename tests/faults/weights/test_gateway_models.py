@@ -159,7 +159,7 @@ async def test_an_idle_model_is_evicted_at_the_limit_and_a_busy_one_is_not(nodes
         assert await answering(http, "beta") == "beta"
 
 
-async def test_no_request_fails_during_a_switch(nodes):
+async def test_only_requests_that_name_the_old_model_fail_during_a_switch(nodes):
     await nodes.start("alpha")
     nodes.give_order("alpha")
     async with nodes.gateway() as (gateway, http):
@@ -174,7 +174,7 @@ async def test_no_request_fails_during_a_switch(nodes):
                 assert (await http.get("/v1/dsd/swarm")).json()["waiting"]["reason"] == "loading"
                 await nodes.start("beta")
                 nodes.announce("alpha", "beta", State.DRAINING)
-                assert await asyncio.gather(*early, *late) == ["beta"] * 5
+                assert await asyncio.gather(*early, *late) == ["beta", 404, "beta", 404, "beta"]
                 assert not old._swarm.roster.is_closed
             events = events_in([line async for line in running.aiter_lines()])
         assert (events[-1]["model"], events[-1]["dsd"]["new_tokens"]) == ("alpha", 100)

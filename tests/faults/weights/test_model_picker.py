@@ -87,11 +87,11 @@ async def test_requests_to_either_gateway_switch_between_the_stored_models(tmp_p
             assert await answering(far, SMALL) == SMALL
             assert span_files(tmp_path) == stored
 
-            # Without it, the name of the earlier model reaches the present one, as in 0.4.0.
+            # Without it, the name of the earlier model is refused.
             assert (await dsd(other, "up", "--auto-switch=off")).returncode == 2
             assert (await dsd(founder, "up", "--auto-switch=off")).returncode == 0
             await until_listed(far, {SMALL: "loaded"})
-            assert await answering(far, MODEL) == SMALL
+            assert (await answering(far, MODEL))[0] == 404
             assert (await dsd(founder, "up", "--auto-switch=on")).returncode == 0
             await until_listed(far, {SMALL: "loaded", MODEL: "unloaded"})
 

@@ -31,12 +31,13 @@ async def tokenize(
 ) -> Tokenized:
     """Return the input for each text, paired with `query` for a reranker. A text keeps at most `max_text_tokens`.
 
-    Unless `truncate` is False, an input is cut at the model's `max_seq_length`. Unless it is True, one beyond the context
-    length raises PromptTooLong.
+    With `truncate`, an input is cut at the model's `max_seq_length`, as sentence-transformers does. Otherwise it is read
+    whole, and one beyond the context length raises PromptTooLong.
     """
     shape, result = await model.shape(), Tokenized()
     context = shape.context_length
-    limit, max_characters = context if truncate is False else shape.max_seq_length, MAX_CHARACTERS_PER_TOKEN * context
+    limit = shape.max_seq_length if truncate else context
+    max_characters = MAX_CHARACTERS_PER_TOKEN * context
 
     def add(start: int) -> None:
         some = texts[start : start + TEXTS_PER_TURN]
@@ -49,7 +50,8 @@ async def tokenize(
                 what = f"input.{index}" if query is None else f"documents.{index} with the query"
                 length = f"{characters:,} characters" if characters > max_characters else f"{each.full_length}"
                 message = f"this model's maximum context length is {context} tokens, but {what} has {length}"
-                raise PromptTooLong(message, "split it, or set truncate", prompt_tokens=each.full_length, limit=context)
+                remedies = "split it", "set truncate to drop its end"
+                raise PromptTooLong(message, *remedies, prompt_tokens=each.full_length, limit=context)
             if each.full_length > len(each.tokens) or characters > max_characters:
                 result.truncated.append(index)
             result.inputs.append(each)

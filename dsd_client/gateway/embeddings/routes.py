@@ -32,7 +32,7 @@ def embedding_routes(gateway: Gateway) -> APIRouter:
         if not texts:
             raise InvalidRequest("input is empty", "input", "send at least one text")
         work = gateway.embedder.embed(
-            texts, body.model, truncate=body.truncate is not False, dimensions=body.dimensions, reserve=reserve_for(request)
+            texts, body.model, truncate=bool(body.truncate), dimensions=body.dimensions, reserve=reserve_for(request)
         )
         embedded = await while_connected(request.receive, work)
         vectors = map(vector_base64 if body.encoding_format == "base64" else vector_json, embedded.vectors)

@@ -8,15 +8,13 @@ from typing_extensions import TypedDict
 
 from dsd_client.chat.messages import Body, Text
 
-Truncate = Annotated[StrictBool | None, Field(description="Defaults to true, which drops the end of a text that is too long.")]
-
 
 class EmbeddingRequest(Body):
     model: Text | None = None
     input: Text | Annotated[list[Text], Field(fail_fast=True)]
     encoding_format: Literal["float", "base64"] | None = None
     dimensions: Annotated[int, Field(ge=1)] | None = None
-    truncate: Truncate = None
+    truncate: StrictBool | None = Field(None, description="Drop the end of a text that is too long, instead of refusing it.")
 
     @field_validator("input", mode="before")
     @classmethod
@@ -38,7 +36,7 @@ class RerankRequest(Body):
     top_n: Annotated[int, Field(ge=1)] | None = None
     max_tokens_per_doc: Annotated[int, Field(ge=1)] | None = None
     return_documents: StrictBool | None = None
-    truncate: Truncate = None
+    truncate: StrictBool | None = Field(None, description="Defaults to true, which drops the end of a text that is too long.")
 
 
 class TruncatedInputs(TypedDict):

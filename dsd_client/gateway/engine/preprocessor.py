@@ -22,7 +22,7 @@ from dsd_client.gateway.engine.fim import detect_fim_tokens
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.engine.line_stops import LineStops
 from dsd_client.gateway.engine.long_requests import MAX_SHORT_CHARACTERS, Queues
-from dsd_client.gateway.engine.prompt_cuts import after_preceding, cut_around_cursor, cut_infill, cut_preceding, cut_prompt
+from dsd_client.gateway.engine.prompt_cuts import after_preceding, cut_around_cursor, cut_infill, cut_preceding
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.protocol.inference import MAX_BATCH, Chat, InferenceRequest, Infill, RawPrompts
 from dsd_client.prompt_length import Encode, refuse_oversized
@@ -65,7 +65,7 @@ class Preprocessor:
             try:
                 return await self._queues.run(request, job)
             except PromptTooLong as error:
-                is_cut = request.fills_context or (isinstance(request.prompt, Infill) and request.prompt.keeps_nearest)
+                is_cut = isinstance(request.prompt, Infill) and (request.fills_context or request.prompt.keeps_nearest)
                 if is_cut:  # The cut needs the prompt's end, so all of it is tokenized after all.
                     return await self._queues.oversized.run(partial(job, allow_oversized=True))
                 if outage := self._client.outage_behind(error):
@@ -155,11 +155,9 @@ class Preprocessor:
             ignore_eos=request.ignore_eos,
         )
 
-    async def _raw(
-        self, request: InferenceRequest, raw: RawPrompts, caller: str, context: int, allow_oversized: bool = False
-    ) -> GenerationRequest:
+    async def _raw(self, request: InferenceRequest, raw: RawPrompts, caller: str, context: int) -> GenerationRequest:
         _require_batch_size(len(raw.prompts), request.choices)
-        target, most = self._client.target, None if allow_oversized else self._max_positions
+        target, most = self._client.target, self._max_positions
         with _blaming("prompt"):
             prompts = await asyncio.to_thread(lambda: [target.tokens(prompt, context=most) for prompt in raw.prompts])
         if request.prompt_logprobs and (tokens := sum(map(len, prompts)) * request.choices) > MAX_BATCH_SCORED_TOKENS:
@@ -213,24 +211,20 @@ class Preprocessor:
             await self._client.compile_constraint(schema=request.schema)
         return replace(generation, options={**generation.options, "schema": request.schema})
 
-    def _fitted(self, request: InferenceRequest, prompt: Sequence[int], context: int) -> tuple[Sequence[int], int]:
-        """Return a prompt after the request's preceding tokens and cut as it allows, and the number of tokens that were cut."""
-        target, preceding = self._client.target, request.preceding_tokens
-        if preceding:
-            with _blaming("context"):
-                preceding = target.tokens(preceding)
-        length = len(preceding) + len(prompt)
-        if request.fills_context:
-            preceding = cut_preceding(preceding, len(prompt), context)
-            prompt = cut_prompt(prompt, _truncated_length(request, context), context)
-        return after_preceding(prompt, preceding, target) if preceding else prompt, length - len(preceding) - len(prompt)
+    def _continued(self, request: InferenceRequest, prompt: Sequence[int], context: int) -> tuple[Sequence[int], int]:
+        """Return a prompt after those of the request's preceding tokens that stay, and the number that were cut."""
+        target = self._client.target
+        with _blaming("context"):
+            preceding = target.tokens(request.preceding_tokens)
+        kept = cut_preceding(preceding, len(prompt), context) if request.fills_context else preceding
+        return after_preceding(prompt, kept, target), len(preceding) - len(kept)
 
     async def _generation(
         self, request: InferenceRequest, prompts: Sequence[Sequence[int]], caller: str, context: int, dropped: Counter[str]
     ) -> GenerationRequest:
         """Apply the defaults and limits. `dropped` counts what has been cut from the input so far, by its kind."""
-        if request.fills_context or request.preceding_tokens:
-            fitted = await asyncio.to_thread(lambda: [self._fitted(request, prompt, context) for prompt in prompts])
+        if request.preceding_tokens:
+            fitted = await asyncio.to_thread(lambda: [self._continued(request, prompt, context) for prompt in prompts])
             prompts = [prompt for prompt, _ in fitted]
             dropped["tokens"] += sum(cut for _, cut in fitted)
         options = ConversationOptions(**self._config.options)

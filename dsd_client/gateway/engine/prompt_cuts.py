@@ -1,4 +1,4 @@
-"""Joins a prompt to the tokens of earlier turns, and cuts one that exceeds the context length."""
+"""Joins a prompt to the tokens of earlier turns, and cuts those turns or an infill to fit the context length."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -36,11 +36,6 @@ def cut_preceding(preceding: Sequence[int], prompt_tokens: int, context: int) ->
     """Cut earlier turns that leave no space for a completion to half of what fits, so that the next turns hit the cache."""
     free_tokens = max(0, context - context // MIN_COMPLETION_DIVISOR - prompt_tokens)
     return preceding if len(preceding) <= free_tokens else _without_middle(preceding, free_tokens // 2)
-
-
-def cut_prompt(prompt: Sequence[int], max_tokens: int, context: int) -> Sequence[int]:
-    """Cut a prompt that does not fit the context to `max_tokens`. One with images stays whole."""
-    return prompt if len(prompt) < context or tiles_of(prompt) else _without_middle(prompt, max_tokens)
 
 
 def cut_infill(prompt: list[int], fim: FimTokens, max_tokens: int, context: int) -> list[int]:

@@ -65,7 +65,8 @@ class GenerationFields(ModelRequest):
     think: StrictBool | Literal["minimal", "low", "medium", "high", "xhigh", "max"] | None = None
     options: Options | None = None
     keep_alive: float | Text | None = Field(None, description="Has no effect: the swarm keeps its model loaded.")
-    truncate: StrictBool | None = Field(None, description="Defaults to true, which cuts an input that does not fit.")
+    truncate: StrictBool | None = Field(None, description="Defaults to true, which drops old turns that do not fit.")
+    shift: StrictBool | None = Field(None, description="False forbids cutting `context`, or the text around an infill.")
     logprobs: StrictBool | None = None
     top_logprobs: int | None = Field(None, ge=0, le=MAX_TOP_COUNT)
     dsd: DsdOptions | None = Field(None, description="Extension.")
@@ -166,7 +167,9 @@ class GenerateRequest(GenerationFields):
         prompt = self._prompt()
         if self.images and not isinstance(prompt, Chat):
             raise InvalidRequest("they need the chat template, not `raw`, `suffix` or `template`", "images", "leave one out")
-        return replace(self._inference(prompt, default_limit, {"messages": "prompt"}), preceding_tokens=self.context or ())
+        request = self._inference(prompt, default_limit, {"messages": "prompt"})
+        may_cut = request.fills_context and self.shift is not False
+        return replace(request, preceding_tokens=self.context or (), fills_context=may_cut)
 
     def _prompt(self) -> Chat | RawPrompts | Infill:
         prompt = self.prompt or ""

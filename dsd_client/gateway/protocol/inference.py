@@ -79,7 +79,7 @@ class InferenceRequest:
     preceding_tokens: Sequence[int] = ()
     """The token ids of earlier turns, which come before the prompt."""
     fills_context: bool = False
-    """Whether the input is cut as late as in Ollama: it may take most of the completion's space, and is never too long."""
+    """Whether old turns, and an infill's text far from the cursor, are cut only once they nearly fill the context."""
     default_penalty_window: int = 0
     """The API's `penalty_window` if `sampling` has none. It is left out rather than refuse a swarm that is too old for it."""
     acceptance: str | None = None

@@ -136,13 +136,13 @@ async def test_a_damaged_or_unsupported_model_gets_a_clear_error(embedder, encod
 @pytest.mark.parametrize(
     ("file", "key"), [("sentence_bert_config.json", "max_seq_length"), ("tokenizer_config.json", "model_max_length")]
 )
-async def test_a_text_is_truncated_where_sentence_transformers_does(embedder, encoder, tmp_path, caplog, file, key):
+async def test_only_truncate_cuts_a_text_where_sentence_transformers_does(embedder, encoder, tmp_path, caplog, file, key):
     model = shutil.copytree(encoder.directory, tmp_path / "model")
     (model / file).write_text(json.dumps({key: 5}))
-    for truncate, read in ((None, "a b c"), (True, "a b c"), (False, "a b c d e")):
+    for truncate, read in ((None, "a b c d e"), (True, "a b c"), (False, "a b c d e")):
         embedded = await embedder.embed(["a b c d e"], str(model), truncate=truncate)
         assert_same_vectors(embedded.vectors, encoder.vectors([read]))
-        assert embedded.truncated == ([] if truncate is False else [0])
+        assert embedded.truncated == ([0] if truncate else [])
     assert "truncated 1 of 1 inputs to 5 tokens" in caplog.text
 
 

@@ -60,14 +60,14 @@ async def test_openais_client_gets_the_vectors_of_transformers(gateway, encoder,
     assert response.usage.prompt_tokens == sum(len(encoder.tokenizer.encode(text)) for text in texts)
 
 
-async def test_an_input_may_fill_the_context_and_a_longer_one_is_truncated_unless_forbidden(http, encoder):
+async def test_an_input_may_fill_the_context_and_a_longer_one_is_refused_unless_it_may_be_truncated(http, encoder):
     longest = "a b " * (CONTEXT // 2 - 1)
     assert len(encoder.tokenizer.encode(longest)) == CONTEXT
     assert_same_vectors(await vectors(http, input=["a", longest, "b"]), encoder.vectors(["a", longest, "b"]))
-    assert_same_vectors(await vectors(http, input=longest + "c " * 100_000), encoder.vectors([longest]))
-    error = (await post(http, EMBED, 400, input=["a", longest + "c"], truncate=False))["error"]
+    assert_same_vectors(await vectors(http, input=longest + "c " * 100_000, truncate=True), encoder.vectors([longest]))
+    error = (await post(http, EMBED, 400, input=["a", longest + "c"]))["error"]
     assert error["code"] == "context_length_exceeded"
-    assert f"is {CONTEXT} tokens, but input.1 has {CONTEXT + 1}" in error["message"]
+    assert f"is {CONTEXT} tokens, but input.1 has {CONTEXT + 1}; split it, or set truncate" in error["message"]
 
 
 async def test_dimensions_keep_the_first_values_at_length_one(http, encoder):
@@ -104,7 +104,7 @@ async def test_a_query_does_not_wait_for_a_whole_index(http, gateway):
     [
         (EMBED, {"input": []}, 400, "input is empty"),
         (EMBED, {"input": None}, 400, "input"),
-        (EMBED, {"input": "a " * 1_000_000, "truncate": False}, 400, "2,000,000 characters"),
+        (EMBED, {"input": "a " * 1_000_000}, 400, "2,000,000 characters"),
         (EMBED, {"input": [[1, 2]]}, 400, "check_embedding_ctx_length=False"),
         (EMBED, {"dimensions": WIDTH + 1}, 400, f"from 1 to {WIDTH}"),
         (EMBED, {"model": "text-embedding-3-small"}, 404, "sentence-transformers/all-MiniLM-L6-v2"),
@@ -130,7 +130,7 @@ async def test_a_request_cannot_name_a_path_that_the_owner_has_not_offered(http,
 @pytest.mark.parametrize(
     ("path", "fields", "truncated"),
     [
-        (EMBED, {"input": ["a", LONG, "b", "a" + " " * 40 * CONTEXT + "b"]}, [1, 3]),
+        (EMBED, {"input": ["a", LONG, "b", "a" + " " * 40 * CONTEXT + "b"], "truncate": True}, [1, 3]),
         (OLLAMA, {"input": ["a", LONG]}, [1]),
         ("/api/embeddings", {"prompt": LONG}, [0]),
         (RERANK, {"documents": ["a", LONG], "top_n": 1}, [1]),
@@ -171,7 +171,7 @@ async def test_a_batch_may_have_thousands_of_texts_and_many_megabytes(http, enco
     texts, expected = ["a", "b", "c"] * 700, np.tile(encoder.vectors("abc"), (700, 1))
     texts[0] += " " * (5 << 20)
     assert_same_vectors((await post(http, OLLAMA, input=texts))["embeddings"], expected)
-    assert_same_vectors(await vectors(http, input=texts), expected)
+    assert_same_vectors(await vectors(http, input=texts, truncate=True), expected)
     assert len((await post(http, RERANK, documents=texts))["results"]) == len(texts)
 
 

@@ -1,6 +1,7 @@
 """What Ollama's routes keep of a conversation, how they report a cut, and what a burst of requests gets."""
 
 import asyncio
+import re
 
 import httpx
 import pytest
@@ -60,15 +61,33 @@ async def test_a_document_stays_while_the_prompt_fits(scripted, lengths, dropped
     assert sum(lengths[dropped:]) < len(request.prompts[0]) < CONTEXT
 
 
-@pytest.mark.parametrize("fields", [{}, {"raw": True}, {"suffix": "!"}])
 @pytest.mark.parametrize("length", [CONTEXT, 20 * CONTEXT])
-async def test_a_prompt_beyond_the_context_loses_its_middle_unless_truncate_is_false(scripted, fields, length):
-    prompt = f"Sum up:{TOKEN * length}Thanks"
-    request = await prepared(scripted, prompt=prompt, **fields)
-    assert "Sum up:Thanks" in scripted.client.target.tokenizer.decode(request.prompts[0]).replace(TOKEN, "")
-    assert (len(request.prompts[0]), request.max_new_tokens) == (CONTEXT * 7 // 8, CONTEXT // 8)
-    assert length < len(request.prompts[0]) + request.truncated["tokens"] < length + 50
-    assert str(CONTEXT) in (await scripted.post("/api/generate", 400, prompt=prompt, truncate=False, **fields))["error"]
+async def test_a_new_message_beyond_the_context_is_refused(scripted, length):
+    text, call = TOKEN * length, {"function": {"name": "read", "arguments": {}}}
+    called = [*turns(9), {"role": "assistant", "tool_calls": [call]}, {"role": "tool", "content": text}]
+    chats = [("/api/chat", {"messages": messages}) for messages in (turns(length), turns(9, 9, length), called)]
+    prompts = [("/api/generate", {"prompt": text, **fields}) for fields in ({}, {"raw": True}, {"context": [40] * 9})]
+    for path, body in *chats, *prompts:
+        error = (await scripted.post(path, 400, **body))["error"]
+        assert re.match(rf"this model's maximum context length is {CONTEXT} tokens, but .*; shorten it", error)
+
+
+@pytest.mark.parametrize("field", ["truncate", "shift"])
+@pytest.mark.parametrize("body", [{"prompt": TOKEN * CONTEXT, "suffix": "!"}, {"prompt": "Hi", "context": [40] * CONTEXT}])
+async def test_truncate_and_shift_forbid_cutting_an_infill_or_a_context(scripted, field, body):
+    assert (await prepared(scripted, **body, **{field: True})).truncated["tokens"]
+    assert str(CONTEXT) in (await scripted.post("/api/generate", 400, **body, **{field: False}))["error"]
+
+
+async def test_only_truncate_forbids_dropping_old_turns(scripted):
+    messages = turns(2100, 2, 9)
+    assert (await prepared(scripted, OllamaChatRequest, messages=messages, shift=False)).truncated == {"messages": 2}
+    assert str(CONTEXT) in (await scripted.post("/api/chat", 400, messages=messages, truncate=False))["error"]
+
+
+async def test_an_infill_far_beyond_the_context_is_cut_too(scripted):
+    request = await prepared(scripted, prompt=TOKEN * 20 * CONTEXT, suffix="!")
+    assert len(request.prompts[0]) == CONTEXT * 7 // 8
 
 
 @pytest.mark.parametrize(("before", "after"), [(3000, 3000), (600, 3000), (3000, 600), (0, 3000)])

@@ -64,7 +64,7 @@ def first_use(reference, tmp_path, monkeypatch):
 
 async def test_the_default_embedder_gives_the_same_vectors(reference):
     async with served(None) as running, running.openai() as openai:
-        response = await openai.embeddings.create(model="all-minilm", input=TEXTS)
+        response = await openai.embeddings.create(model="all-minilm", input=TEXTS, extra_body={"truncate": True})
     cosines = (np.array([each.embedding for each in response.data]) * reference["vectors"]).sum(axis=1)
     print("smallest cosine", cosines.min())
     assert cosines.min() >= MIN_COSINE

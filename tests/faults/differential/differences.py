@@ -17,7 +17,8 @@ OLLAMA = {
     "`repeat_last_n`": {"options.repeat_last_n=-1": TEXT | CONTEXT},
     "Other samplers": {"options.typical_p=0.7": TEXT | CONTEXT},
     "Long histories": {"many turns that do not fit": LENGTH},
-    "Long prompts": {"long message": LENGTH, "long raw prompt": LENGTH},
+    "Long prompts": {"long message": STATUS, "long raw prompt": STATUS},
+    "Long texts to embed": {"/v1/embeddings long": STATUS},
     "The end of the context": {"answer beyond the context": TEXT},
     "Prompt format": {
         **dict.fromkeys(("tools", "tool without a type", "tool twice", "tool result", "two user messages"), LENGTH),

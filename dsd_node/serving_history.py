@@ -29,7 +29,6 @@ from dsd_core.hub.file_stamp import file_stamp
 from dsd_core.hub.names import is_commit, strip_hub_url
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.orders import OrderedModel
-from dsd_core.membership.profile import SPLIT_RULE
 from dsd_core.membership.record import is_same_model
 from dsd_core.model.interface import Span
 from dsd_core.model_settings import ModelSettings
@@ -40,7 +39,7 @@ from dsd_core.pipelines.switch.stored import MAX_STORED_MODELS, StoredSpan
 from dsd_core.retention.in_use import FileClaim, LastServed, files_of
 from dsd_core.wire.stored_spans import span_from_wire, stored_to_wire
 from dsd_node.placement.serving_plan import ServingPlan
-from dsd_node.upgraded_context import UpgradeWatch
+from dsd_node.upgraded_context import SPLIT_RULE, UpgradeWatch
 
 log = logging.getLogger(__name__)
 

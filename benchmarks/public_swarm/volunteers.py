@@ -199,7 +199,7 @@ def record_of(node: Machine, members: Iterable[Machine]) -> PeerRecord:
         reach,
         model_bytes=LAYERS * MODEL.layer_bytes,
         profile=profile,
-        is_provisional=not node.span,
+        is_estimated=not node.span,
         traffic=traffic,
     )
     return PeerRecord(

@@ -6,11 +6,9 @@ from itertools import pairwise
 from statistics import fmean
 
 MAX_POINTS = 12
-"""The most points of a curve. A record with two profiles must stay below the size that every release accepts."""
+"""The most points of a curve. A record with two profiles must stay below the size that peers accept."""
 MAX_STEPS, MAX_PERCENT = 8, 255
 """The most steps of a surcharge, and its highest value. Each step takes two bytes."""
-SPLIT_RULE = 2
-"""The version of this release's rule for splits. A change to what `partition/split_choice.py` chooses needs a new one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,15 +35,10 @@ class Profile:
     first: Curve = ()
     middle: Curve = ()
     last: Curve = ()
-    valued_context: int = 0
-    """The longest context for which the machine accepts a much slower split. It also tells by which rule it splits: 0.6.0 to
-    0.9.0 state 131,072, and earlier releases 0."""
     headless_lengths: frozenset[int] = frozenset()
     """The lengths of the last spans for which the machine lacks the memory for the model's draft head."""
-    rule: int = 0
-    """The newest rule by which the machine can split; 0 up to 0.10.0."""
     surcharges: tuple[Steps, ...] = ((), (), ())
-    """For each of the three curves, what the score adds to a span's time, in percent. Only rule 2 reads them."""
+    """For each of the three curves, what the score adds to a span's time, in percent."""
 
 
 def steps_of(percentages: Sequence[tuple[int, float]]) -> Steps:

@@ -31,7 +31,7 @@ class HostTimes:
 
 HOST_TIMES = HostTimes(plain_round=0.0042, head_round=0.0121)
 STAGE_SECONDS = HOST_TIMES.per_stage
-"""All nodes split by this figure. So once it has been released, another one needs a new `profile.SPLIT_RULE`."""
+"""All nodes split by this figure. So a change of it raises the protocol."""
 ROUTING_SECONDS = 0.00008
 """The time that a layer of a mixture of experts takes beyond reading its weights. It runs many small kernels."""
 GPU_ROW_SHARE, CPU_ROW_SHARE, ROUTED_ROW_SHARE = 0.05, 0.17, 0.4

@@ -15,7 +15,6 @@ from dsd_core.pipelines.partition.forecast import LAN_ROUND_TRIP_SECONDS, Machin
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
 from dsd_core.pipelines.partition.splits import MAX_SEARCHED, SplitSearch
 from dsd_core.pipelines.switch.switching import can_hold
-from dsd_core.pipelines.token_rate import STAGE_SECONDS
 from dsd_core.wire.orders import MAX_REACH_LAYERS
 from dsd_node.draft_head import AUTO
 from dsd_node.forecast.expert_cache import expected_cache
@@ -186,7 +185,7 @@ def _present_pipeline(outline: Outline, plans: Mapping[SwarmMachine, ServingPlan
         if (span := _held_span(outline, machine)) and (held := plan.stage_planner.plan(span)):
             stages[machine.name] = _stage(outline, machine, plan, held)
             members.append(SpanHolder(machine.name, span, _speed(outline, machine, plan)))
-    split = SplitSearch(outline.source.shape.num_layers, stage_seconds=STAGE_SECONDS).fastest(members[:MAX_SEARCHED])
+    split = SplitSearch(outline.source.shape.num_layers).fastest(members[:MAX_SEARCHED])
     return [stages[name] for name in split.spans] if split else []
 
 

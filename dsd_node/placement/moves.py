@@ -34,9 +34,6 @@ NEIGHBOUR_ROUNDS = 45.0
 """The longest that a node that has moved keeps clients waiting for its neighbours to follow."""
 MAX_STEP_ROUNDS = 5.0
 """The most time that counts between two decisions. A node that wakes from sleep has not yet waited for its peers at all."""
-STALE_ROUTE_SECONDS = 3.0
-"""The least time between a switch and the next session. Clients reuse a pipeline for 2 s, and those of earlier releases do not
-say which layers they expect, so they would skip or repeat some."""
 
 
 class OrderedMoves(Protocol):
@@ -72,7 +69,7 @@ class Mover:
         self._claim = claim
         self._orders = orders
         self._quiet_rounds = quiet_rounds
-        self._switched_at = self._changed_model_at = -math.inf
+        self._changed_model_at = -math.inf
         self._decided_at = self._awake_rounds = 0.0
         self._forget_plan()
 
@@ -138,7 +135,6 @@ class Mover:
         if not self._current.holds(move.plan.source.shape):
             self._changed_model_at = self._rounds()
         self._current.begin(move)
-        self._switched_at = asyncio.get_running_loop().time()
         if move.changes_plan:
             is_ready, self._choice.placement = True, replace(move.plan.offer(), **move.plan.sizes())
             self._forget_plan()
@@ -156,7 +152,6 @@ class Mover:
 
     async def wait_for_neighbours(self) -> None:
         """Return once the advertised spans form a pipeline again, or it is clear that they will not soon."""
-        await asyncio.sleep(max(0.0, self._switched_at + STALE_ROUTE_SECONDS - asyncio.get_running_loop().time()))
         with suppress(TimeoutError):
             async with asyncio.timeout(NEIGHBOUR_ROUNDS * self._choice.round_seconds):
                 while self.decision.switch or self.decision.awaits_peers:  # noqa: ASYNC110 - it changes once per round

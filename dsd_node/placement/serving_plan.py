@@ -197,7 +197,7 @@ class ServingPlan:
             profile=offer.profile,
             draft_layers=offer.draft_layers,
             gpu=clean_name(describe_gpus(self.runtime.gpus)),
-            is_provisional=True,
+            is_estimated=True,
         )
         ordered = [members[each] for each in sorted(members)]
         return self.rebalancer(peer).first_span(ordered, elders, on_gpu=self.runtime.device != "cpu")
@@ -231,7 +231,7 @@ class ServingPlan:
         speed, planner = self.speed or Speed(0.0), self.stage_planner
         reach, profile = (planner.reach, planner.profile) if len(self.all_layers) <= MAX_REACH_LAYERS else (b"", None)
         times = speed.layer_seconds, speed.head_seconds
-        return PlacementInfo(*times, reach, profile=profile, is_provisional=True, draft_layers=self.draft_layers)
+        return PlacementInfo(*times, reach, profile=profile, is_estimated=True, draft_layers=self.draft_layers)
 
 
 class PeerSource(Protocol):

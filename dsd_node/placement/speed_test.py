@@ -39,12 +39,6 @@ def scaled_speed(plan: ServingPlan, other: ServingPlan, layer_seconds: float) ->
     return Speed(1.0, plan.runtime.head_layers()).scaled(layer_seconds * _read_bytes(plan) / _read_bytes(other))
 
 
-def released_speed(plan: ServingPlan, other: ServingPlan, layer_seconds: float) -> Speed:
-    """Estimate it as 0.9.0 and earlier do, by all weights. Its errors cancel only between nodes that all estimate so."""
-    ratio = _stored_bytes(plan) / _stored_bytes(other)
-    return Speed(1.0, plan.runtime.head_layers()).scaled(ratio * layer_seconds)
-
-
 def _measure(plan: ServingPlan, memory: int) -> Speed | None:
     if (timed := time_blank_layers(plan.runtime, memory)) is None:
         return None
@@ -68,10 +62,6 @@ def _unplanned_bytes(plan: ServingPlan, layers: range) -> int:
     on_gpu = sum(share.nbytes for share in layout.gpus if share.name == gpus[0].name)
     planned = on_gpu + GPU_PROCESS_BYTES if gpus else layout.host_bytes
     return _budget(plan) - planned - layout.reserved_bytes
-
-
-def _stored_bytes(plan: ServingPlan) -> float:
-    return max(1, plan.weight_bytes) / len(plan.all_layers)
 
 
 def _read_bytes(plan: ServingPlan) -> float:

@@ -30,6 +30,5 @@ class SpeedWatch:
             layer_seconds=self._own.speed.layer_seconds,
             head_seconds=self._own.speed.head_seconds,
             profile=self._own.profile,
-            is_provisional=False,  # Nodes up to 0.5.0 move nothing until then, and a spare may never get a request.
             is_estimated=not self._own.is_measured(layers),
         )

@@ -3,17 +3,14 @@
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 
 from dsd_core.errors import DsdError
 from dsd_core.membership.orders import OrderedModel, SwitchInfo
-from dsd_core.membership.record import PeerRecord
-from dsd_core.pipelines.partition.context_choice import follows_objective
-from dsd_core.pipelines.partition.members import Speed, members_of
+from dsd_core.pipelines.partition.members import Speed
 from dsd_core.pipelines.switch.switch_follower import OUTAGE_RETRY_ROUNDS, Actions, Failure, Offer, Situation, SwitchFollower
-from dsd_core.pipelines.switch.switching import followers_to_move
 from dsd_core.tasks import cancel_all, first_of
 from dsd_core.waiting import reason_to_wait
 from dsd_node.membership.gossip import Gossiper
@@ -21,7 +18,7 @@ from dsd_node.placement.current_model import Cause, CurrentModel, Move
 from dsd_node.placement.downloads import Downloader
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
-from dsd_node.placement.speed_test import measure_speed_beside, released_speed, scaled_speed
+from dsd_node.placement.speed_test import measure_speed_beside, scaled_speed
 from dsd_node.serving_history import stored_layers
 from dsd_node.span_loader import SpanLoader
 from dsd_node.switching.order_book import OrderBook
@@ -157,8 +154,7 @@ class Follower:
         if actions.prepare is None:
             return
         if self._preparation is None:
-            followers = followers_to_move(self._choice.known_records, actions.prepare)
-            offering = asyncio.create_task(asyncio.to_thread(self._offer, actions.prepare, followers))
+            offering = asyncio.create_task(asyncio.to_thread(self._offer, actions.prepare))
             self._preparation = _Preparation(actions.prepare, offering)
         work = self._preparation
         if not work.offering.done():
@@ -177,10 +173,10 @@ class Follower:
             if work.downloader:
                 await work.downloader.close()
 
-    def _offer(self, model: OrderedModel, followers: Sequence[PeerRecord]) -> tuple[ServingPlan, Offer]:
+    def _offer(self, model: OrderedModel) -> tuple[ServingPlan, Offer]:
         """Read the model's header, and work out what fits here and how fast it would be. Runs in a thread."""
         plan = self._resolve(model)
-        plan = replace(plan, speed=self._speed_of(plan, followers))
+        plan = replace(plan, speed=self._speed_of(plan))
         offer = plan.offer()
 
         def if_it_fits(layers: range | None) -> range:
@@ -192,11 +188,9 @@ class Follower:
         first_span = partial(plan.rebalancer(self._choice.peer).first_span, on_gpu=plan.runtime.device != "cpu")
         return plan, Offer(model, plan.size, answer, first_span, stored)
 
-    def _speed_of(self, plan: ServingPlan, followers: Sequence[PeerRecord]) -> Speed:
+    def _speed_of(self, plan: ServingPlan) -> Speed:
         """Time the ordered model's layers. If the present model leaves no memory for that, it is large enough to scale from."""
         serving, layers = self._current.plan, self._current.layers
-        if not follows_objective(members_of(followers)):  # An earlier release's estimate compares with no measurement.
-            return released_speed(plan, serving, self._choice.placement.layer_seconds)
         # A switch on request keeps the stored split, and its request is waiting.
         measured = None if self._loader.is_stored_only else measure_speed_beside(plan, serving, layers)
         return measured or scaled_speed(plan, serving, self._choice.placement.layer_seconds)

@@ -84,7 +84,7 @@ class Gpus:
     has_kv_rows: bool = False
     """Whether the stages run llama.cpp 1.0, whose passes attend only to their own sessions' cells."""
     forms_groups: bool = True
-    """False for the stages of earlier releases."""
+    """False gives each session passes of its own, as the baseline for what groups gain."""
     seed: int = 0
     """The seed of the host's jitter."""
 

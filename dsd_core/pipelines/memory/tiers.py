@@ -11,8 +11,8 @@ from itertools import pairwise
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.membership.profile import MAX_POINTS, SPLIT_RULE, Curve, Point, Profile, Steps, steps_of
-from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, context_level
+from dsd_core.membership.profile import MAX_POINTS, Curve, Point, Profile, Steps, steps_of
+from dsd_core.pipelines.memory.objective import context_level
 
 TOLERANCE = 0.005
 """The relative error of interpolation below which a curve needs no further point."""
@@ -60,7 +60,7 @@ def profile_of(estimate: Callable[[range], SpanEstimate | None], reach: bytes) -
     first, first_steps = curve(lambda length: [range(length)] if length < count else [])
     middle, middle_steps = curve(middle_spans)
     last, last_steps = curve(lambda length: [range(count - length, count)])
-    return Profile(first, middle, last, AGENT_CONTEXT, rule=SPLIT_RULE, surcharges=(first_steps, middle_steps, last_steps))
+    return Profile(first, middle, last, surcharges=(first_steps, middle_steps, last_steps))
 
 
 @lru_cache(maxsize=32)

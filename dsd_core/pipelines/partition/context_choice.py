@@ -1,7 +1,6 @@
 """How much time per token a split gives up for its context.
 
-All nodes of a swarm must choose the same split. So they follow the newest rule that every node which can move knows: the
-score (`memory/objective.py`), the rule of 0.11.0, that of 0.10.0, or that of 0.9.0 and earlier.
+All nodes of a swarm must choose the same split, so a change to this rule raises the protocol.
 """
 
 import math
@@ -11,7 +10,6 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from dsd_core.activations.choice import USUAL_LAN_ROUND_TRIP
-from dsd_core.membership.profile import SPLIT_RULE
 from dsd_core.pipelines.memory.objective import (
     AGENT_CONTEXT,
     AGENT_SLOWDOWN,
@@ -24,32 +22,19 @@ from dsd_core.pipelines.memory.objective import (
 )
 from dsd_core.pipelines.memory.tiers import layer_units, span_tables
 from dsd_core.pipelines.partition.members import SpanHolder
-from dsd_core.pipelines.partition.splits import RELEASED_STAGE_SECONDS, TIE_SECONDS, Bounds, Split, SplitSearch
+from dsd_core.pipelines.partition.splits import TIE_SECONDS, Bounds, Split, SplitSearch
 from dsd_core.pipelines.token_rate import STAGE_SECONDS
 
 TARGET_SLOWDOWN = 4 / 3
-"""The most that TARGET_CONTEXT may slow a model which one machine holds without spilling. Up to 0.11.0, it held for any."""
+"""The most that TARGET_CONTEXT may slow a model which one machine holds without spilling."""
 DOUBLING_SLOWDOWN = 1.25
 """How much slower a split may be for twice the context below TARGET_CONTEXT, up to TARGET_SLOWDOWN in all."""
 MIN_TOKEN_SECONDS = 0.01
 """These shares are of at least this time per token. Otherwise a fast mixture would not pay one hop on a LAN for any context."""
+CONTEXT_SHARE_WITH_HEAD = 3 / 4
+"""The share of its context that a model on one machine, without spilling, must keep beside a draft head."""
 LAN_HOP_MARGIN = 1.1
 """AGENT_CONTEXT is always worth a further stage on a LAN, even if its hop takes this many times as long as usual."""
-
-RELEASED_SURPLUS_SLOWDOWN, RELEASED_EVEN_SLOWDOWN = 1.05, 1.15
-"""The slowdowns that 0.9.0 and earlier accept for any longer context, and for the even split of equal machines."""
-
-
-def follows_objective(members: Sequence[SpanHolder]) -> bool:
-    """Return whether all members split by the objective, or have fixed layers. Earlier releases value other contexts."""
-    return all(each.profile.valued_context == AGENT_CONTEXT if each.profile else not each.reach for each in members)
-
-
-def rule_of(members: Sequence[SpanHolder]) -> type["ContextChoice"]:
-    if not follows_objective(members):
-        return ReleasedContextChoice
-    oldest = min((each.profile.rule for each in members if each.profile), default=SPLIT_RULE)
-    return (StrictContextChoice, ContextChoice, ScoredContextChoice)[min(oldest, SPLIT_RULE)]
 
 
 def target_context(members: Sequence[SpanHolder], wanted: int = TARGET_CONTEXT) -> float:
@@ -70,12 +55,12 @@ class HeadContest:
 
 
 class ContextChoice:
-    """Weighs context against time, for the splits of some or all of `members`. It is the rule of 0.11.0: do not change it."""
+    """Weighs context against time, for the splits of some or all of `members`.
 
-    stage_seconds = STAGE_SECONDS
-    """The hosts' time for each stage, with which to search for splits under this rule."""
-    is_scored = False
-    """Whether that search counts the stages' surcharges."""
+    Of the fastest splits for each level of context, it chooses the one with the lowest score, as a stage chooses its layout
+    (`memory/objective.py`). A model that the fastest machine holds without spilling pays less for context, and so keeps about
+    its speed.
+    """
 
     def __init__(self, search: SplitSearch, members: Sequence[SpanHolder]) -> None:
         self._search = search
@@ -100,11 +85,24 @@ class ContextChoice:
         return nearly if nearly and len(nearly.spans) < len(split.spans) and nearly.seconds < split.seconds else split
 
     def _with_whole_target(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool) -> Split:
-        """Return the fastest split with the target context if that is worth its time, or else the best of the shorter."""
+        """Return the split whose context best repays its time, however many machines it takes. `best` is the fastest."""
+        if not self._is_unspilled_whole(members, best):
+            return self._lowest_score(members, best, in_order=in_order)
         split = self._search.fastest(members, Bounds(self.target), in_order=in_order)
         if split and split.seconds <= TARGET_SLOWDOWN * best.seconds:
             return split
         return self._best_value(members, best, in_order=in_order)
+
+    def _lowest_score(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool) -> Split:
+        """Compare the fastest splits for each level of context."""
+        splits = [best]
+        for level in sorted(min(level, self._agent_context) for level in CONTEXT_LEVELS):
+            if splits[-1].context >= level:
+                continue
+            if (longer := self._search.fastest(members, Bounds(level), in_order=in_order)) is None:
+                break
+            splits.append(longer)
+        return min(splits, key=self._score)
 
     def needed_context(self, members: Sequence[SpanHolder], ideal: Split) -> float:
         """Return the context that a split must have to stand in for `ideal`."""
@@ -116,51 +114,59 @@ class ContextChoice:
         return self._agent_context if split.context >= self._agent_context else min(split.context, self.target)
 
     def fair_seconds(self, members: Sequence[SpanHolder], present: Split, best: Split) -> float:
-        """Return the time per token that the context of a serving split is worth. `best` is the fastest split.
+        """Return the time per token that the context of a serving split is worth. `best` is the fastest split."""
+        stepwise = self._stepwise_seconds(members, present, best)
+        if self._is_unspilled_whole(members, best):
+            return stepwise
+        return max(stepwise, self._score(self.for_target(members, best)) / context_price(self.firm_context(present)))
 
-        Each step of its context counts with what it costs at least, up to its price.
-        """
+    def _stepwise_seconds(self, members: Sequence[SpanHolder], present: Split, best: Split) -> float:
+        """Count each step of the context of `present` with what it costs at least, up to its price."""
         needed = self._search.fastest(members, Bounds(self.target)) if present.context >= self.target else None
         if needed is None:
-            return self._doubled_seconds(members, present, best)
+            return _doubled_seconds(present, best)
         needed = replace(needed, seconds=min(needed.seconds, _slowed(best, TARGET_SLOWDOWN)))
         if present.context >= self._agent_context and (longer := self._search.fastest(members, Bounds(self._agent_context))):
             needed = replace(longer, seconds=min(longer.seconds, self._agent_seconds(needed, longer)))
         return _surplus_seconds(needed, present)
 
-    def lasting_context(self, members: Sequence[SpanHolder], best: Split, ideal: Split) -> float | None:
-        """Return a context for which a serving split may take TARGET_SLOWDOWN although `fair_seconds` is less, if any."""
-        return None
-
     def head_contest(self, members: Sequence[SpanHolder], best: Split, with_head: SplitSearch) -> HeadContest | None:
         """Compare the splits of this search with those of `with_head`. Return None if either has none to compare."""
-        context = self.for_target(members, best).context
-        bounds = Bounds(min(TARGET_CONTEXT, 3 / 4 * context))
-        fastest, drafting = self._search.fastest(members, bounds), with_head.fastest(members, bounds)
-        return HeadContest(fastest.seconds, drafting.seconds, bounds) if fastest and drafting else None
+        plain = self.for_target(members, best)
+        if self._is_unspilled_whole(members, best):
+            bounds = Bounds(min(TARGET_CONTEXT, CONTEXT_SHARE_WITH_HEAD * plain.context))
+            fastest, drafting = self._search.fastest(members, bounds), with_head.fastest(members, bounds)
+            return HeadContest(fastest.seconds, drafting.seconds, bounds) if fastest and drafting else None
+        if (fastest := with_head.fastest(members)) is None:
+            return None
+        drafting = ContextChoice(with_head, members).for_target(members, fastest)
+        bounds = Bounds(min(plain.context, drafting.context, self.target) / MIN_CONTEXT_GAIN)
+        return HeadContest(self._score(plain), self._score(drafting), bounds)
+
+    def _score(self, split: Split) -> float:
+        return split.seconds * context_price(self.firm_context(split))
+
+    def _is_unspilled_whole(self, members: Sequence[SpanHolder], split: Split) -> bool:
+        whole = range(self._search.num_layers)
+        profiles = (each.profile for each in members if split.spans.get(each.peer) == whole)
+        return any(layer_units(profile, whole, len(whole)) <= len(whole) for profile in profiles)
 
     def _agent_seconds(self, shorter: Split, split: Split) -> float:
         """Return the time per token that AGENT_CONTEXT is worth in `split`, given the fastest with a `shorter` context."""
-        hop = LAN_HOP_MARGIN * (self.stage_seconds + USUAL_LAN_ROUND_TRIP) if len(split.spans) > len(shorter.spans) else 0.0
+        if self._agent_context < AGENT_CONTEXT:  # A model's own lower limit is worth only its price, not a further stage.
+            return shorter.seconds * context_price(self.target) / context_price(self._agent_context)
+        hop = LAN_HOP_MARGIN * (STAGE_SECONDS + USUAL_LAN_ROUND_TRIP) if len(split.spans) > len(shorter.spans) else 0.0
         return max(AGENT_SLOWDOWN * shorter.seconds, shorter.seconds + hop)
-
-    def _doubled_seconds(self, members: Sequence[SpanHolder], split: Split, best: Split) -> float:
-        doublings = math.log2(self._valued_context(members, split) / self._valued_context(members, best))
-        return _slowed(best, min(TARGET_SLOWDOWN, math.pow(DOUBLING_SLOWDOWN, doublings)))
-
-    def _valued_context(self, members: Sequence[SpanHolder], split: Split) -> float:
-        """Return as much of a split's context as is priced by its doublings."""
-        return max(1, min(TARGET_CONTEXT, split.context))
 
     def _best_value(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool) -> Split:
         """Return the split whose time is lowest for its context. `best` is the fastest."""
         splits = [best]
-        while (context := splits[-1].context) == self._valued_context(members, splits[-1]):
+        while (context := splits[-1].context) == _priced_context(splits[-1]):
             longer = self._search.fastest(members, Bounds(CONTEXT_SLACK * context + 1), in_order=in_order)
             if longer is None or longer.seconds > _slowed(best, TARGET_SLOWDOWN):
                 break
             splits.append(longer)
-        return min(splits, key=lambda split: split.seconds / self._doubled_seconds(members, split, best))
+        return min(splits, key=lambda split: split.seconds / _doubled_seconds(split, best))
 
     def _longest(self, stages: Sequence[SpanHolder], split: Split, limit: Callable[[Split], float], *, in_order: bool) -> Split:
         """Return the split with the longest context that takes at most its `limit` of seconds per token, or else `split`."""
@@ -178,120 +184,29 @@ class ContextChoice:
     def _evened(self, stages: Sequence[SpanHolder], split: Split, limit: float, *, in_order: bool) -> Split:
         """Return the even split of equally fast `stages` if it is nearly as good as `split`, and else `split`.
 
-        If they spill, a lopsided split may decode a little faster, but the even one prefills up to twice as fast.
+        If they spill, a lopsided split may decode a little faster, but the even one prefills up to twice as fast. That is
+        worth no snapshot and no q8_0 KV cache, and saving those makes no further spill worth it.
         """
         if len(stages) == 1 or stages[0].overlaps or len({(stage.speed, stage.gpu) for stage in stages}) > 1:
             return split
         context = max(split.context / CONTEXT_SLACK, self.firm_context(split))
         layers = math.ceil(self._search.num_layers / len(stages))
         even = self._search.fastest(stages, Bounds(context, layers=layers), in_order=in_order)
-        return even if even and even.seconds <= limit else split
-
-
-class ScoredContextChoice(ContextChoice):
-    """Of the fastest splits for each level of context, chooses the one with the lowest score, as a stage chooses its layout.
-
-    A model that the fastest machine holds without spilling pays less for context, as in 0.11.0, and so keeps about its speed.
-    """
-
-    is_scored = True
-
-    def _with_whole_target(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool) -> Split:
-        if self._is_unspilled_whole(members, best):
-            return super()._with_whole_target(members, best, in_order=in_order)
-        splits = [best]
-        for level in sorted(min(level, self._agent_context) for level in CONTEXT_LEVELS):
-            if splits[-1].context >= level:
-                continue
-            if (longer := self._search.fastest(members, Bounds(level), in_order=in_order)) is None:
-                break
-            splits.append(longer)
-        return min(splits, key=self._score)
-
-    def fair_seconds(self, members: Sequence[SpanHolder], present: Split, best: Split) -> float:
-        fair = super().fair_seconds(members, present, best)
-        if self._is_unspilled_whole(members, best):
-            return fair
-        return max(fair, self._score(self.for_target(members, best)) / context_price(self.firm_context(present)))
-
-    def head_contest(self, members: Sequence[SpanHolder], best: Split, with_head: SplitSearch) -> HeadContest | None:
-        if self._is_unspilled_whole(members, best):
-            return super().head_contest(members, best, with_head)
-        if (fastest := with_head.fastest(members)) is None:
-            return None
-        plain = self.for_target(members, best)
-        drafting = ScoredContextChoice(with_head, members).for_target(members, fastest)
-        bounds = Bounds(min(plain.context, drafting.context, self.target) / MIN_CONTEXT_GAIN)
-        return HeadContest(self._score(plain), self._score(drafting), bounds)
-
-    def _evened(self, stages: Sequence[SpanHolder], split: Split, limit: float, *, in_order: bool) -> Split:
-        """A faster prefill is worth no snapshot and no q8_0 KV cache, and saving those makes no further spill worth it."""
-        even = super()._evened(stages, split, limit, in_order=in_order)
+        if even is None or even.seconds > limit:
+            return split
         saved = split.surcharge_seconds - even.surcharge_seconds
         return even if saved >= -TIE_SECONDS and even.seconds + saved <= limit else split
 
-    def _agent_seconds(self, shorter: Split, split: Split) -> float:
-        """A model's own limit below AGENT_CONTEXT is worth only its price, and not a further stage at any price."""
-        if self._agent_context < AGENT_CONTEXT:
-            return shorter.seconds * context_price(self.target) / context_price(self._agent_context)
-        return super()._agent_seconds(shorter, split)
 
-    def _score(self, split: Split) -> float:
-        return split.seconds * context_price(self.firm_context(split))
-
-    def _is_unspilled_whole(self, members: Sequence[SpanHolder], split: Split) -> bool:
-        whole = range(self._search.num_layers)
-        profiles = (each.profile for each in members if split.spans.get(each.peer) == whole)
-        return any(layer_units(profile, whole, len(whole)) <= len(whole) for profile in profiles)
+def _priced_context(split: Split) -> float:
+    """Return as much of a split's context as is priced by its doublings."""
+    return max(1, min(TARGET_CONTEXT, split.context))
 
 
-class StrictContextChoice(ContextChoice):
-    """The rule of 0.10.0, which takes a further machine for the last token of the target. Do not change it."""
-
-    stage_seconds = RELEASED_STAGE_SECONDS
-
-    def for_target(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool = False) -> Split:
-        return self._with_whole_target(members, best, in_order=in_order)
-
-
-class ReleasedContextChoice(StrictContextChoice):
-    """The rule of 0.9.0 and earlier, which pays for each doubling of the context that all members value. Do not change it."""
-
-    def ideal(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool = False) -> Split:
-        bargain = self._best_value(members, best, in_order=in_order)
-        limit = min(RELEASED_SURPLUS_SLOWDOWN * bargain.seconds, _slowed(best, TARGET_SLOWDOWN))
-        longest = self._longest(members, bargain, lambda _: limit, in_order=in_order)
-        stages = [each for each in members if each.peer in longest.spans]
-        even = self._evened(stages, longest, RELEASED_EVEN_SLOWDOWN * bargain.seconds, in_order=in_order)
-        return self._reaching_target(members, even, best, in_order=in_order)
-
-    def needed_context(self, members: Sequence[SpanHolder], ideal: Split) -> float:
-        return self._enough(members, ideal) if ideal.context >= self.target else ideal.context / MIN_CONTEXT_GAIN
-
-    def fair_seconds(self, members: Sequence[SpanHolder], present: Split, best: Split) -> float:
-        return self._doubled_seconds(members, present, best)
-
-    def lasting_context(self, members: Sequence[SpanHolder], best: Split, ideal: Split) -> float | None:
-        return self._enough(members, ideal) if best.context < self.target else None
-
-    def firm_context(self, split: Split) -> float:
-        return min(split.context, self.target)
-
-    def _reaching_target(self, members: Sequence[SpanHolder], split: Split, best: Split, *, in_order: bool) -> Split:
-        """Return `split`, unless it misses the target and another reaches it that spills no more than `best`."""
-        if split.context >= self.target:
-            return split
-        profiles, count = {each.peer: each.profile for each in members}, self._search.num_layers
-        slowdown = max(layer_units(profiles[peer], span, count) / len(span) for peer, span in best.spans.items())
-        longer = self._search.fastest(members, Bounds(self.target, slowdown=1.01 * slowdown), in_order=in_order)
-        return longer if longer and longer.seconds <= TARGET_SLOWDOWN * best.seconds else split
-
-    def _enough(self, members: Sequence[SpanHolder], ideal: Split) -> float:
-        return max(self.target, self._valued_context(members, ideal) / MIN_CONTEXT_GAIN)
-
-    def _valued_context(self, members: Sequence[SpanHolder], split: Split) -> float:
-        valued = min((each.profile.valued_context if each.profile else 0 for each in members if each.reach), default=0)
-        return max(1, min(valued, split.context))
+def _doubled_seconds(split: Split, best: Split) -> float:
+    """Return the time per token that `split` is worth for doubling the context of `best`, the fastest."""
+    doublings = math.log2(_priced_context(split) / _priced_context(best))
+    return _slowed(best, min(TARGET_SLOWDOWN, math.pow(DOUBLING_SLOWDOWN, doublings)))
 
 
 def _surplus_seconds(needed: Split, split: Split) -> float:

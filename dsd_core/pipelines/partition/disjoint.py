@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from dsd_core.pipelines.partition.members import SpanHolder, round_trip
-from dsd_core.pipelines.partition.splits import RELEASED_STAGE_SECONDS
+from dsd_core.pipelines.partition.splits import TEAM_STAGE_SECONDS
 
 LOADING_SECONDS = 3600.0
 """What a stage that does not serve yet adds to the time per token. It puts its pipeline behind all that serve."""
@@ -68,7 +68,7 @@ def _take_next(ranked: list[tuple[float, SpanHolder]], path: Sequence[SpanHolder
 
 def _round_seconds(member: SpanHolder, num_layers: int) -> float:
     """Estimate what a stage adds to a round, whichever its neighbours are."""
-    seconds = member.speed.seconds(member.span, num_layers, member.profile) + RELEASED_STAGE_SECONDS
+    seconds = member.speed.seconds(member.span, num_layers, member.profile) + TEAM_STAGE_SECONDS
     if member.row_seconds:
         seconds += median(member.round_trips.values() or [0.0]) / 2 + member.send_seconds * (member.span.stop < num_layers)
     return seconds + LOADING_SECONDS * (not member.is_serving)

@@ -31,7 +31,7 @@ def fill_gaps(members: Sequence[SpanHolder], search: SplitSearch) -> Split | Non
 def can_split(members: Sequence[SpanHolder], search: SplitSearch) -> bool:
     """Return whether the members would find a split of the model."""
     if len(members) > MAX_SEARCHED:
-        return fill_gaps([each.as_follower() for each in members], search) is not None
+        return fill_gaps(members, search) is not None
     return bool(members) and search.fastest(members) is not None
 
 

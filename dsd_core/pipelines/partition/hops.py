@@ -52,9 +52,6 @@ class Hops:
 def with_traffic(members: Sequence[SpanHolder]) -> list[SpanHolder]:
     """Give all the members of a small swarm their distances from the users. Searches over some of them then agree."""
     members = with_overlap(members)
-    if not all(member.usual_row_seconds for member in members if member.reach):
-        # Nodes of earlier releases plan without these figures, and would not take their part of another split.
-        return [replace(member, row_seconds={}, cache_seconds=0.0) for member in members]
     users = [index for index, member in enumerate(members) if member.has_user]
     if not users or not any(member.row_seconds for member in members):
         return list(members)

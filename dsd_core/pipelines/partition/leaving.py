@@ -35,8 +35,7 @@ def awaits_hand_over(members: Sequence[SpanHolder], peer: str, num_layers: int, 
     others = [each for each in members if each.peer != peer and not each.is_leaving]
     if _form_pipeline([each for each in others if each.is_serving], num_layers):
         return False
-    # Nodes of earlier releases, which have no profile, do not move for a peer that still serves.
-    return _can_cover([each if each.profile else each.pinned(each.span) for each in others], num_layers, refused)
+    return _can_cover(others, num_layers, refused)
 
 
 def is_waited_for(members: Sequence[SpanHolder], peer: str, num_layers: int, refused: Set[range] = frozenset()) -> bool:

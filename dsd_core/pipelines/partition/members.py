@@ -66,7 +66,7 @@ class SpanHolder:
     """The speed and the context of the spans within `reach`. `speed` is that of the node's fastest memory."""
     gpu: str = ""
     """The GPUs that the node computes on; "" on a CPU."""
-    is_provisional: bool = False
+    is_estimated: bool = False
     """`speed` is an estimate: too few requests have been timed on `span`."""
     is_leaving: bool = False
     layer_bytes: float = 0.0
@@ -76,7 +76,7 @@ class SpanHolder:
     row_seconds: Mapping[str, float] = field(default_factory=dict, hash=False)
     """The time to send one row of hidden states to each distant member."""
     usual_row_seconds: float = 0.0
-    """The same for a distant member that is not listed; 0 from releases that advertise no traffic."""
+    """The same for a distant member that is not listed."""
     cache_seconds: float = 0.0
     """The time to prefill again what the node has cached, all of which a move loses."""
     has_user: bool = False
@@ -107,10 +107,6 @@ class SpanHolder:
     def pinned(self, span: range) -> "SpanHolder":
         """Return a member that serves `span` and no other."""
         return replace(self, span=span, reach=b"", next_span=None)
-
-    def as_follower(self) -> "SpanHolder":
-        """Return the member as teams and large swarms may plan with it. Releases that report no traffic only move alone."""
-        return self if self.usual_row_seconds or not (self.reach and self.span) else self.pinned(self.span)
 
     def holding(self, span: range, num_layers: int) -> HeldSpan:
         seconds = self.speed.seconds(span, num_layers, self.profile)
@@ -154,7 +150,7 @@ def _member_of(record: PeerRecord, speed: Speed, peers: Mapping[Handle, str]) ->
         round_trips={peers[handle]: seconds for handle, seconds in record.round_trips.items() if handle in peers},
         profile=record.placement.profile,
         gpu=clean_name(record.machine.gpu),  # as peers read it, also in the node's own record
-        is_provisional=record.placement.is_provisional or record.placement.is_estimated,
+        is_estimated=record.placement.is_estimated,
         is_leaving=record.placement.is_leaving,
         layer_bytes=record.placement.model_bytes / record.holding.num_layers,
         bytes_per_second=_download_rate(record),
@@ -187,18 +183,14 @@ def without_speed_noise(members: Sequence[SpanHolder]) -> list[SpanHolder]:
 
     A measured speed counts before an estimate, and then the fastest, since load only ever adds time.
     """
-    if not all(member.profile for member in members if member.reach):
-        return list(members)  # Nodes of earlier releases plan with the speeds as they are.
-    is_mixed = any(map(is_released, members))
-    may_be_equal = _were_equal if is_mixed else _may_be_equal
     distinct: list[SpanHolder] = []
     equalised: dict[str, SpanHolder] = {}
-    for member in sorted(members, key=lambda each: (each.is_provisional and not is_mixed, each.speed.layer_seconds)):
+    for member in sorted(members, key=lambda each: (each.is_estimated, each.speed.layer_seconds)):
         if (profile := member.profile) is None:
             continue
-        if equal := next((each for each in distinct if may_be_equal(each, member)), None):
+        if equal := next((each for each in distinct if _may_be_equal(each, member)), None):
             own, other = spill_cost(profile), spill_cost(equal.profile or profile)
-            if min(own, other) > SPEED_NOISE - 1 and not is_mixed:  # The cost of spilling comes from speed tests too.
+            if min(own, other) > SPEED_NOISE - 1:  # The cost of spilling comes from speed tests too.
                 profile = with_spill_scaled(profile, other / own)
             equalised[member.peer] = replace(member, speed=equal.speed, profile=profile)
         else:
@@ -211,20 +203,8 @@ def _may_be_equal(one: SpanHolder, other: SpanHolder) -> bool:
     faster, slower = sorted(each.speed.layer_seconds for each in (one, other))
     if other.overlaps and other.speed.layer_seconds > OVERLAP_NOISE * one.speed.layer_seconds:
         return False
-    doubtful = sum(each.is_provisional or bool(each.gpu) for each in (one, other))
+    doubtful = sum(each.is_estimated or bool(each.gpu) for each in (one, other))
     return one.gpu == other.gpu and slower <= max(SPEED_NOISE, ESTIMATE_ERROR**doubtful) * faster
-
-
-def is_released(member: SpanHolder) -> bool:
-    """Return whether the member runs a release up to 0.5.0 that compares speeds by `_were_equal`."""
-    return member.profile is not None and not member.profile.valued_context
-
-
-def _were_equal(faster: SpanHolder, slower: SpanHolder) -> bool:
-    """The rule of 0.5.0 and earlier. Their nodes would not take their part of a split that another rule gives."""
-    is_doubtful = slower.is_provisional and (is_released(slower) or not slower.is_serving)
-    noise = 4.0 if is_doubtful else SPEED_NOISE
-    return faster.gpu == slower.gpu and slower.speed.layer_seconds <= noise * faster.speed.layer_seconds
 
 
 def median_speed(members: Iterable[SpanHolder]) -> Speed:
@@ -242,7 +222,7 @@ def _download_rate(record: PeerRecord) -> float:
 
 
 def _advertised_speed(record: PeerRecord) -> Speed | None:
-    """Return a node's speed. Nodes with fixed layers and earlier releases advertise only the time of their whole span."""
+    """Return a node's speed. Nodes with fixed layers advertise only the time of their whole span."""
     layer, head = record.placement.layer_seconds, record.placement.head_seconds
     if not layer:
         layer, head = (record.capacity.frame_seconds + record.capacity.node_seconds) / len(record.holding.span), 0.0

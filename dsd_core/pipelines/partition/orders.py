@@ -1,7 +1,7 @@
 """The cheapest order and cuts of some stages, by dynamic programming over tables of costs.
 
 `stages[i]` is the cost of stage i for each span, shape [first layer, end layer]. `hops[i, j]` is the cost of going from stage
-i to j, and `closing[i, j]` that of a pipeline which ends with i and began with j. Every release breaks ties alike: by the
+i to j, and `closing[i, j]` that of a pipeline which ends with i and began with j. Every node breaks ties alike: by the
 lowest first stage, the lowest set of stages as a bit mask, and the highest stage before each cut.
 """
 

@@ -8,7 +8,7 @@ from collections.abc import Hashable, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 
 from dsd_core.pipelines.memory.objective import MIN_CONTEXT_GAIN
-from dsd_core.pipelines.partition.context_choice import rule_of, target_context
+from dsd_core.pipelines.partition.context_choice import target_context
 from dsd_core.pipelines.partition.disjoint import DisjointPipelines
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.gaps import fill_gaps
@@ -50,11 +50,11 @@ def candidates(members: Sequence[SpanHolder], layout: DisjointPipelines) -> list
     if len(members) <= MAX_SEARCHED:
         return list(members)
     if not layout.pipelines:
-        return [each.as_follower() for each in members]
+        return list(members)
     room = MAX_SEARCHED - len(layout.pipelines[0])
     free = sorted(layout.free, key=lambda each: each.speed.layer_seconds)
     chosen = sorted([*layout.pipelines[0], *free[:room]], key=lambda each: each.peer) if room >= 0 else []
-    return among([each.as_follower() for each in chosen])
+    return among(chosen)
 
 
 class FastestPipeline:
@@ -66,7 +66,7 @@ class FastestPipeline:
         self._reliability = reliability
         self._minima: dict[tuple[str, Hashable], RecentMinimum] = {}
         self._balances = False
-        """Whether the swarm has further pipelines, and so is built for throughput too. Earlier releases would not follow."""
+        """Whether the swarm has further pipelines, and so is built for throughput too."""
         self._planned: tuple[object, Outlook] = None, Outlook()
         """The inputs and results of the last `_plan`. Most rounds change nothing."""
         self._has_served = False
@@ -84,7 +84,7 @@ class FastestPipeline:
             stages = layout.pipelines[0]
             serves = all(stage.is_serving for stage in stages)
             return Outlook(frozenset(stage.peer for stage in stages if serves), is_claimed=True)
-        self._balances = len(layout.pipelines) > 1 and all(each.usual_row_seconds for each in planned if each.reach)
+        self._balances = len(layout.pipelines) > 1
         if len(planned) <= MAX_SEARCHED:
             planned = without_speed_noise(with_traffic(self._without_brief_slowdowns(planned, now)))
             if (slow := self._reliability.slow_loaders(now)) and self._can_do_without(slow, planned):
@@ -124,7 +124,7 @@ class FastestPipeline:
             rivals = (each.speed for each in outlook.members if stage.gpu or not each.gpu)
             return replace(stage, speed=min(rivals, key=lambda speed: speed.layer_seconds))
 
-        members = [at_best(each) if each.is_provisional and each.peer in outlook.serving else each for each in outlook.members]
+        members = [at_best(each) if each.is_estimated and each.peer in outlook.serving else each for each in outlook.members]
         if members == outlook.members or (split := self.choose(members)) is None:
             return False
         return all(split.spans.get(each.peer, each.span) == each.span for each in members)
@@ -155,8 +155,7 @@ class FastestPipeline:
         if len(serving) > MAX_SEARCHED:
             fastest = DisjointPipelines.of(serving, self._search.num_layers).pipelines[:1]
             return frozenset(stage.peer for pipeline in fastest for stage in pipeline)
-        search = SplitSearch(self._search.num_layers, self._search.refused, stage_seconds=rule_of(members).stage_seconds)
-        split = search.fastest(serving)
+        split = SplitSearch(self._search.num_layers, self._search.refused).fastest(serving)
         return frozenset(split.spans if split else ())
 
     def _form_pipeline(self, members: Sequence[SpanHolder]) -> bool:
@@ -173,7 +172,7 @@ class FastestPipeline:
         steady = []
         for member in members:
             speed = member.speed
-            if member.is_serving and not member.is_provisional:
+            if member.is_serving and not member.is_estimated:
                 speed = speed.scaled(least(member.peer, member.span, speed.layer_seconds) / speed.layer_seconds)
             steps = {other: max(1, round(rtt / ROUND_TRIP_STEP)) for other, rtt in member.round_trips.items() if rtt}
             round_trips = {other: least(member.peer, other, count * ROUND_TRIP_STEP) for other, count in steps.items()}

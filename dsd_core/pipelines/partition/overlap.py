@@ -13,7 +13,7 @@ from dsd_core.pipelines.routes.routing import USUAL_ACCEPTANCE
 
 
 def with_overlap(members: Sequence[SpanHolder]) -> list[SpanHolder]:
-    """Mark all members if their stages would overlap. Earlier releases name no drafter, and would not follow such a split."""
+    """Mark all members if their stages would overlap."""
     overlaps = all(member.draft_layers for member in members)
     return [replace(member, overlaps=overlaps) for member in members]
 

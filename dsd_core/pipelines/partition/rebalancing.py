@@ -28,7 +28,7 @@ from dsd_core.pipelines.partition.members import SpanHolder, without_speed_noise
 from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS, FastestPipeline, Outlook, candidates
 from dsd_core.pipelines.partition.placement import LayerClaim, Resources, better_span, choose_span, fixed_spans, spare_span
 from dsd_core.pipelines.partition.reliability import Reliability
-from dsd_core.pipelines.partition.splits import MAX_SEARCHED, Split, SplitSearch
+from dsd_core.pipelines.partition.splits import MAX_SEARCHED, TEAM_STAGE_SECONDS, Split, SplitSearch
 from dsd_core.pipelines.partition.teams import TeamPlanner
 
 IDLE_ROUNDS, IDLE_ROUNDS_PER_CACHE_SECOND = 60.0, 10.0
@@ -71,7 +71,7 @@ class Rebalancer:
         """The span with which this node was last a stage."""
         self._planner = planner
         self._num_layers = planner.num_layers
-        self._search = SplitSearch(self._num_layers, planner.refused)
+        self._search = SplitSearch(self._num_layers, planner.refused, stage_seconds=TEAM_STAGE_SECONDS)
         self._reliability = Reliability(peer)
         self._fastest = FastestPipeline(peer, self._search, self._reliability)
         self._teams = TeamPlanner(self._search)
@@ -206,9 +206,9 @@ class Rebalancer:
         if sum(map(len, (*layout.pipelines, layout.free))) > MAX_SEARCHED:
             fastest = {stage.peer for pipeline in layout.pipelines[:1] for stage in pipeline}
         members = _credible(members)
-        untimed = {stage.peer for stages in layout.pipelines for stage in stages if stage.is_provisional and stage.is_serving}
+        untimed = {stage.peer for stages in layout.pipelines for stage in stages if stage.is_estimated and stage.is_serving}
         free = (each for each in members if each.peer not in fastest)
-        others = [each.pinned(each.span) if each.peer in untimed else each.as_follower() for each in free]
+        others = [each.pinned(each.span) if each.peer in untimed else each for each in free]
         return self._teams.split_for(self._peer, others, [each for each in members if each.peer in fastest])
 
     # -- the reasons to move -------------------------------------------------------------------------------------------
@@ -253,7 +253,7 @@ class Rebalancer:
             # One move ends before another begins. A newcomer may also never finish loading.
             is_at_rest = bool(outlook.serving) and all(each.is_serving for each in stages) and not self._absent.are_expected
             # New layers are untimed at first, so a machine that was clearly faster may seem only equal again.
-            goes_back = me.is_provisional and split.spans.keys() == self._outdone
+            goes_back = me.is_estimated and split.spans.keys() == self._outdone
             may_move = wanted == me.next_span or (is_at_rest and not (goes_back or self._fastest.rests_on_estimates(outlook)))
         else:  # A node that is still downloading may drop layers, since that wastes nothing.
             may_move = not (me.is_ready or me.span == self._place) and set(wanted) < set(me.span)
@@ -268,7 +268,7 @@ class Rebalancer:
         if (wanted != me.next_span and now - self._faster_since < evidence) or not self._is_rested(now):
             return Decision(is_planned=True)
         drops_a_stage = not outlook.serving <= split.spans.keys()
-        if me.is_serving and (drops_a_stage or not me.is_provisional):
+        if me.is_serving and (drops_a_stage or not me.is_estimated):
             self._outdone = outlook.serving
         return self._when_idle(me, Decision(wanted, switch=not me.is_serving, is_planned=True), now)
 
@@ -307,7 +307,7 @@ class Rebalancer:
         connections = Connections(self._num_layers, (each.span for each in others))
         if connections.has_pipeline and me.span not in connections:
             return spare_span(machine, others)
-        if connections.has_pipeline and me.is_provisional:
+        if connections.has_pipeline and me.is_estimated:
             return None
         return better_span(machine, machine.holding(me.span), others)
 
@@ -358,5 +358,5 @@ class Rebalancer:
 
 
 def _credible(members: Sequence[SpanHolder]) -> Sequence[SpanHolder]:
-    """Remove the noise of estimates. Measured speeds stay as they are, since released nodes plan their teams with those."""
-    return without_speed_noise(members) if any(each.is_provisional for each in members) else members
+    """Remove the noise of estimates. If all speeds are measured, they stay as they are."""
+    return without_speed_noise(members) if any(each.is_estimated for each in members) else members

@@ -17,7 +17,7 @@ def missing_memory(records: Iterable[PeerRecord], model: ModelIdentity) -> int |
     """Return the bytes with which one more machine would complete the model.
 
     The result is 0 if the present machines suffice, perhaps after loading or moving. It is None if no node states the model's
-    size, as earlier releases do not. For a swarm of eight this takes up to 0.1 s.
+    size. For a swarm of eight this takes up to 0.1 s.
     """
     targets = (record for record in records if record.role is Role.TARGET and record.state is not State.DRAINING)
     held = [record for record in targets if is_same_model(record.holding, model) and record.holding.num_layers <= MAX_LAYERS]

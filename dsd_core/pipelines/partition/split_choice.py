@@ -12,10 +12,10 @@ The result depends only on the members' records, so all nodes find the same.
 """
 
 from collections.abc import Sequence, Set
-from functools import lru_cache, partial
+from functools import lru_cache
 
-from dsd_core.pipelines.memory.objective import CONTEXT_SLACK, HEAD_GAIN, MIN_CONTEXT_GAIN
-from dsd_core.pipelines.partition.context_choice import TARGET_SLOWDOWN, ContextChoice, follows_objective, rule_of
+from dsd_core.pipelines.memory.objective import CONTEXT_SLACK, HEAD_GAIN
+from dsd_core.pipelines.partition.context_choice import ContextChoice
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.hops import transfer_noise
 from dsd_core.pipelines.partition.members import ESTIMATE_ERROR, SpanHolder
@@ -39,65 +39,50 @@ RELOAD_SECONDS, LOAD_BYTES_PER_SECOND = 5.0, 500e6
 
 
 class SplitChoice:
-    """Chooses splits of one model. `refused` are the spans at which it cannot be cut."""
+    """Chooses splits of one model. `refused` are the spans at which it cannot be cut.
 
-    def __init__(self, num_layers: int, refused: Set[range] = frozenset()) -> None:
-        self._num_layers, self._refused = num_layers, refused
+    With `needs_head`, it considers only splits whose last stage loads the draft head.
+    """
+
+    def __init__(self, num_layers: int, refused: Set[range] = frozenset(), *, needs_head: bool = False) -> None:
+        self._num_layers = num_layers
+        self._search = SplitSearch(num_layers, refused, needs_head=needs_head, counts_surcharges=True)
 
     def choose(self, members: Sequence[SpanHolder], *, balances: bool = False) -> Split | None:
         """Return the split to aim for, or None if there is none. With `balances`, throughput counts too."""
-        rule = rule_of(members)
-        search = partial(SplitSearch, self._num_layers, self._refused, stage_seconds=rule.stage_seconds)
-        search = partial(search, is_scored=rule.is_scored)
-        choice, with_head = _RuledChoice(search(), rule), search(needs_head=True)
-        if follows_objective(members) and choice.is_head_worth_it(members, with_head):
-            choice = _RuledChoice(with_head, rule)
-        return choice.choose(members, balances=balances)
+        with_head = SplitChoice(self._num_layers, self._search.refused, needs_head=True)
+        choice = with_head if self._is_head_worth_it(members, with_head._search) else self
+        return choice._choose(members, balances=balances)
 
-
-class _RuledChoice:
-    """Chooses among the splits of `search` by one rule, which also holds for any subset of the members."""
-
-    def __init__(self, search: SplitSearch, rule: type[ContextChoice]) -> None:
-        self._num_layers, self._search, self._rule = search.num_layers, search, rule
-
-    def choose(self, members: Sequence[SpanHolder], *, balances: bool) -> Split | None:
+    def _choose(self, members: Sequence[SpanHolder], *, balances: bool) -> Split | None:
         best = self._search.fastest(members)
         if best is None:
             return None
-        # Nodes of the earliest releases split by speed alone, and would not take their part of another split.
-        weighs_context = all(each.profile for each in members if each.reach)
-        contexts = self._rule(self._search, members)
-        ideal = contexts.ideal(members, best) if weighs_context else best
-        needed = Bounds(contexts.needed_context(members, ideal) if weighs_context else 1 / MIN_CONTEXT_GAIN)
+        contexts = ContextChoice(self._search, members)
+        ideal = contexts.ideal(members, best)
+        needed = Bounds(contexts.needed_context(members, ideal))
 
         limit = max(MIN_SPEEDUP * best.seconds, AGREEMENT_MARGIN * ideal.seconds)
         pinned = [each.pinned(each.span) for each in members]
         present = self._search.fastest(pinned, needed)
         if present and _best_case(present, best) <= max(limit, MIN_SPEEDUP * contexts.fair_seconds(members, present, best)):
             return self._balanced(members, present, contexts, limit / BALANCED_SLOWDOWN) if balances else present
-        lasting = contexts.lasting_context(members, best, ideal) if weighs_context else None
-        long = self._search.fastest(pinned, Bounds(lasting)) if lasting else None
-        if long and _best_case(long, best) <= MIN_SPEEDUP * TARGET_SLOWDOWN * best.seconds:
-            return self._balanced(members, long, contexts, TARGET_SLOWDOWN * best.seconds) if balances else long
 
         prices = [prices_of(each, best.seconds, self._num_layers) for each in members]
         split = self._search.fastest(members, needed, prices) or ideal
         if present and (spares := self._spares(members, present, split)):
-            return self.choose([each for each in members if each.peer not in spares], balances=balances)
-        bounds = Bounds()
-        if weighs_context:
-            split = self._with_best_cuts(members, split, contexts)
-            context = max(needed.context, min(split.context, ideal.context) / CONTEXT_SLACK)
-            bounds = Bounds(min(context, split.context), AGREEMENT_SLACK * split.slowest_stage_seconds)
+            return self._choose([each for each in members if each.peer not in spares], balances=balances)
+        split = self._with_best_cuts(members, split, contexts)
+        context = max(needed.context, min(split.context, ideal.context) / CONTEXT_SLACK)
+        bounds = Bounds(min(context, split.context), AGREEMENT_SLACK * split.slowest_stage_seconds)
         return self._agreed(members, split, limit, bounds, prices)
 
-    def is_head_worth_it(self, members: Sequence[SpanHolder], with_head: SplitSearch) -> bool:
+    def _is_head_worth_it(self, members: Sequence[SpanHolder], with_head: SplitSearch) -> bool:
         """Return whether to rule out the splits that load no draft head, as the search `with_head` does."""
         may_lack_head = any(each.profile and each.profile.headless_lengths for each in members)
         if not may_lack_head or (best := self._search.fastest(members)) is None:
             return False
-        if (contest := self._rule(self._search, members).head_contest(members, best, with_head)) is None:
+        if (contest := ContextChoice(self._search, members).head_contest(members, best, with_head)) is None:
             return False
         # A serving split has the benefit of the doubt, or noise around the gain would move layers back and forth.
         pinned, gain = [each.pinned(each.span) for each in members], HEAD_GAIN
@@ -110,7 +95,7 @@ class _RuledChoice:
         further = split.spans.keys() - present.spans.keys()
         seconds, slowest = split.seconds, max(each.speed.layer_seconds for each in members if each.peer in present.spans)
         for each in members:
-            if each.peer in further and each.is_provisional:
+            if each.peer in further and each.is_estimated:
                 error = min(ESTIMATE_ERROR, max(1.0, slowest / each.speed.layer_seconds))
                 seconds += (error - 1) * each.speed.seconds(split.spans[each.peer], self._num_layers, each.profile)
         return further if CLEAR_SPEEDUP * seconds > present.seconds else set()

@@ -21,12 +21,13 @@ from dsd_core.pipelines.partition.hops import WAY_IN_WEIGHT, Hops, Seconds
 from dsd_core.pipelines.partition.members import SpanHolder, Speed
 from dsd_core.pipelines.partition.orders import Path, cheapest_chain, cheapest_order
 from dsd_core.pipelines.partition.overlap import draft_seconds, overlapped_seconds
+from dsd_core.pipelines.token_rate import STAGE_SECONDS
 
 MAX_SEARCHED = 8
 """The most nodes whose subsets and orders are searched. Nodes in a given order may be any number."""
-RELEASED_STAGE_SECONDS = 0.0005
-"""What 0.10.0 and earlier charge a stage in place of `token_rate.STAGE_SECONDS`. Repairs and the teams of a large swarm keep
-it, since they ask for no rule, and so must agree with every release."""
+TEAM_STAGE_SECONDS = 0.0005
+"""What repairs and the teams of a large swarm charge a stage in place of `token_rate.STAGE_SECONDS`. They aim at coverage and
+throughput, so the charge only makes the shorter of two equal pipelines win."""
 TIE_SECONDS = 0.0005
 """Times per token that differ by less count as equal."""
 EVEN_SHARE = 1e-4
@@ -60,8 +61,6 @@ class Bounds:
 
     context: float = 0.0
     stage_seconds: float = math.inf
-    slowdown: float = math.inf
-    """The most by which spilling into slower memory may multiply a stage's time."""
     layers: float = math.inf
     busy_seconds: float = math.inf
     """Like `stage_seconds`, but with the time that the stage's machine spends on drafting."""
@@ -83,7 +82,8 @@ class SplitSearch:
     """Finds splits of one model. `refused` are the spans at which it cannot be cut.
 
     With `needs_head`, a node is the last stage only with spans for which it loads the draft head. `stage_seconds` is the
-    time that a stage adds to a round besides its forward pass. With `is_scored`, the profiles' surcharges count as time.
+    time that a stage adds to a round besides its forward pass. With `counts_surcharges`, the profiles' surcharges count as
+    time, as they do when layers are placed. Without it, splits rank as clients rank pipelines.
     """
 
     def __init__(
@@ -92,12 +92,12 @@ class SplitSearch:
         refused: Set[range] = frozenset(),
         *,
         needs_head: bool = False,
-        stage_seconds: float = RELEASED_STAGE_SECONDS,
-        is_scored: bool = False,
+        stage_seconds: float = STAGE_SECONDS,
+        counts_surcharges: bool = False,
     ) -> None:
         self.num_layers, self.refused, self.needs_head = num_layers, frozenset(refused), needs_head
-        self.stage_seconds = stage_seconds
-        self._is_scored = is_scored
+        self._stage_seconds = stage_seconds
+        self._counts_surcharges = counts_surcharges
         boundaries = np.arange(num_layers + 1)
         self._starts, self._stops = boundaries[:, None], boundaries[None, :]
         self._lengths = self._stops - self._starts
@@ -151,7 +151,7 @@ class SplitSearch:
     def _split_along(self, path: Path, members: Sequence[SpanHolder], network: Hops) -> Split:
         order, count, hops = [index for index, _ in path], self.num_layers, network.delays + network.transfers
         compute = [members[index].speed.seconds(span, count, members[index].profile) for index, span in path]
-        seconds = sum(compute) + self.stage_seconds * len(path) + hops[order[:-1], order[1:]].sum()
+        seconds = sum(compute) + self._stage_seconds * len(path) + hops[order[:-1], order[1:]].sum()
         seconds += network.closing[order[-1], order[0]]
         busiest = max(stage + draft_seconds(members[index]) for stage, index in zip(compute, order, strict=True))
         if members[0].overlaps:
@@ -163,7 +163,7 @@ class SplitSearch:
         return Split(spans, *figures, busiest, surcharge)
 
     def _surcharges(self, member: SpanHolder) -> Seconds:
-        profile = member.profile if self._is_scored else None
+        profile = member.profile if self._counts_surcharges else None
         return _surcharge_table(profile, self.num_layers) * member.speed.layer_seconds
 
     def _evenest(self, order: Sequence[SpanHolder], bounds: Bounds) -> Bounds:
@@ -198,9 +198,7 @@ class SplitSearch:
         return self._compute(member, bounds.context) + draft_seconds(member)
 
     def _fits(self, member: SpanHolder, bounds: Bounds) -> NDArray[np.bool_]:
-        slowdowns = span_tables(member.profile, self.num_layers)[0] / self._divisors
         fits: NDArray[np.bool_] = self._compute(member, bounds.context) <= bounds.stage_seconds
-        fits &= slowdowns <= bounds.slowdown
         fits &= (self._lengths <= bounds.layers) & (self._busy(member, bounds) <= bounds.busy_seconds)
         return fits
 
@@ -215,7 +213,7 @@ class SplitSearch:
         """Return the member's cost for each span, shape [first layer, end layer]; infinite for those that it cannot serve."""
         compute = self._compute(member, bounds.context)
         unevenness = EVEN_SHARE * compute * self._divisors / self.num_layers
-        costs = compute + self.stage_seconds + self._change(member, prices) + unevenness + self._surcharges(member)
+        costs = compute + self._stage_seconds + self._change(member, prices) + unevenness + self._surcharges(member)
         if draft_seconds(member):  # Of equally fast splits, the one in which the drafter's machine comes first wins.
             costs += TIE_SECONDS * (self._starts > 0)
         return np.where(self._fits(member, bounds), costs, math.inf)

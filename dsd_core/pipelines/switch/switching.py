@@ -7,7 +7,7 @@ from dsd_core.membership.orders import Order, SwitchInfo
 from dsd_core.membership.record import ModelIdentity, PeerRecord, PlacementInfo, Role, State, is_same_model
 from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.pipelines.needs import DEFAULT_LAYER_SECONDS
-from dsd_core.pipelines.partition.members import SpanHolder, is_released, members_of
+from dsd_core.pipelines.partition.members import SpanHolder, members_of
 from dsd_core.pipelines.partition.placement import uncovered_layers
 from dsd_core.pipelines.partition.splits import MAX_SEARCHED, SplitSearch
 
@@ -45,15 +45,12 @@ def prospective_members(records: Sequence[PeerRecord], order: Order, num_layers:
             layer_seconds = answer.layer_seconds or DEFAULT_LAYER_SECONDS
             offer = PlacementInfo(layer_seconds, answer.head_seconds, answer.reach, profile=answer.profile)
             # An answer does not say how reliable its speed is, so that of the present model stands in.
-            offer = replace(offer, is_provisional=record.placement.is_provisional, is_estimated=record.placement.is_estimated)
+            offer = replace(offer, is_estimated=record.placement.is_estimated)
             if traffic := record.placement.traffic:  # The present model's rows still say which links are slow.
                 offer = replace(offer, traffic=replace(traffic, cache_seconds=0.0))
             holding = replace(record.holding, span=answer.span)
             prospects.append(replace(record, state=State.JOINING, holding=holding, placement=offer))
-    members = members_of(prospects)
-    if any(map(is_released, members)):  # They do not read `is_estimated`, and all nodes must find the same split.
-        return members_of(replace(each, placement=replace(each.placement, is_estimated=False)) for each in prospects)
-    return members
+    return members_of(prospects)
 
 
 def form_pipeline(members: Iterable[SpanHolder], num_layers: int) -> bool:

@@ -97,7 +97,7 @@ PROFILE = Profile((Point(1, 1.0, 8192), Point(3, 7.25, 4096)), (), (Point(2, 2.0
 
 
 def test_a_profile_arrives_as_signed_in_a_record_and_in_an_answer_to_an_order() -> None:
-    placement = replace(PLACEMENT, profile=PROFILE, is_provisional=True, is_estimated=True, is_leaving=True)
+    placement = replace(PLACEMENT, profile=PROFILE, is_estimated=True, is_leaving=True)
     record = record_of(ALICE, placement=placement, switch=SwitchInfo(1, profile=PROFILE))
     assert record_from_wire(record_to_wire(record)) == record
 

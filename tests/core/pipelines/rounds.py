@@ -1,6 +1,6 @@
 """Feeds `Rebalancer` with records, round by round, to test its rules without nodes.
 
-It is for the cases that tests/simulation cannot stage: spilling, lying peers, released code, and hours of a large swarm.
+It is for the cases that tests/simulation cannot stage: spilling, lying peers, and hours of a large swarm.
 """
 
 import math
@@ -34,7 +34,7 @@ MIN_CONTEXT, MAX_CONTEXT = 4096, 131_072
 class Computer(Host):
     calibration_error: float = 1.0
     is_fixed_to: range | None = None
-    """The layers of a node with --layers, or of an earlier release."""
+    """The layers of a node with --layers."""
     layers_per_round: float = 2.0
     """The download rate."""
     fast_memory: float = math.inf
@@ -44,13 +44,10 @@ class Computer(Host):
     """The factor by which its plan misses what spilling adds."""
     kv_bytes: float = 0.0
     """The KV cache of one token in one layer, beyond the MIN_CONTEXT tokens that a layer's size includes."""
-    is_earlier_release: bool = False
     load_rounds: float = LOAD_ROUNDS
     """The time that a load takes."""
     takes_head: bool = False
     """If it is alone and too small for the model, it takes the last layers, as a node with a GPU does."""
-    reports_traffic: bool = True
-    """If false, it is of a release that plans without links and caches."""
 
     def estimate(self, size: ModelSize, span: range) -> SpanEstimate | None:
         nbytes = size.span_bytes(span)
@@ -128,11 +125,10 @@ class Home:
         reach = b"" if computer.is_fixed_to else reach_of(self.size, computer.memory)
         rebalancer = Rebalancer(computer.name, planner_of(self.size, computer.memory), last)
         record = SpanHolder(computer.name, range(0), speed, reach, is_serving=False)
-        if computer.reports_traffic and not computer.is_earlier_release:
-            record = replace(record, usual_row_seconds=USUAL_ROW_SECONDS, has_user=computer.has_user)
-        if reach and not computer.is_earlier_release:
+        record = replace(record, usual_row_seconds=USUAL_ROW_SECONDS, has_user=computer.has_user)
+        if reach:
             profile = profile_of(partial(computer.estimate, self.size), reach)
-            record = replace(record, profile=profile, gpu=computer.gpu, is_provisional=True, layer_bytes=self._layer_bytes)
+            record = replace(record, profile=profile, gpu=computer.gpu, is_estimated=True, layer_bytes=self._layer_bytes)
         node = self.nodes[computer.name] = SimulatedNode(computer, rebalancer, record, frozenset(self.nodes))
         node.link_errors = link_errors or {}
         if any(other.computer.place != computer.place for other in self.nodes.values()):
@@ -146,7 +142,7 @@ class Home:
     def place(self, computer: Computer, span: range) -> SimulatedNode:
         """Add a node that has served `span` for long."""
         node = self.join(computer, claim=span)
-        node.record = replace(node.record, is_serving=True, is_provisional=False)
+        node.record = replace(node.record, is_serving=True, is_estimated=False)
         node.claims_left, node.on_disk, node.published = 0, set(span), [node.record]
         return node
 
@@ -206,7 +202,7 @@ class Home:
         node.measured, nearest = inputs, sorted(others, key=computer.round_trip)[:MAX_ROUND_TRIPS]
         node.record = replace(node.record, round_trips={other.name: computer.round_trip(other) for other in nearest})
         distant = [other.name for other in nearest if other.place != computer.place][:MAX_DISTANT_PEERS]
-        if distant and node.record.usual_row_seconds:
+        if distant:
             rows = {name: computer.row_seconds * node.link_errors.get(name, 1.0) for name in distant}
             node.record = replace(node.record, row_seconds=rows, usual_row_seconds=median(rows.values()))
 
@@ -222,7 +218,7 @@ class Home:
             node.used_since = math.inf
             speed = computer.speed.scaled(computer.calibration_error)
             node.record = replace(node.record, speed=speed, is_serving=True, next_span=None, is_ready=False)
-            node.record = replace(node.record, is_provisional=node.record.profile is not None)
+            node.record = replace(node.record, is_estimated=node.record.profile is not None)
             self.changed_at = self.now
         elif is_done and node.record.next_span:
             _store(node, node.record.next_span)
@@ -239,8 +235,8 @@ class Home:
             seconds += node.computer.speed.layer_seconds * node.computer.spilling(self.size, span)
             own.observe(span, seconds * node.load)
             node.record = replace(node.record, speed=own.speed, profile=own.profile or node.record.profile)
-        if node.record.is_provisional and self.now - node.used_since >= MIN_SAMPLES:
-            node.record = replace(node.record, is_provisional=False)
+        if node.record.is_estimated and self.now - node.used_since >= MIN_SAMPLES:
+            node.record = replace(node.record, is_estimated=False)
 
     def _revise_claim(self, node: SimulatedNode) -> None:
         span = node.computer.is_fixed_to or self._first_span(node)

@@ -160,12 +160,11 @@ def test_a_repair_that_shortened_the_context_is_undone_although_three_stages_are
 
 
 def test_a_node_follows_a_neighbour_that_has_stopped_waiting():
-    """Nodes of 0.6.0 and earlier wait for 30 rounds at any price."""
     home = club()
     home.leave("c")
     home.run(30)
-    earlier = home.nodes["a"]
-    earlier.is_obedient, earlier.record = False, replace(earlier.record, span=range(6), next_span=range(6), is_serving=False)
+    hasty = home.nodes["a"]
+    hasty.is_obedient, hasty.record = False, replace(hasty.record, span=range(6), next_span=range(6), is_serving=False)
     home.run(3)
     assert home.spans["b"] == range(6, 12)
 

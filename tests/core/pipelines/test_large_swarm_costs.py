@@ -14,7 +14,7 @@ def test_a_second_round_over_the_same_members_builds_no_table_and_decodes_no_key
     records = []
     for number, signed in enumerate(signed_records(3 * span_tables.cache_info().maxsize, Address("127.0.0.1", 1))):
         placement = signed.record.placement
-        profile = replace(placement.profile, valued_context=number)  # No two machines have the same profile.
+        profile = replace(placement.profile, headless_lengths=frozenset({1000 + number}))  # All profiles differ.
         records.append(replace(signed.record, placement=replace(placement, profile=profile)))
 
     def misses_after_a_round():

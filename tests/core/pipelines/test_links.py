@@ -101,18 +101,11 @@ def test_an_uplink_that_collapses_goes_last_only_once_that_has_lasted():
 
 
 @pytest.mark.parametrize("user", ["cpu", "gpu", "wifi"])
-def test_a_lan_is_placed_as_without_any_traffic_figures(user):
+def test_a_lan_is_placed_alike_wherever_its_user_is(user):
     speeds = {"cpu": CPU, "gpu": Speed(0.0004), "wifi": Speed(0.001)}
     lan = [Computer(name, 5, speeds[name], 0.008 if name == "wifi" else 0.0005, has_user=name == user) for name in speeds]
-    earlier = [replace(each, reports_traffic=False) for each in lan]
-    assert home_of(*lan, size=SIZE, apart=10).spans == home_of(*earlier, size=SIZE, apart=10).spans
-
-
-def test_all_plan_without_links_beside_a_node_of_an_earlier_release():
-    friends = [friend("s", CORNERS[0], SLOW), friend("a", CORNERS[1], FAST), friend("old", CORNERS[2], reports_traffic=False)]
-    mixed = home_of(*friends, size=SIZE, apart=10)
-    old = home_of(*(replace(each, reports_traffic=False) for each in friends), size=SIZE, apart=10)
-    assert (mixed.spans, moves(mixed), bool(mixed.pipelines())) == (old.spans, moves(old), True)
+    without_user = [replace(each, has_user=False) for each in lan]
+    assert home_of(*lan, size=SIZE, apart=10).spans == home_of(*without_user, size=SIZE, apart=10).spans
 
 
 def test_a_slow_uplink_in_a_large_swarm_takes_the_last_layers():

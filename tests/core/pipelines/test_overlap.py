@@ -15,14 +15,14 @@ from tests.core.membership.conftest import HOLDING, record_of
 
 LAYERS = 24
 REACH = bytes(range(LAYERS, 0, -1))
-PROFILE = replace(profile_of(lambda span: SpanEstimate(len(span), 8192, False), REACH), valued_context=8192)
+PROFILE = profile_of(lambda span: SpanEstimate(len(span), 8192, False), REACH)
 SPEED = Speed(0.0055, 0.012)
 """SmolLM2-1.7B on one core. A step of its drafter takes as long as four layers."""
 
 
 def machine(peer, span=range(0), **changes):
     member = SpanHolder(peer, span, SPEED, REACH, bool(span), profile=PROFILE, usual_row_seconds=1e-3, draft_layers=4.0)
-    return replace(member, is_provisional=True, **changes)
+    return replace(member, is_estimated=True, **changes)
 
 
 def chosen(*members):
@@ -43,7 +43,7 @@ def test_a_larger_drafter_moves_the_cut():
 @pytest.mark.parametrize(
     "newcomer",
     [{"draft_layers": 0.0}, {"speed": SPEED.scaled(2.5)}, {"round_trips": {"a": 0.2}, "row_seconds": {"a": 1e-3}}],
-    ids=["earlier release or no drafter", "much slower", "far away"],
+    ids=["no drafter", "much slower", "far away"],
 )
 def test_a_machine_that_would_not_speed_up_an_answer_stays_a_spare(newcomer):
     assert chosen(machine("a", range(LAYERS), has_user=True), machine("b", **newcomer)) == {"a": range(LAYERS)}

@@ -281,7 +281,7 @@ def test_an_idle_swarm_does_not_undo_a_move_for_speed_before_requests_have_timed
     home.place(Computer("slow", 38, CPU.scaled(3), kv_bytes=1e-5), range(20, 36))
 
     def time_only_the_first_spans(node):
-        node.record = replace(node.record, is_provisional=node is fast and node.record.span != range(20))
+        node.record = replace(node.record, is_estimated=node is fast and node.record.span != range(20))
 
     monkeypatch.setattr(home, "_time_requests", time_only_the_first_spans)
     home.run_quickly(4 * int(SLOWDOWN_ROUNDS))
@@ -299,7 +299,7 @@ def test_another_speed_test_does_not_bring_back_a_machine_that_an_idle_swarm_has
     home.place(Computer("cpu", 20, CPU, kv_bytes=3.6e-6), range(24, 36))
     monkeypatch.setattr(home, "_time_requests", lambda node: None)
     for node in home.nodes.values():
-        node.record = replace(node.record, is_provisional=True)
+        node.record = replace(node.record, is_estimated=True)
         node.published = [node.record]
     home.run(100)
     assert sum(len(gpu.record.span) for gpu in gpus) == 36

@@ -13,7 +13,6 @@ from dsd_core.pipelines.partition.members import MIN_LAYER_SECONDS, SpanHolder, 
 from dsd_core.pipelines.partition.own_speed import MIN_SAMPLES, SLOWDOWN_SAMPLES, OwnSpeed
 from dsd_core.pipelines.partition.shortfall import missing_memory
 from dsd_core.pipelines.partition.splits import SplitSearch
-from dsd_core.pipelines.token_rate import STAGE_SECONDS
 from testbed.placement.best_split import best_seconds, true_seconds
 from testbed.placement.homes import random_home
 from tests.core.membership.conftest import HOLDING, record_of
@@ -35,7 +34,7 @@ def test_the_search_agrees_with_an_exhaustive_one(seed):
     for each in computers:
         round_trips = {other.name: each.link_seconds + other.link_seconds for other in computers if other is not each}
         members.append(SpanHolder(each.name, range(0), each.speed, reach_of(size, each.memory), round_trips=round_trips))
-    split = SplitSearch(len(size.layers), stage_seconds=STAGE_SECONDS).fastest(members)
+    split = SplitSearch(len(size.layers)).fastest(members)
     assert (split.seconds if split else math.inf) == pytest.approx(best_seconds(size, computers))
     if split:
         assert true_seconds({each.name: each for each in computers}, split.spans) == pytest.approx(split.seconds)
@@ -68,9 +67,9 @@ def record(span, memory=None, **changes):
     return record_of(Identity.ephemeral(), **{"holding": replace(MODEL, span=span), "placement": placement} | changes)
 
 
-def test_a_node_of_an_earlier_release_has_fixed_layers_and_a_speed_from_its_capacity():
-    [released] = members_of([record(range(4), placement=PlacementInfo(), capacity=Capacity(1, 1, 0.03, 0.01))])
-    assert (released.reach, released.speed) == (b"", Speed(0.01))
+def test_a_node_with_fixed_layers_has_a_speed_from_its_capacity():
+    [fixed] = members_of([record(range(4), placement=PlacementInfo(), capacity=Capacity(1, 1, 0.03, 0.01))])
+    assert (fixed.reach, fixed.speed) == (b"", Speed(0.01))
 
 
 def test_an_impossible_speed_is_clamped():

@@ -190,7 +190,7 @@ def test_the_others_do_not_wait_for_a_node_that_has_announced_its_leave():
     assert cpu.rebalancer.step([cpu.record], home.now + 2, given_up={"gpu"}).switch
 
 
-@pytest.mark.parametrize("other", [Computer("cpu", 24, CPU), Computer("cpu", 36, CPU, is_earlier_release=True)])
+@pytest.mark.parametrize("other", [Computer("cpu", 24, CPU), Computer("cpu", 36, CPU, is_fixed_to=range(12))])
 def test_a_node_leaves_at_once_if_no_other_will_take_over(other):
     assert hand_over(home_of(other, Computer("gpu", 24, GPU)), "gpu") == 0
 

@@ -155,14 +155,11 @@ def test_a_failure_is_reported_until_a_retry_or_a_later_order(is_outage, rounds)
     assert follower.step(situation, rounds).prepare == NEW
 
 
-@pytest.mark.parametrize(
-    ("is_estimated", "is_beside_a_release", "lengths"), [(True, False, [4, 4]), (False, False, [6, 2]), (True, True, [6, 2])]
-)
-def test_a_switch_splits_evenly_unless_requests_have_timed_one_machine_as_slower(is_estimated, is_beside_a_release, lengths):
+@pytest.mark.parametrize(("is_estimated", "lengths"), [(True, [4, 4]), (False, [6, 2])])
+def test_a_switch_splits_evenly_unless_requests_have_timed_one_machine_as_slower(is_estimated, lengths):
     curve = Point(1, 1.0, 4096), Point(6, 6.0, 4096)
-    today = Profile(curve, curve, curve, valued_context=4096)
-    fast = replace(answer(fits=6), profile=replace(today, valued_context=0) if is_beside_a_release else today)
-    slow = replace(answer(fits=6), profile=today, layer_seconds=2 * fast.layer_seconds)
+    fast = replace(answer(fits=6), profile=Profile(curve, curve, curve))
+    slow = replace(fast, layer_seconds=2 * fast.layer_seconds)
     records = [node("a", fast), replace(node("b", slow), placement=PlacementInfo(is_estimated=is_estimated))]
     split = SplitChoice(8).choose(without_speed_noise(prospective_members(records, PROPOSED, 8)))
     assert [len(split.spans[record.peer]) for record in records] == lengths

@@ -197,20 +197,18 @@ def test_a_further_pipeline_gives_up_half_of_the_target_context_for_throughput()
     assert widths(home) == {"first": 48, "a": 37, "b": 11}
 
 
-def test_a_peer_that_values_no_long_context_is_not_asked_to_split_for_one():
+def test_two_fast_machines_split_for_a_long_context():
     fast = replace(PC, memory=60_000, speed=GPU.scaled(0.1))
     new = SpanHolder("a", range(0), fast.speed, reach_of(SIZE, fast.memory), False, None, False, {"b": 0.001}, profile(fast))
-    others = (replace(new, peer="b", profile=replace(new.profile, valued_context=tokens)) for tokens in (AGENT_CONTEXT, 0))
-    assert [len(SplitChoice(48).choose([new, other]).spans) for other in others] == [2, 1]
+    assert len(SplitChoice(48).choose([new, replace(new, peer="b")]).spans) == 2
 
 
-def test_a_machine_joins_for_the_last_tokens_of_the_target_context_only_beside_a_peer_of_0_10():
+def test_no_machine_joins_for_the_last_tokens_of_the_target_context():
     nearly = replace(PC, memory=55_700)
     assert 0.95 * TARGET_CONTEXT < nearly.estimate(SIZE, range(48)).context < TARGET_CONTEXT
     one = SpanHolder("a", range(0), GPU, reach_of(SIZE, nearly.memory), False, profile=profile(nearly))
     slow = replace(one, peer="b", speed=GPU.scaled(5))
-    others = slow, replace(slow, profile=replace(slow.profile, rule=0))
-    assert [len(SplitChoice(48).choose([one, other]).spans) for other in others] == [1, 2]
+    assert len(SplitChoice(48).choose([one, slow]).spans) == 1
 
 
 def test_a_machine_with_a_short_context_shares_its_layers_with_a_newcomer():
@@ -225,11 +223,6 @@ def test_a_node_of_a_large_swarm_spills_only_if_no_span_fits_otherwise(without_s
     hardware = Hardware(30 * 10**9, (Gpu("cuda", without_spilling * 10**9 + 10**8),), counts_transients=False)
     planner = MemoryPlanner(ModelParts((LayerParts(10**9),) * 48, Ends()), hardware, Workload(4096, 1, 1, 4096))
     assert len(choose_span(Resources("a", planner, 0.001), [])) == expected
-
-
-def test_a_node_of_an_earlier_release_is_not_asked_for_an_even_split():
-    home = home_of(replace(PC, is_earlier_release=True), replace(PC, name="b"), size=SIZE)
-    assert (widths(home), moves(home)) == ({"a": 28, "b": 20}, 0)
 
 
 def test_surcharges_keep_their_largest_steps_and_survive_the_wire():
@@ -249,18 +242,17 @@ def test_a_profile_with_malformed_surcharges_counts_as_absent(surcharges):
     assert profile_from_bytes(said.SerializeToString()) is None
 
 
-@pytest.mark.parametrize(("rule", "fast_layers"), [(2, 29), (1, 40)])
-def test_only_the_scored_rule_gives_layers_away_for_a_stages_snapshots(rule, fast_layers):
+def test_a_split_gives_layers_away_for_a_stages_snapshots():
     def member(name, speed, tight_layers):
         def estimate(span):
             return SpanEstimate(len(span), AGENT_CONTEXT, surcharge_units=0.1 * len(span) * (len(span) >= tight_layers))
 
         reach = bytes(min(40, 48 - start) for start in range(48))
-        stated = replace(profile_of(estimate, reach), rule=rule)
+        stated = profile_of(estimate, reach)
         return SpanHolder(name, range(0), speed, reach, False, profile=stated, gpu=name)
 
     split = SplitChoice(48).choose([member("a", GPU, 30), member("b", GPU.scaled(1.1), 48)])
-    assert len(split.spans["a"]) == fast_layers
+    assert len(split.spans["a"]) == 29
 
 
 def test_a_model_that_just_fits_one_machine_takes_a_cheap_hop_for_much_more_context():

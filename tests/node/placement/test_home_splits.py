@@ -17,7 +17,7 @@ from tests.node.placement.test_homes import CARD_24, GAMING_PC, pc, plan_of
 def member(name, plan, layer_seconds, gpu=""):
     offer = replace(plan, speed=Speed(layer_seconds)).offer()
     speed = Speed(offer.layer_seconds)
-    return SpanHolder(name, range(0), speed, offer.reach, False, profile=offer.profile, gpu=gpu, is_provisional=True)
+    return SpanHolder(name, range(0), speed, offer.reach, False, profile=offer.profile, gpu=gpu, is_estimated=True)
 
 
 @pytest.mark.parametrize(("model", "machine"), [(qwen3_30b_a3b, pc(13)), (gpt_oss_120b, GAMING_PC)], ids=["CPUs", "gaming PCs"])

@@ -12,7 +12,6 @@ __all__ = ["started"]
 
 @pytest.mark.faults("sessions")
 async def test_two_nodes_switch_to_a_model_that_needs_both(started, monkeypatch):
-    monkeypatch.setattr("dsd_node.placement.moves.STALE_ROUTE_SECONDS", 0.0)
     monkeypatch.setattr("dsd_node.membership.gossip.MIN_CALL_SECONDS", 60.0)  # A busy host must not make a node seem dead.
     async with started(SMALL) as swarm:
         async with Client([swarm.token], SMALL, "none") as client:

@@ -81,11 +81,11 @@ def test_a_full_prefix_cache_on_disk(tmp_path, monkeypatch):
         disk = store.PrefixStore(tmp_path / str(size), 1 << 30, "span")
 
         def request(number):
-            assert disk.match("a", PrefixHashes.of(SYSTEM_PROMPT))[1] == (len(SYSTEM_PROMPT) if number else 0)
+            assert disk.match(b"a", PrefixHashes.of(SYSTEM_PROMPT))[1] == (len(SYSTEM_PROMPT) if number else 0)
             text = HashedTokens(np.array(row(number)))
-            assert not disk.holds("a", text)
+            assert not disk.holds(b"a", text)
             saved = SavedPrefix(len(text), tuple(Block("kv", start, stop, 1) for start, stop in block_ranges(len(text))))
-            pending = disk.begin("a", text, saved)
+            pending = disk.begin(b"a", text, saved)
             disk.commit(pending, [BlockFile(path, 1, "") for path in pending.paths.values()])
 
         return request

@@ -27,7 +27,7 @@ from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_core.backends.find import find_model
 from dsd_node.stage.disk.cache import SAVE_AFTER_SECONDS
-from dsd_node.stage.disk.entry import decode
+from dsd_node.stage.disk.entry import decode_header
 from dsd_node.stage.disk.store import DIRECTORY, ENTRY
 
 NODES = 2
@@ -126,9 +126,9 @@ async def _loop(given: argparse.Namespace, folder: Path) -> str:
             await client.generate(prompt, max_new_tokens=4)
             await _written(folder, before)
             written |= _files(folder)
-    entries = [entry for path, _ in _files(folder, ENTRY) if (entry := decode(path.read_bytes()))]
-    longest = max(len(entry.text) for entry in entries)
-    final = sum(file.nbytes for entry in entries if len(entry.text) == longest for file in entry.files)
+    entries = [entry for path, _ in _files(folder, ENTRY) if (entry := decode_header(path.read_bytes()))]
+    longest = max(entry.length for entry in entries)
+    final = sum(file.nbytes for entry in entries if entry.length == longest for file in entry.files)
     total = sum(written.values())
     return f"loop: {total / 1e6:.1f} MB written for a final KV cache of {final / 1e6:.1f} MB, ratio {total / final:.2f}"
 

@@ -1,7 +1,8 @@
 """The client's index of the prefixes that stages have reported as cached.
 
 Prefixes are isolated per caller, so that response times do not reveal other callers' prompts. Stages key them by the client's
-identity and a tag. The tag differs for each caller and stage, so a stage cannot replay it elsewhere.
+identity and a tag. The tag differs for each caller and stage, so a stage cannot replay it elsewhere. So does the key under
+which a stage encrypts the prefixes on its disk.
 """
 
 import asyncio
@@ -30,7 +31,7 @@ from dsd_core.prefix_cache.misses import MIN_MISSED_TOKENS, Checkpointing, Miss,
 
 SECRET_FILE = "context_secret"
 SECRET_BYTES = 32
-"""Bytes of the secret that callers' tags are derived from."""
+"""Bytes of the secret that callers' tags and disk keys are derived from."""
 PREFIX_TTL_SECONDS = 1800.0
 """The lifetime of a prefix index entry, in seconds. No stage holds a prefix in memory for longer."""
 DISK_TTL_SECONDS = 7 * 86_400.0
@@ -62,30 +63,40 @@ class _AllCallers:
 class PrefixIndex:
     """One caller's view of the client's index of cached prefixes."""
 
-    def __init__(self, secret: bytes, caller: str = "", callers: _AllCallers | None = None) -> None:
+    def __init__(
+        self, secret: bytes, caller: str = "", callers: _AllCallers | None = None, *, uses_disks: bool = True
+    ) -> None:
         """Create a view of `callers` for `caller`. Use `load` to create a new index."""
         self._secret = secret
+        self._uses_disks = uses_disks
         self._caller = caller
         self._callers = callers or _AllCallers()
 
     @classmethod
-    def load(cls, data_dir: Path | None) -> "PrefixIndex":
+    def load(cls, data_dir: Path | None, *, uses_disks: bool = True) -> "PrefixIndex":
         """Create an empty index with the tag secret stored in `data_dir`, so that later clients can reuse cached prefixes.
 
         Raise UsageError if the secret's file is readable by other users.
         """
         fresh = secrets.token_bytes(SECRET_BYTES)
         if data_dir is None:
-            return cls(fresh)
+            return cls(fresh, uses_disks=uses_disks)
         private_file.create_unless_full(data_dir / SECRET_FILE, fresh)
-        return cls(private_file.read(data_dir / SECRET_FILE) or fresh)
+        return cls(private_file.read(data_dir / SECRET_FILE) or fresh, uses_disks=uses_disks)
 
     def of(self, caller: str) -> "PrefixIndex":
-        return PrefixIndex(self._secret, caller, self._callers)
+        return PrefixIndex(self._secret, caller, self._callers, uses_disks=self._uses_disks)
 
     def tag(self, peer: PeerId) -> bytes:
         """Return the tag under which `peer` caches this caller's prefixes."""
-        return hmac.digest(self._secret, b"dsd-context-v1:" + public_bytes_of(peer) + self._caller.encode(), hashlib.sha256)
+        return self._derive(b"dsd-context-v1:", peer)
+
+    def disk_key(self, peer: PeerId) -> bytes:
+        """Return the key under which `peer` may write this caller's prefixes to its disk, or nothing if it may not."""
+        return self._derive(b"dsd-disk-key-v1:", peer) if self._uses_disks else b""
+
+    def _derive(self, purpose: bytes, peer: PeerId) -> bytes:
+        return hmac.digest(self._secret, purpose + public_bytes_of(peer) + self._caller.encode(), hashlib.sha256)
 
     def remember(self, pipeline: PipelinePeers, tokens: Sequence[TokenId], *, on_disk: bool = False) -> None:
         """Record that a pipeline has cached `tokens`, replacing the entries that they extend."""
@@ -102,7 +113,7 @@ class PrefixIndex:
         if len(order) >= MAX_INDEXED_PREFIXES and (victim := order.victim_for_entry(now, self._caller)):
             self._drop([victim])
         entry = _CachedPrefix(pipeline, new)
-        self._callers.expiries[entry] = now + _lifetime(on_disk=on_disk)
+        self._callers.expiries[entry] = now + self._lifetime(on_disk=on_disk)
         order.add(self._caller, entry, Usage(len(new), new.nbytes, now, reuse))
         trees = self._callers.trees.setdefault(self._caller, {})
         trees.setdefault(pipeline, PrefixTree()).add(entry, new, prompt_tokens - GENERATION_PROMPT_TOKENS)
@@ -119,7 +130,7 @@ class PrefixIndex:
         if len(tokens) - cached_tokens >= MIN_MISSED_TOKENS and all(stage.description.shares_prefixes for stage in stages):
             earlier = [sent for sent in history.similar(self._caller, tokens, COMPARED_PROMPTS) if sent.at <= began]
             miss = explain_miss(tokens, cached_tokens, pipeline, earlier, _checkpointing(stages, boundaries), settings)
-        seconds = _lifetime(on_disk=all(stage.description.has_disk_cache for stage in stages))
+        seconds = self._lifetime(on_disk=all(stage.description.has_disk_cache for stage in stages))
         history.record(self._caller, tokens, _now(), seconds, pipeline=pipeline, settings=settings)
         return miss
 
@@ -143,6 +154,9 @@ class PrefixIndex:
     def forget(self, pipeline: PipelinePeers, tokens: Sequence[TokenId]) -> None:
         """Remove a pipeline's entries that start with `tokens`, after one of its stages evicted them or restarted."""
         self._drop(list(self._tree(pipeline).starting_with(np.array(tokens, dtype=np.uint32))))
+
+    def _lifetime(self, *, on_disk: bool) -> float:
+        return DISK_TTL_SECONDS if on_disk and self._uses_disks else PREFIX_TTL_SECONDS
 
     def _tree(self, pipeline: PipelinePeers) -> PrefixTree[_CachedPrefix]:
         return self._callers.trees.get(self._caller, {}).get(pipeline) or PrefixTree()
@@ -171,10 +185,6 @@ def _checkpointing(stages: Sequence[Stage], boundaries: Sequence[int]) -> Checkp
         return Checkpointing()  # A hybrid of 0.8.0 ignores boundaries.
     rewinds = [each.rewind_tokens for each in descriptions if each.HasField("rewind_tokens")]
     return Checkpointing(min(rewinds), boundaries[0] if boundaries else 0) if rewinds else None
-
-
-def _lifetime(*, on_disk: bool) -> float:
-    return DISK_TTL_SECONDS if on_disk else PREFIX_TTL_SECONDS
 
 
 def _now() -> float:

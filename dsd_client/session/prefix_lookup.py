@@ -67,7 +67,8 @@ async def _cached_tokens(route: Sequence[Stage], index: int, keeping: PrefixCach
     request.lookup.beginning.CopyFrom(beginning)
     request.lookup.caller_tag = caller_tag(keeping, route, index)
     request.lookup.activations = activations_to_wire(activations_of(route))
-    request.lookup.keep, request.lookup.keep_on_disk = True, keeping.allows_disk
+    request.lookup.keep = True
+    request.lookup.disk_key = keeping.disk_key(route[index].peer)
     with suppress(DsdError), route[index].channel as channel, errors_of(f"the peer at {route[index].address}"):
         return (await stage_stub(channel).Describe(request, timeout=SIDE_CALL_SECONDS)).cached_tokens
     return 0

@@ -58,7 +58,8 @@ class PrefixTracker:
         warmest = self._stages.last_seen(names) or fastest
         if len(usable) > len(fastest) and not self._has_looked_up and self.must_look_up(warmest, text, known.get(names, 0)):
             self._has_looked_up = True
-            self._cached = await look_up(usable, wishes, PrefixCaching(index.tag, text[:-1])) | self._cached
+            keeping = PrefixCaching(index.tag, text[:-1], disk_key=index.disk_key)
+            self._cached = await look_up(usable, wishes, keeping) | self._cached
         for names, length in self._cached.items():
             if (length := min(length, len(text) - 1)) > known.get(names, 0):
                 known[names] = length
@@ -72,7 +73,7 @@ class PrefixTracker:
         if self._index is None:
             return None
         text = () if self._skips_cache else beginning
-        return PrefixCaching(self._index.tag, text, is_expected, self._is_tool_step, boundaries=self._boundaries)
+        return PrefixCaching(self._index.tag, text, is_expected, self._is_tool_step, self._boundaries, self._index.disk_key)
 
     def note_cached(self, link: LaneLink, tokens: int) -> None:
         """Note how many tokens of the request a lane has. Its stages keep them if it fails, which they may never confirm."""

@@ -2,7 +2,7 @@
 
     cached prefix or open session --describe--> blocks --write--> files --read--> cached prefix
 
-Every method runs on the compute thread, and only starts or polls the work: files are written and verified on other threads.
+Every method runs on the compute thread, and only starts or polls the work: files are encrypted and decrypted on other threads.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -46,8 +46,6 @@ class SavedPrefix:
     """Whether its leading blocks alone make a shorter prefix."""
     fields: Mapping[str, Any] = field(default_factory=dict)
     """What else the backend needs to restore it, as JSON values."""
-    version: int = 1
-    """2 if it has a checkpoint that releases before 0.8.0 do not know, and 3 if 0.8.0 does not know one either."""
 
     def usable_length(self, length: int) -> int:
         """Return the most of its first `length` tokens that a session can start from."""

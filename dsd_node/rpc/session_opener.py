@@ -40,6 +40,11 @@ class SessionOpener:
         self._links = links
         self.grammars = Grammars(source.tokenizer, scheduler.span.vocab_size)
 
+    async def unlock_disk(self, wanted: KvRequest) -> None:
+        """Let the prefixes match that the request's caller has left on the disk before this stage started."""
+        if self._kv_allocator.disk and wanted.caller:
+            await self._kv_allocator.disk.unlock(wanted.caller)
+
     def cached_tokens(self, wanted: KvRequest) -> int:
         """Return how many tokens of the prompt a session would find in memory or on the disk."""
         return self._on_disk(wanted) or self._match(wanted)[1]

@@ -39,7 +39,7 @@ from dsd_node.rpc.open_request import MAX_IDLE_SECONDS, next_stage_of, session_o
 from dsd_node.rpc.promised_sessions import Opening, PromisedSessions
 from dsd_node.rpc.session_opener import SessionOpener
 from dsd_node.stage.bandwidth import BandwidthMeter
-from dsd_node.stage.disk.cache import DiskPrefixCache
+from dsd_node.stage.disk.cache import DISK_KEY_BYTES, DiskPrefixCache
 from dsd_node.stage.kv_allocator import KvRequest
 from dsd_node.stage.prefix_cache import Caller
 from dsd_node.stage.profiler import Profiler
@@ -118,6 +118,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         if request.HasField("lookup"):
             prefix = prefix_from_wire(request.lookup.beginning)
             wanted = KvRequest(caller, 0, None, self._caller_of(caller, request.lookup), prefix)
+            await self._opener.unlock_disk(wanted)
             description.cached_tokens = self._opener.cached_tokens(wanted)
         return description
 
@@ -164,6 +165,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             raise Refused(f"{LOADING}, or has just restarted with other weights", "choose a pipeline again", code=Code.LOADING)
         self._require_positions(options.max_tokens or request.capacity)
         opening = Opening(self._kv_request(options, request))
+        await self._opener.unlock_disk(opening.wanted)  # A promise of the cached tokens depends on it.
         opener = partial(self._open, session_id, options, opening, next_stage_of(request))
         compiles = bool(options.rule and options.rule.grammar and not self._opener.grammars.is_compiled(options.rule.grammar))
 
@@ -316,7 +318,8 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         keeps = request.keep and has_name and self._kv_allocator.kept.seconds > 0
         # Each fixed format has its own prefixes. Those chosen per hop share fp32's, so a new estimate costs no prefill.
         tag = bytes([request.activations]) + caller_tag_from_wire(request.caller_tag) if keeps else b""
-        return Caller(owner, tag, request.keep_on_disk and self._kv_allocator.disk is not None) if keeps else None
+        uses_disk = self._kv_allocator.disk is not None and len(request.disk_key) == DISK_KEY_BYTES
+        return Caller(owner, tag, request.disk_key if uses_disk else b"") if keeps else None
 
     def _kv_request(self, options: SessionOptions, request: stage_pb2.OpenSessionRequest) -> KvRequest:
         return KvRequest(

@@ -162,11 +162,12 @@ class KvAllocator:
     @property
     def cached_tokens(self) -> int:
         """The tokens that were used within the prefix cache's lifetime and are still cached. Shared blocks count once."""
-        texts = [prefix.text for prefix in self._in_use()] + (self.disk.used_within(self.kept.seconds) if self.disk else [])
+        on_disk, locked_tokens = self.disk.used_within(self.kept.seconds) if self.disk else ([], 0)
+        texts = [prefix.text for prefix in self._in_use()] + on_disk
         blocks = set[bytes]()
         for text in texts:  # Hashes are chained, so all before a known one are known.
             blocks.update(text.blocks[bisect_left(text.blocks, True, key=lambda block: block not in blocks) :])
-        return BLOCK * len(blocks)
+        return BLOCK * len(blocks) + locked_tokens
 
     def admit(self, session_id: bytes, wanted: KvRequest, read: int, context: CachedPrefix | None) -> int:
         """Reserve KV capacity for a session that expects `read` cached tokens, and return it in tokens.

@@ -7,7 +7,7 @@ The requesting peer's entries go first, unless their reuse protects them.
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from operator import attrgetter
 
 from dsd_core.decoding.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
@@ -31,8 +31,12 @@ class Caller:
 
     peer: PeerId
     tag: bytes
-    allows_disk: bool = False
-    """Whether its prefixes may be written to a disk. Clients that do not say so were promised 30 minutes."""
+    disk_key: bytes = field(default=b"", repr=False)
+    """The secret under which its prefixes are encrypted on the disk. Without one, they stay in memory."""
+
+    @property
+    def allows_disk(self) -> bool:
+        return bool(self.disk_key)
 
 
 @dataclass(frozen=True, slots=True, eq=False, weakref_slot=True)

@@ -151,7 +151,7 @@ class WindowedSpan(LlamaSpan, CheckpointingSpan):
         parts = archived.parts if own.stored is None else _held_parts(own.stored, len(saved.blocks))
         lengths = checkpoint.start + self._window if checkpoint.start else 1, checkpoint.stop
         fields = {**saved.fields, "boundary": own.boundaries[0], CHECKPOINT_LENGTHS: lengths}
-        saved = replace(saved, blocks=saved.blocks + checkpoint.blocks, fields=fields, version=3)
+        saved = replace(saved, blocks=saved.blocks + checkpoint.blocks, fields=fields)
         return replace(archived, saved=saved, parts=[*parts, *_held_parts(checkpoint.number, len(checkpoint.blocks))])
 
     def _load(self) -> None:

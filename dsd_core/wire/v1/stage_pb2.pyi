@@ -157,7 +157,7 @@ class DescribeRequest(google.protobuf.message.Message):
     """Ignored. An upstream stage times padded calls to measure the link's bandwidth, which works with every release."""
     @property
     def lookup(self) -> global___OpenSessionRequest:
-        """Asks for `cached_tokens`, and opens nothing. Only `beginning`, `caller_tag`, `activations` and the `keep` fields are read."""
+        """Asks for `cached_tokens`, and opens nothing. Only `beginning`, `caller_tag`, `activations`, `keep` and `disk_key` are read."""
 
     def __init__(
         self,
@@ -655,7 +655,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
     RESERVED_TOKENS_FIELD_NUMBER: builtins.int
     CALLER_TAG_FIELD_NUMBER: builtins.int
     KEEP_FIELD_NUMBER: builtins.int
-    KEEP_ON_DISK_FIELD_NUMBER: builtins.int
+    DISK_KEY_FIELD_NUMBER: builtins.int
     WEIGHTS_ID_FIELD_NUMBER: builtins.int
     BEGINNING_FIELD_NUMBER: builtins.int
     IS_TOOL_STEP_FIELD_NUMBER: builtins.int
@@ -701,8 +701,10 @@ class OpenSessionRequest(google.protobuf.message.Message):
     """Identifies the user when the caller's identity is shared or public. The prefix cache is keyed by both."""
     keep: builtins.bool
     """Whether the session's KV cache may enter the prefix cache when the session ends."""
-    keep_on_disk: builtins.bool
-    """With `keep`: whether it may also be written to the stage's disk, and stay there for days."""
+    disk_key: builtins.bytes
+    """With `keep`: 32 secret bytes under which the stage may also write the prefix to its disk, where it stays for days. The
+    stage holds them only in memory. Without them, or with any other length, it writes and finds nothing there.
+    """
     weights_id: builtins.bytes
     """With `keep`: the stage's `weights_id` as the client knows it. A stage that has restarted with other weights refuses."""
     is_tool_step: builtins.bool
@@ -769,7 +771,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
         reserved_tokens: builtins.int = ...,
         caller_tag: builtins.bytes = ...,
         keep: builtins.bool = ...,
-        keep_on_disk: builtins.bool = ...,
+        disk_key: builtins.bytes = ...,
         weights_id: builtins.bytes = ...,
         beginning: global___Beginning | None = ...,
         is_tool_step: builtins.bool = ...,
@@ -789,7 +791,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
         ring: global___Ring | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["beginning", b"beginning", "ring", b"ring", "sampling", b"sampling"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "boundaries", b"boundaries", "caller_tag", b"caller_tag", "capacity", b"capacity", "downstream", b"downstream", "downstream_addresses", b"downstream_addresses", "downstream_peer", b"downstream_peer", "downstream_relays", b"downstream_relays", "end_layer", b"end_layer", "first_layer", b"first_layer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "images", b"images", "is_tool_step", b"is_tool_step", "keep", b"keep", "keep_on_disk", b"keep_on_disk", "most_capacity", b"most_capacity", "prompt_tokens", b"prompt_tokens", "received_activations", b"received_activations", "reports_prefill", b"reports_prefill", "reserved_tokens", b"reserved_tokens", "ring", b"ring", "sampling", b"sampling", "sent_activations", b"sent_activations", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer", "weights_id", b"weights_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "boundaries", b"boundaries", "caller_tag", b"caller_tag", "capacity", b"capacity", "disk_key", b"disk_key", "downstream", b"downstream", "downstream_addresses", b"downstream_addresses", "downstream_peer", b"downstream_peer", "downstream_relays", b"downstream_relays", "end_layer", b"end_layer", "first_layer", b"first_layer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "images", b"images", "is_tool_step", b"is_tool_step", "keep", b"keep", "most_capacity", b"most_capacity", "prompt_tokens", b"prompt_tokens", "received_activations", b"received_activations", "reports_prefill", b"reports_prefill", "reserved_tokens", b"reserved_tokens", "ring", b"ring", "sampling", b"sampling", "sent_activations", b"sent_activations", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer", "weights_id", b"weights_id"]) -> None: ...
 
 global___OpenSessionRequest = OpenSessionRequest
 

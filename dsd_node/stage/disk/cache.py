@@ -15,6 +15,7 @@ if it has a sparse-attention indexer or a sliding window.
 
 import asyncio
 import hashlib
+import hmac
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -33,6 +34,7 @@ from dsd_core.model.interface import Model, SessionKvCache
 from dsd_core.model.prefix_archive import Block, Poll, PrefixArchive, SavedPrefix, open_archive
 from dsd_core.prefix_cache.eviction import Reuse
 from dsd_core.tasks import TaskSet, cancel_all
+from dsd_node.stage.disk.entry import Entry
 from dsd_node.stage.disk.store import PrefixStore, delete_all
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
 from dsd_node.stage.scheduler import Scheduler
@@ -42,6 +44,7 @@ log = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
+DISK_KEY_BYTES = 32
 MIN_TOKENS = BLOCK
 """The shortest prefix that is written, and the least that a load must add to what is cached in memory."""
 SAVE_AFTER_SECONDS = 3.0
@@ -65,6 +68,8 @@ MIN_DISK_BYTES_PER_SECOND, DISK_PATIENCE_SECONDS = 5e6, 60.0
 """A write or a read is given up when it takes this much longer than on the slowest disk."""
 BACKLOG_SECONDS = 2.0
 """How long an evicted prefix, and so the request that evicts it, waits for earlier writes if it does not fit in host memory."""
+UNLOCK_SECONDS = 2.0
+"""How long a request waits for its caller's entries to be decrypted. Behind a stalled disk it then counts as a miss."""
 FLUSH_SECONDS = 60.0
 """How long a stage that closes waits for its prefixes to be written."""
 
@@ -102,7 +107,6 @@ class DiskPrefixCache:
         span, shape = scheduler.span, source.shape
         if (archive := await scheduler.run(partial(open_archive, span))) is None:
             return None
-        # For a hub model the id is its commit, as in release 0.4.0, whose entries therefore still hit.
         identity = f"{shape.manifest_hash} {shape.fingerprint} {source.weights_id} {span.layers} {archive.layout}"
         try:
             store = await asyncio.to_thread(PrefixStore, data_dir, nbytes, hashlib.sha256(identity.encode()).hexdigest())
@@ -111,15 +115,23 @@ class DiskPrefixCache:
             return None
         return cls(scheduler, archive, store)
 
+    async def unlock(self, caller: Caller) -> None:
+        """Make the entries that a caller has left before this start available to `match` and `load`."""
+        if caller.allows_disk and self._store.has_locked(key := _key_of(caller)):
+            await asyncio.wait([self._tasks.start(asyncio.to_thread(self._store.unlock, key))], timeout=UNLOCK_SECONDS)
+
     def match(self, caller: Caller, prefix: PrefixHashes) -> int:
         """Return how many tokens of `prefix` are on the disk, or on their way there."""
         if not caller.allows_disk:
             return 0
-        _, stored = self._store.match(_hash_of(caller), prefix)
+        _, stored = self._store.match(_key_of(caller), prefix)
         return max([stored, *(length for length, _ in self._on_the_way(caller, prefix))])
 
-    def used_within(self, seconds: float) -> list[HashedTokens]:
-        return self._store.used_within(seconds)
+    def used_within(self, seconds: float) -> tuple[list[HashedTokens], int]:
+        """Return the texts of the entries that were used lately, and the number of tokens in those that are still locked."""
+        entries = self._store.used_within(seconds)
+        texts = [entry.text for entry in entries if isinstance(entry, Entry)]
+        return texts, sum(entry.length for entry in entries if not isinstance(entry, Entry))
 
     def save_due(self, now: float, *, is_urgent: bool = False) -> None:
         """Start writing the prefixes in use whose time has come, or all if it `is_urgent`. They stay where they are."""
@@ -153,7 +165,7 @@ class DiskPrefixCache:
         events = []
         for prefix in sorted(prefixes, key=_by_importance):
             has_room = sum(nbytes for _, nbytes in self._unwritten.values()) < max_unwritten_bytes
-            is_stored = prefix in self._settled and self._store.holds(_hash_of(prefix.caller), prefix.text)
+            is_stored = prefix in self._settled and self._store.holds(_key_of(prefix.caller), prefix.text)
             is_wanted = _may_be_written(prefix) and not is_stored and not self._adds_little(prefix)
             backlog = [task for task, _ in self._unwritten.values()] if is_wanted and not has_room else []
             events.append(has_left := asyncio.Event())
@@ -184,13 +196,13 @@ class DiskPrefixCache:
         return [(each.text.match_length(prefix), task) for each, (task, _) in self._unwritten.items() if each.caller == caller]
 
     def _stored_tokens(self, prefix: CachedPrefix) -> int:
-        return self._store.match(_hash_of(prefix.caller), PrefixHashes(prefix.text.blocks))[1]
+        return self._store.match(_key_of(prefix.caller), PrefixHashes(prefix.text.blocks))[1]
 
     def _adds_little(self, prefix: CachedPrefix) -> bool:
         """Return whether a prefix is one of many that differ by less than a load is worth. They would evict conversations."""
         if prefix.reuse is Reuse.CONTINUED:
             return False
-        return self._store.has_many_like(_hash_of(prefix.caller), prefix.text, len(prefix.text) - MIN_TOKENS + 1)
+        return self._store.has_many_like(_key_of(prefix.caller), prefix.text, len(prefix.text) - MIN_TOKENS + 1)
 
     async def _save_all(self, prefixes: Sequence[CachedPrefix]) -> None:
         for due in sorted(prefixes, key=_by_importance):
@@ -264,8 +276,8 @@ class DiskPrefixCache:
     async def _write_step(
         self, prefix: CachedPrefix, saved: SavedPrefix, copy_bytes: int, on_copied: Callable[[], None]
     ) -> bool:
-        caller, prompt_tokens = _hash_of(prefix.caller), min(prefix.prompt_tokens, saved.length)
-        pending = await asyncio.to_thread(self._store.begin, caller, prefix.text, saved, prompt_tokens, prefix.reuse)
+        key, prompt_tokens = _key_of(prefix.caller), min(prefix.prompt_tokens, saved.length)
+        pending = await asyncio.to_thread(self._store.begin, key, prefix.text, saved, prompt_tokens, prefix.reuse)
         if pending is None:
             return True
         files: list[BlockFile] = []
@@ -311,10 +323,10 @@ class DiskPrefixCache:
         self, caller: Caller, prefix: PrefixHashes, in_memory: Callable[[], int], on_loaded: Callable[[CachedPrefix], None]
     ) -> None:
         length, writing = max(self._on_the_way(caller, prefix), key=lambda each: each[0], default=(0, None))
-        if writing is not None and length > self._store.match(_hash_of(caller), prefix)[1]:
+        if writing is not None and length > self._store.match(_key_of(caller), prefix)[1]:
             await asyncio.wait([writing])
         async with self._loading:
-            entry, length = self._store.match(_hash_of(caller), prefix)
+            entry, length = self._store.match(_key_of(caller), prefix)
             if entry is None or not is_worth_loading(length, in_memory(), prefix):
                 return
             saved, files = await asyncio.to_thread(self._store.files_of, entry, length)
@@ -386,5 +398,6 @@ def _in_copies(paths: Mapping[Block, str], max_bytes: int) -> Iterator[dict[Bloc
         yield {each: paths[each] for each in reversed(group)}
 
 
-def _hash_of(caller: Caller) -> str:
-    return hashlib.sha256(f"{caller.peer} ".encode() + caller.tag).hexdigest()
+def _key_of(caller: Caller) -> bytes:
+    """Return the key of a caller's entries. It depends on the peer too, so a stolen `disk_key` loads nothing."""
+    return hmac.digest(caller.disk_key, f"{caller.peer} ".encode() + caller.tag, hashlib.sha256)

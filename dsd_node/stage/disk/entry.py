@@ -1,20 +1,26 @@
-"""The file that describes one prefix on disk, formats `dsd-prefix-1` to `dsd-prefix-3`.
+"""The file that describes one prefix on disk, format `dsd-prefix-4`.
 
-    b"dsd-prefix-1\\n" | SHA-256 of the rest, 32 bytes | one line of JSON | the tokens, little-endian uint32
+    b"dsd-prefix-4\\n" | SHA-256 of the rest, 32 bytes | the header, one line of JSON | nonce, 12 bytes | the encrypted body
 
-The JSON names the span and the caller by their hashes, and each block by its file's name, size and SHA-256. So a block is
-loaded only if the entry is intact, belongs to this span and this caller, and vouches for its every byte.
-The versions differ only in what a backend's fields may hold (`SavedPrefix.version`). In all, `reuse` and
-`prompt_tokens` are optional: they only steer eviction, and 0.8.0 ignores them.
+The header has what a node needs for its budget and its evictions: hashes of the span and the caller, the number of tokens, the
+reuse, and the name and size of each block's file. The body is one line of JSON with each block's place and key, and then the
+tokens as little-endian uint32. It is encrypted with AES-256-GCM under the caller's key, which also authenticates the header.
+
+The caller's key comes with each request, and is never stored. File names are HMACs under it, so they confirm no guess of a
+prompt. A block is loaded only if the entry is intact, belongs to this span and this caller, and vouches for its every byte.
 """
 
 import hashlib
+import hmac
 import json
 import re
+import secrets
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
 import numpy as np
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from numpy.typing import NDArray
 
 from dsd_core.decoding.prefix_hashes import GENERATION_PROMPT_TOKENS, HashedTokens
@@ -22,10 +28,12 @@ from dsd_core.model.prefix_archive import Block, SavedPrefix
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.prefix_cache.eviction import Reuse, Usage
 
-MAGICS = {1: b"dsd-prefix-1\n", 2: b"dsd-prefix-2\n", 3: b"dsd-prefix-3\n"}
+MAGIC = b"dsd-prefix-4\n"
 DIGEST_BYTES = 32
+NONCE_BYTES = 12
 NAME = re.compile(r"[0-9a-f]{32}")
-"""The form of a block's name, which therefore cannot lead out of the directory."""
+"""The form of a file's name, which therefore cannot lead out of the directory."""
+_MALFORMED = (ValueError, TypeError, KeyError, OverflowError, RecursionError)
 
 Owner = tuple[str, str]
 """The hashes of a span and a caller."""
@@ -37,24 +45,24 @@ class StoredBlock:
 
     name: str
     nbytes: int
-    sha256: str
+    seal: str = field(default="", repr=False)
+    """As in `BlockFile`. It is empty until the block is written, and while its entry is locked."""
 
 
-@dataclass(slots=True, eq=False)
-class Entry:
-    """A prefix on disk. `files` has the file of each of `saved.blocks`."""
+@dataclass(slots=True, eq=False, kw_only=True)
+class Header:
+    """What a node knows of a prefix on disk without its caller's key."""
 
     span: str
     """A hash of the weights, the layers, the cache type and the build."""
     caller: str
-    """A hash of the caller's identity and tag."""
-    text: HashedTokens
-    saved: SavedPrefix
+    """The result of `caller_hash`."""
+    name: str
+    length: int
+    """The number of its tokens."""
     files: tuple[StoredBlock, ...]
     used_at: float = 0.0
     """The Unix time of its last use, which is its file's modification time."""
-    prompt_tokens: int = 0
-    """How many of its tokens precede its last answer. It is 0 if unknown."""
     reuse: Reuse = Reuse.NONE
 
     @property
@@ -63,7 +71,25 @@ class Entry:
 
     @property
     def usage(self) -> Usage:
-        return Usage(len(self.text), sum(file.nbytes for file in self.files), self.used_at, self.reuse)
+        return Usage(self.length, sum(file.nbytes for file in self.files), self.used_at, self.reuse)
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class Entry(Header):
+    """A prefix on disk whose caller's key is known. `files` has the file of each of `saved.blocks`."""
+
+    key: bytes = field(repr=False)
+    text: HashedTokens
+    saved: SavedPrefix
+    prompt_tokens: int = 0
+    """How many of its tokens precede its last answer. It is 0 if unknown."""
+
+    @classmethod
+    def of(cls, span: str, key: bytes, text: HashedTokens, saved: SavedPrefix, files: tuple[StoredBlock, ...]) -> "Entry":
+        name = _name(span, key, b"entry " + _token_bytes(text.tokens))
+        return cls(
+            span=span, caller=caller_hash(key), name=name, length=len(text), files=files, key=key, text=text, saved=saved
+        )
 
     def is_superseded_by(self, text: HashedTokens) -> bool:
         """Return whether `text` continues this entry, or is a longer turn that has dropped only its last answer."""
@@ -74,67 +100,105 @@ class Entry:
         """The leading tokens that a next turn repeats, even if it drops the last answer of a long conversation."""
         return self.prompt_tokens - GENERATION_PROMPT_TOKENS if self.prompt_tokens >= LONG_PREFIX_TOKENS else len(self.text)
 
-    @property
-    def name(self) -> str:
-        return _name(self.span, self.caller, _token_bytes(self.text.tokens))
+
+def caller_hash(key: bytes) -> str:
+    """Return the name under which the entries of the caller with this key are stored."""
+    return _derive(key, b"caller").hex()
 
 
-def block_names(span: str, caller: str, tokens: NDArray[np.int64], blocks: Sequence[Block]) -> Iterator[str]:
+def block_names(span: str, key: bytes, tokens: NDArray[np.int64], blocks: Sequence[Block]) -> Iterator[str]:
     """Yield the name of each block. Prefixes of one span and caller share a block if their tokens agree up to its end."""
     digests, running, hashed = {}, hashlib.sha256(), 0
     for stop in sorted({block.stop for block in blocks}):
         running.update(_token_bytes(tokens[hashed:stop]))
         digests[stop], hashed = running.digest(), stop
     for block in blocks:
-        yield _name(span, caller, f"{block.kind} {block.start} ".encode() + digests[block.stop])
+        yield _name(span, key, f"block {block.kind} {block.start} ".encode() + digests[block.stop])
 
 
 def encode(entry: Entry) -> bytes:
     saved = entry.saved
-    described = {
+    public = {
         "span": entry.span,
         "caller": entry.caller,
+        "name": entry.name,
+        "length": entry.length,
+        "reuse": int(entry.reuse),
+        "files": [[file.name, file.nbytes] for file in entry.files],
+    }
+    private = {
         "min_length": saved.min_length,
         "is_divisible": saved.is_divisible,
         "fields": saved.fields,
-        "blocks": [
-            [block.kind, block.start, block.stop, file.name, file.nbytes, file.sha256]
-            for block, file in zip(saved.blocks, entry.files, strict=True)
-        ],
+        "prompt_tokens": entry.prompt_tokens,
+        "blocks": [[each.kind, each.start, each.stop, file.seal] for each, file in zip(saved.blocks, entry.files, strict=True)],
     }
-    optional = {"reuse": int(entry.reuse), "prompt_tokens": entry.prompt_tokens}
-    described |= {name: value for name, value in optional.items() if value}
-    body = json.dumps(described, default=np.generic.item).encode() + b"\n" + _token_bytes(entry.text.tokens)
-    return MAGICS[saved.version] + hashlib.sha256(body).digest() + body
+    header = _json(public)
+    body = _json(private) + b"\n" + _token_bytes(entry.text.tokens)
+    nonce = secrets.token_bytes(NONCE_BYTES)
+    rest = header + b"\n" + nonce + _cipher(entry.key).encrypt(nonce, body, header)
+    return MAGIC + hashlib.sha256(rest).digest() + rest
 
 
-def decode(content: bytes) -> Entry | None:
-    """Return the entry, or None if the content is damaged or of another format."""
-    version = next((version for version, magic in MAGICS.items() if content.startswith(magic)), None)
-    _, _, rest = content.partition(b"\n")
-    digest, body = rest[:DIGEST_BYTES], rest[DIGEST_BYTES:]
-    if version is None or hashlib.sha256(body).digest() != digest:
+def decode_header(content: bytes) -> Header | None:
+    """Return an entry's header, or None if the content is damaged or of another format."""
+    digest, rest = content[len(MAGIC) :][:DIGEST_BYTES], content[len(MAGIC) + DIGEST_BYTES :]
+    if not content.startswith(MAGIC) or hashlib.sha256(rest).digest() != digest:
         return None
-    line, _, packed = body.partition(b"\n")
     try:
-        described, tokens = json.loads(line), np.frombuffer(packed, "<u4").astype(np.int64)
-        rows = described["blocks"]
-        blocks = tuple(Block(str(kind), int(start), int(stop), int(nbytes)) for kind, start, stop, _, nbytes, _ in rows)
-        files = tuple(StoredBlock(str(name), int(nbytes), str(sha256)) for *_, name, nbytes, sha256 in rows)
-        min_length, is_divisible = int(described["min_length"]), bool(described["is_divisible"])
-        saved = SavedPrefix(len(tokens), blocks, min_length, is_divisible, dict(described["fields"]), version)
-        entry = Entry(str(described["span"]), str(described["caller"]), HashedTokens(tokens), saved, files)
-        entry.reuse = Reuse(described.get("reuse", Reuse.NONE))
-        entry.prompt_tokens = min(max(0, int(described.get("prompt_tokens", 0))), len(tokens))
-    except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
+        public = json.loads(rest.partition(b"\n")[0])
+        header = Header(
+            span=str(public["span"]),
+            caller=str(public["caller"]),
+            name=str(public["name"]),
+            length=int(public["length"]),
+            files=tuple(StoredBlock(str(name), int(nbytes)) for name, nbytes in public["files"]),
+            reuse=Reuse(public["reuse"]),
+        )
+    except _MALFORMED:
         return None
-    is_sound = all(0 <= block.start < block.stop <= len(tokens) and block.nbytes >= 0 for block in blocks)
-    return entry if blocks and is_sound and all(NAME.fullmatch(file.name) for file in files) else None
+    is_sound = all(NAME.fullmatch(file.name) and file.nbytes >= 0 for file in header.files)
+    return header if header.files and header.length > 0 and is_sound else None
+
+
+def decode(content: bytes, key: bytes) -> Entry | None:
+    """Return the entry, or None if the content is damaged, of another format, or encrypted under another key."""
+    if (header := decode_header(content)) is None:
+        return None
+    public, _, encrypted = content[len(MAGIC) + DIGEST_BYTES :].partition(b"\n")
+    try:
+        body = _cipher(key).decrypt(encrypted[:NONCE_BYTES], encrypted[NONCE_BYTES:], public)
+        line, _, packed = body.partition(b"\n")
+        private = json.loads(line)
+        tokens = np.frombuffer(packed, "<u4").astype(np.int64)
+        rows = list(zip(private["blocks"], header.files, strict=True))
+        blocks = tuple(Block(str(kind), int(start), int(stop), file.nbytes) for (kind, start, stop, _), file in rows)
+        files = tuple(replace(file, seal=str(seal)) for (*_, seal), file in rows)
+        min_length, is_divisible = int(private["min_length"]), bool(private["is_divisible"])
+        saved = SavedPrefix(len(tokens), blocks, min_length, is_divisible, dict(private["fields"]))
+        prompt_tokens = min(max(0, int(private["prompt_tokens"])), len(tokens))
+    except (InvalidTag, *_MALFORMED):
+        return None
+    entry = Entry.of(header.span, key, HashedTokens(tokens), saved, files)
+    entry.reuse, entry.prompt_tokens = header.reuse, prompt_tokens
+    return entry if all(0 <= block.start < block.stop <= len(tokens) for block in blocks) else None
+
+
+def _json(value: object) -> bytes:
+    return json.dumps(value, default=np.generic.item).encode()
 
 
 def _token_bytes(tokens: NDArray[np.int64]) -> bytes:
     return tokens.astype("<u4").tobytes()
 
 
-def _name(span: str, caller: str, content: bytes) -> str:
-    return hashlib.sha256(f"{span} {caller} ".encode() + content).hexdigest()[:32]
+def _derive(key: bytes, purpose: bytes) -> bytes:
+    return hmac.digest(key, MAGIC + purpose, hashlib.sha256)
+
+
+def _cipher(key: bytes) -> AESGCM:
+    return AESGCM(_derive(key, b"cipher"))
+
+
+def _name(span: str, key: bytes, content: bytes) -> str:
+    return _derive(key, f"name {span} ".encode() + content).hex()[:32]

@@ -4,7 +4,9 @@
     DATA_DIR/prefix-cache/NAME.block     a block, which any number of one caller's entries share
 
 The budget covers the entries of all models and layers that the node has served, so a switch back finds them. A kill leaves at
-most files that no entry names, and the next start deletes those.
+most files that no entry names, and the next start deletes those, with the files of any other format.
+
+After a start all entries are locked: they count against the budget and expire, but match nothing before their key comes.
 """
 
 import logging
@@ -18,7 +20,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -31,7 +33,7 @@ from dsd_core.model.prefix_archive import Block, SavedPrefix
 from dsd_core.network import private_file
 from dsd_core.prefix_cache.eviction import EvictionOrder, Reuse
 from dsd_core.retention.deletion import Kind, delete
-from dsd_node.stage.disk.entry import Entry, Owner, StoredBlock, block_names, decode, encode
+from dsd_node.stage.disk.entry import Entry, Header, Owner, StoredBlock, block_names, caller_hash, decode, decode_header, encode
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +50,7 @@ MAX_ENTRY_BYTES = 64 << 20
 SPARE_DISK_BYTES, SPARE_DISK_SHARE = 2 << 30, 0.05
 """The cache leaves this much of the disk free, or this share of a small one."""
 FILE_SYSTEM_BLOCK = 4096
-ENTRY_BYTES_PER_BLOCK = 200
+ENTRY_BYTES_PER_BLOCK = 300
 """An upper bound on the JSON of one block in an entry."""
 
 _open_stores: "WeakValueDictionary[Path, PrefixStore]" = WeakValueDictionary()
@@ -58,7 +60,7 @@ _opening = threading.RLock()
 
 @dataclass(frozen=True, slots=True)
 class PendingWrite:
-    """An entry that fits on the disk. Its `files` lack the sizes and digests of the blocks that are still to be written."""
+    """An entry that fits on the disk. Its `files` lack the sizes and seals of the blocks that are still to be written."""
 
     entry: Entry
     paths: Mapping[Block, str]
@@ -82,10 +84,12 @@ class PrefixStore:
         self._span = span
         self._lock = threading.Lock()
         self._index_lock = threading.Lock()
-        """Guards `_trees` and `_order`. The event loop takes it, so it is never held during I/O."""
+        """Guards `_trees`, `_locked` and `_order`. The event loop takes it, so it is never held during I/O."""
         self._trees: dict[Owner, HashedPrefixTree[Entry]] = {}
-        """The entries of each span and caller, the least recently used first."""
-        self._order = EvictionOrder[Owner, Entry]()
+        """The unlocked entries of each span and caller, the least recently used first."""
+        self._locked: dict[Owner, dict[Header, None]] = {}
+        """The other entries, in the same order."""
+        self._order = EvictionOrder[Owner, Header]()
         self._held = Counter[Owner]()
         """The disk space of their entries and blocks."""
         self._blocks: dict[str, StoredBlock] = {}
@@ -107,15 +111,32 @@ class PrefixStore:
         return self._held.total()
 
     @property
-    def _entries(self) -> list[Entry]:
+    def _entries(self) -> list[Header]:
         with self._index_lock:
-            return [entry for own in self._trees.values() for entry in own]
+            return list(chain(*self._trees.values(), *self._locked.values()))
 
-    def match(self, caller: str, prefix: PrefixHashes) -> tuple[Entry | None, int]:
+    def has_locked(self, key: bytes) -> bool:
+        return (self._span, caller_hash(key)) in self._locked
+
+    def unlock(self, key: bytes) -> None:
+        """Decrypt the entries of the caller with this key, so that they match. Delete those that are damaged."""
+        with self._lock:
+            for header in list(self._locked.get((self._span, caller_hash(key)), ())):
+                entry = decode(_read_entry(self._path(header.name, ENTRY)), key)
+                if entry is None or _summary(entry) != _summary(header):
+                    self._remove(header, "the prefix is damaged")
+                    continue
+                entry.used_at = header.used_at
+                self._blocks.update((file.name, file) for file in entry.files)
+                self._add(entry)
+                self._forget(header)
+
+    def match(self, key: bytes, prefix: PrefixHashes) -> tuple[Entry | None, int]:
         """Return the caller's entry from which a session can take the most of `prefix`, and that number of tokens."""
         best, longest = None, 0
         with self._index_lock:
-            found = ((entry, length) for length, each in self._own(caller).matches_hashes(prefix) for entry in reversed(each))
+            own = self._own(caller_hash(key))
+            found = ((entry, length) for length, each in own.matches_hashes(prefix) for entry in reversed(each))
             for entry, length in found:
                 if (usable := entry.saved.usable_length(length)) > longest:
                     best, longest = entry, usable
@@ -123,21 +144,21 @@ class PrefixStore:
                     break
         return best, longest
 
-    def holds(self, caller: str, text: HashedTokens) -> bool:
+    def holds(self, key: bytes, text: HashedTokens) -> bool:
         with self._index_lock:
-            return bool(self._own(caller).starting_with(text.tokens))
+            return bool(self._own(caller_hash(key)).starting_with(text.tokens))
 
-    def has_many_like(self, caller: str, text: HashedTokens, shared: int) -> bool:
+    def has_many_like(self, key: bytes, text: HashedTokens, shared: int) -> bool:
         """Return whether MAX_SIMILAR_ENTRIES can provide the first `shared` tokens of a text that continues no entry."""
         with self._index_lock:
-            own = self._own(caller)
+            own = self._own(caller_hash(key))
             newest = islice(reversed(own.starting_with(text.tokens[:shared])), MAX_SIMILAR_ENTRIES)
             usable = sum(entry.saved.min_length <= shared for entry in newest)
             return usable == MAX_SIMILAR_ENTRIES and not own.continued_by(text.tokens)
 
-    def used_within(self, seconds: float) -> list[HashedTokens]:
-        """Return the text of each of the span's entries that was used lately."""
-        return [entry.text for entry in self._entries if entry.span == self._span and time.time() - entry.used_at < seconds]
+    def used_within(self, seconds: float) -> list[Header]:
+        """Return the span's entries that were used lately."""
+        return [entry for entry in self._entries if entry.span == self._span and time.time() - entry.used_at < seconds]
 
     def files_of(self, entry: Entry, length: int) -> tuple[SavedPrefix, list[BlockFile]]:
         """Return the part of an entry that holds its first `length` tokens, with its files, and mark the entry as used."""
@@ -145,22 +166,23 @@ class PrefixStore:
         saved = entry.saved.covering(length)
         files = dict(zip(entry.saved.blocks, entry.files, strict=True))
         needed = (files[block] for block in saved.blocks)
-        return saved, [BlockFile(str(self._path(file.name, BLOCK)), file.nbytes, file.sha256) for file in needed]
+        return saved, [BlockFile(str(self._path(file.name, BLOCK)), file.nbytes, file.seal) for file in needed]
 
     def begin(
-        self, caller: str, text: HashedTokens, saved: SavedPrefix, prompt_tokens: int = 0, reuse: Reuse = Reuse.NONE
+        self, key: bytes, text: HashedTokens, saved: SavedPrefix, prompt_tokens: int = 0, reuse: Reuse = Reuse.NONE
     ) -> PendingWrite | None:
         """Free disk space for a prefix, or for as much of it as fits. Return None if nothing is to be written.
 
         Nothing is written in place of the caller's prefixes that are likelier to be reused. Otherwise `commit` or `abort` must
         follow. Raises a DsdError, such as StorageFull if the disk is too full.
         """
+        self.unlock(key)  # The new entry may share their blocks, and needs the seals.
         with self._lock:
             if (fitting := self._within_budget(saved)) is None:
                 return None
             text = text.head(fitting.length)
             with self._index_lock:
-                longer = reversed(self._own(caller).starting_with(text.tokens))
+                longer = reversed(self._own(caller_hash(key)).starting_with(text.tokens))
                 older = next((each for each in longer if _serves_as(each.saved, fitting)), None)
             if older is not None:
                 if reuse > older.reuse and len(text) >= older.stem:
@@ -168,10 +190,10 @@ class PrefixStore:
                     self._write_entry(older)
                 self._touch(older)
                 return None
-            names = list(block_names(self._span, caller, text.tokens, fitting.blocks))
+            names = list(block_names(self._span, key, text.tokens, fitting.blocks))
             new = {name: index for index, name in enumerate(names) if name not in self._blocks}
-            unwritten = (StoredBlock(name, block.nbytes, "") for name, block in zip(names, fitting.blocks, strict=True))
-            entry = Entry(self._span, caller, text, fitting, tuple(self._blocks.get(file.name, file) for file in unwritten))
+            unwritten = (StoredBlock(name, block.nbytes) for name, block in zip(names, fitting.blocks, strict=True))
+            entry = Entry.of(self._span, key, text, fitting, tuple(self._blocks.get(file.name, file) for file in unwritten))
             entry.prompt_tokens, entry.used_at = prompt_tokens, time.time()
             entry.reuse = max([reuse, *(older.reuse for older in self._superseded_by(entry))])
             self._users.update(set(names))
@@ -190,7 +212,7 @@ class PrefixStore:
 
         Those are deleted only once it is durable, so a power cut leaves one or the other.
         """
-        written = {(name := Path(file.path).stem): StoredBlock(name, file.nbytes, file.sha256) for file in new}
+        written = {(name := Path(file.path).stem): StoredBlock(name, file.nbytes, file.seal) for file in new}
         files = tuple(written.get(file.name, file) for file in pending.entry.files)
         saved = pending.entry.saved
         blocks = tuple(replace(block, nbytes=file.nbytes) for block, file in zip(saved.blocks, files, strict=True))
@@ -236,10 +258,9 @@ class PrefixStore:
         found = []
         for path in self._directory.glob(f"*{ENTRY}"):
             with suppress(OSError):
-                status = path.stat()
-                entry = decode(path.read_bytes()) if path.is_file() and status.st_size <= MAX_ENTRY_BYTES else None
+                entry = decode_header(_read_entry(path))
                 if entry is not None and entry.name == path.stem and all(map(self._is_present, entry.files)):
-                    entry.used_at = status.st_mtime
+                    entry.used_at = path.stat().st_mtime
                     found.append(entry)
         for entry in sorted(found, key=lambda entry: entry.used_at):
             self._users.update({file.name for file in entry.files})
@@ -297,27 +318,35 @@ class PrefixStore:
         with self._index_lock:
             return next((next(reversed(entries)) for _, entries in self._own(new.caller).matches(new.text.tokens)), None)
 
-    def _add(self, entry: Entry) -> None:
+    def _add(self, entry: Header) -> None:
         new = {file.name: file for file in entry.files if file.name not in self._blocks}
         self._blocks.update(new)
         self._held[entry.owner] += _entry_bytes(entry) + sum(_on_disk(file.nbytes) for file in new.values())
         with self._index_lock:
-            self._trees.setdefault(entry.owner, HashedPrefixTree()).add_text(entry, entry.text, entry.stem)
+            if isinstance(entry, Entry):
+                self._trees.setdefault(entry.owner, HashedPrefixTree()).add_text(entry, entry.text, entry.stem)
+            else:
+                self._locked.setdefault(entry.owner, {})[entry] = None
             self._order.add(entry.owner, entry, entry.usage)
 
-    def _forget(self, entry: Entry) -> None:
+    def _forget(self, entry: Header) -> None:
         self._held[owner := entry.owner] -= _entry_bytes(entry)
         with self._index_lock:
             self._order.remove(entry)
-            self._trees[owner].remove(entry)
-            if not self._trees[owner]:
-                del self._trees[owner]
+            if isinstance(entry, Entry):
+                self._trees[owner].remove(entry)
+                if not self._trees[owner]:
+                    del self._trees[owner]
+            else:
+                del self._locked[owner][entry]
+                if not self._locked[owner]:
+                    del self._locked[owner]
 
-    def _remove(self, entry: Entry, reason: str) -> None:
+    def _remove(self, entry: Header, reason: str) -> None:
         self._forget(entry)
         _delete([self._path(entry.name, ENTRY), *self._release_blocks(entry)], reason)
 
-    def _release_blocks(self, entry: Entry) -> list[Path]:
+    def _release_blocks(self, entry: Header) -> list[Path]:
         """Return the files of an entry's blocks that no other entry uses."""
         unused, owner = [], entry.owner
         for name in {file.name for file in entry.files}:
@@ -358,6 +387,19 @@ def delete_all(data_dir: Path) -> None:
         _delete(list((data_dir / DIRECTORY).iterdir()), "the prefix cache on disk is off")
 
 
+def _read_entry(path: Path) -> bytes:
+    """Return the content of an entry's file, or nothing if it is unreadable or cannot be one."""
+    with suppress(OSError):
+        if path.is_file() and path.stat().st_size <= MAX_ENTRY_BYTES:
+            return path.read_bytes()
+    return b""
+
+
+def _summary(entry: Header) -> tuple[object, ...]:
+    """Return what the index and the budget have taken from an entry's header."""
+    return entry.owner, entry.name, entry.length, [(file.name, file.nbytes) for file in entry.files]
+
+
 def _sync_directory(directory: Path) -> None:
     """Make the renames in a directory outlast a power cut. Windows has no such call, and some file systems refuse it."""
     if sys.platform == "win32":
@@ -374,7 +416,7 @@ def _sync_directory(directory: Path) -> None:
             os.close(descriptor)
 
 
-def _is_likelier_reused(stored: Entry, new: Entry) -> bool:
+def _is_likelier_reused(stored: Header, new: Entry) -> bool:
     return stored.reuse > new.reuse and stored.usage.protected_until > new.usage.protected_until
 
 
@@ -387,8 +429,8 @@ def _on_disk(nbytes: int) -> int:
     return -(-nbytes // FILE_SYSTEM_BLOCK) * FILE_SYSTEM_BLOCK
 
 
-def _entry_bytes(entry: Entry) -> int:
-    return _on_disk(4 * len(entry.text) + ENTRY_BYTES_PER_BLOCK * (2 + len(entry.files)))
+def _entry_bytes(entry: Header) -> int:
+    return _on_disk(4 * entry.length + ENTRY_BYTES_PER_BLOCK * (2 + len(entry.files)))
 
 
 def _delete(paths: Collection[Path], reason: str) -> None:

@@ -114,7 +114,7 @@ async def test_a_prefix_with_images_continues_from_the_disk(models, family, tmp_
         beginning = prefix_to_wire(prompt.tokens[:length], is_expected=True)
         async with (
             machines.running(),
-            opened(machines.swarm.nodes, prompt, keep=True, keep_on_disk=True, beginning=beginning) as session,
+            opened(machines.swarm.nodes, prompt, keep=True, disk_key=bytes(32), beginning=beginning) as session,
         ):
             assert error_of(await prefill(session, prompt, length), model.expected["main"][-1]) < ROUNDING
 

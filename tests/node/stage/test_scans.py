@@ -162,14 +162,14 @@ async def test_a_conversation_outlasts_5000_rows_at_the_real_limits_of_all_three
         reuse = memory.note_prompt(caller, hashed.tokens, at)
         memory.insert(prefix_cache.CachedPrefix(caller, hashed, Memory(), at, reuse=reuse))
         blocks = tuple(Block("kv", start, stop, 1) for start, stop in block_ranges(len(tokens)))
-        pending = disk.begin("caller", hashed, SavedPrefix(len(tokens), blocks), len(tokens), reuse)
+        pending = disk.begin(b"caller", hashed, SavedPrefix(len(tokens), blocks), len(tokens), reuse)
         disk.commit(pending, [BlockFile(path, 1, "") for path in pending.paths.values()])
         index.answered([*tokens, 0], (), len(tokens), at)
         index.remember(("stage",), tokens)
 
     def found(tokens):
         hashes = PrefixHashes.of(tokens)
-        return memory.match(caller, hashes)[1], disk.match("caller", hashes)[1], index.known([*tokens, 0])[("stage",)]
+        return memory.match(caller, hashes)[1], disk.match(b"caller", hashes)[1], index.known([*tokens, 0])[("stage",)]
 
     conversation, rows = list(range(1, 151)), [[*range(128), *[1000 + row] * 30] for row in range(ROWS)]
     request(conversation[:100], 0.0)

@@ -278,7 +278,7 @@ class ReadBlocks(Request):
     KIND = "read blocks"
     number: int
     files: Sequence[tuple[str, int, str]]
-    """The path, size and SHA-256 of each."""
+    """The path, size and seal of each."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -69,8 +69,7 @@ def archived_tree(
         "image_width": image_width,
     }
     shortest = min(state.length for state in (anchor, *checkpoints))
-    version = _format_version(list(checkpoints.values()))
-    saved = SavedPrefix(len(line), tuple(blocks), shortest, is_divisible=False, fields=fields, version=version)
+    saved = SavedPrefix(len(line), tuple(blocks), shortest, is_divisible=False, fields=fields)
     return Archived(saved, assemblers, parts)
 
 
@@ -95,13 +94,6 @@ def restored_tree(saved: SavedPrefix, parent_blocks: Sequence[Bytes], input_widt
             rows = data.view(np.float32).reshape(-1, 1 + fields["image_width"])
             tree.image_inputs.embeddings.update((block.start + int(row[0]), row[1:]) for row in rows)
     return tree
-
-
-def _format_version(kinds: Sequence[Checkpoint]) -> int:
-    """Return the oldest version of the format whose readers can restore these checkpoints."""
-    if Checkpoint.BOUNDARY in kinds or Checkpoint.SPACED in kinds or kinds.count(Checkpoint.FORK) > 1:
-        return 3
-    return 2 if Checkpoint.EARLIER in kinds else 1
 
 
 def _with_offsets(rows: Sequence[tuple[int, Embedding]]) -> NDArray[np.float32]:

@@ -1,6 +1,6 @@
 """The prefixes that the worker holds in host memory as blocks, and their way to and from files (`../ipc/requests.py`)."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import astuple
 from functools import partial
 from itertools import groupby
@@ -35,9 +35,9 @@ class SavedPrefixes:
     def __init__(self, cache: Callable[[], tuple[KvCache, int]], window: Callable[[], int]) -> None:
         self._cache = cache
         self._window = window
-        self._blocks: dict[int, list[State]] = {}
+        self._blocks: dict[int, Sequence[State]] = {}
         self._writing: dict[int, Background[list[BlockFile]]] = {}
-        self._reading: dict[int, Background[list[State]]] = {}
+        self._reading: dict[int, Background[Sequence[State]]] = {}
 
     def answers(self) -> dict[str, RequestHandler]:
         return {
@@ -58,7 +58,7 @@ class SavedPrefixes:
         request, (cache, spare) = SwapOut.of(message), self._cache()
         ranges = block_ranges(request.length, request.block_tokens)[request.start // request.block_tokens :]
         blocks = save_cells(cache, request.sequence, ranges, spare, self._window())
-        return self._store(request.number, self._blocks.get(request.number, []) + blocks)
+        return self._store(request.number, [*self._blocks.get(request.number, ()), *blocks])
 
     def _swap_in(self, message: Message) -> Message:
         request, (cache, spare) = SwapIn.of(message), self._cache()

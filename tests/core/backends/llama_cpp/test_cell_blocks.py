@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from dsd_core.backends.llama_cpp.worker import cell_blocks, serialised_cells
+from dsd_core.model.block_files import read_blocks
 from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.model.prefix_archive import block_ranges
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
@@ -27,7 +28,7 @@ def saved_blocks(chain, folder):
 
     def write(group):
         files = result_of(archive.write(kv_caches[0], LINE, {block: str(folder / str(block.start)) for block in group}))
-        return [np.fromfile(file.path, np.uint8) for file in files]
+        return read_blocks(files)
 
     return write(blocks), [write([block])[0] for block in blocks]
 

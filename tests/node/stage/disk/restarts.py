@@ -8,7 +8,7 @@ from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core.network.transport import Secure
 from dsd_core.tasks import cancel_all
-from dsd_node.stage.disk.entry import decode
+from dsd_node.stage.disk.entry import decode_header
 from dsd_node.stage.disk.store import DIRECTORY
 from tests.conftest import InProcessSwarm, eventually
 
@@ -18,7 +18,7 @@ def longest_entry(folder, node):
     lengths = [0]
     for path in folder.glob(f"node-{node}/{DIRECTORY}/*.prefix"):
         with suppress(FileNotFoundError):
-            lengths.append(len(decode(path.read_bytes()).text))
+            lengths.append(decode_header(path.read_bytes()).length)
     return max(lengths)
 
 

@@ -4,9 +4,11 @@ import errno
 import shutil
 from pathlib import Path
 
+import numpy as np
 import pytest
 
-from dsd_client.session import lane_link, prefix_lookup
+from dsd_client.session import prefix_lookup
+from dsd_client.session.prefix_index import PrefixIndex
 from dsd_core import atomic_file
 from dsd_node.rpc import promised_sessions
 from dsd_node.stage.disk.store import MAX_SIMILAR_ENTRIES
@@ -55,18 +57,32 @@ async def test_a_conversation_that_is_open_at_a_drain_is_saved(machines):
     assert_right(machines, await machines.ask(PROMPT), len(PROMPT) - 1)
 
 
-@pytest.mark.parametrize("client", ["without a prefix cache", "released"])
-async def test_nothing_is_written_without_the_clients_consent(machines, client, monkeypatch):
-    build = lane_link._request
-
-    def as_released(*given):
-        (request := build(*given)).ClearField("keep_on_disk")
-        return request
-
-    if client == "released":
-        monkeypatch.setattr(lane_link, "_request", as_released)
-    await machines.ask(PROMPT, keep=client == "released")
+@pytest.mark.parametrize("option", ["keep"])
+async def test_nothing_is_written_without_the_clients_consent(machines, option):
+    async with machines.running(**{option: False}) as client:
+        await client.generate(PROMPT, max_new_tokens=4)
+        assert_right(machines, await client.generate(PROMPT, max_new_tokens=4), 0 if option == "keep" else len(PROMPT) - 1)
     assert machines.files() == []
+
+
+@pytest.mark.faults("sessions")
+@pytest.mark.parametrize("key", [b"", b"short", bytes(32), bytes(1000)], ids=len)
+async def test_a_missing_or_wrong_key_is_a_miss_and_the_right_one_still_hits(machines, key, monkeypatch):
+    await machines.ask(PROMPT)
+    with monkeypatch.context() as patch:
+        patch.setattr(PrefixIndex, "disk_key", lambda *_: key)
+        assert_right(machines, await machines.ask(PROMPT), 0)
+    assert_right(machines, await machines.ask(PROMPT), len(PROMPT) - 1)
+
+
+@pytest.mark.faults("sessions")
+async def test_no_file_of_a_node_has_the_prompt_or_its_key(machines, tmp_path):
+    await machines.ask(PROMPT)
+    keys = [PrefixIndex.load(tmp_path / "client").disk_key(node.peer) for node in machines.swarm.nodes]
+    private = [np.array(PROMPT[:4], "<u4").tobytes(), *keys, *(key.hex().encode() for key in keys)]
+    contents = [path.read_bytes() for path in tmp_path.glob("node-*/**/*") if path.is_file()]
+    assert len(set(keys)) == len(machines.files("*.prefix")) == 2
+    assert not [part for part in private for content in contents if part in content]
 
 
 def flip_a_bit(path):

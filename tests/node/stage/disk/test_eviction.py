@@ -1,6 +1,5 @@
 """What the prefix cache on disk evicts, and what it stores of a prefix's reuse."""
 
-import hashlib
 import os
 import time
 from pathlib import Path
@@ -13,17 +12,15 @@ from dsd_core.model.block_files import BlockFile
 from dsd_core.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_core.prefix_cache.eviction import LIFETIME_SECONDS, Reuse
 from dsd_node.stage.disk import store as stores
-from dsd_node.stage.disk.entry import DIGEST_BYTES, decode, encode
+from dsd_node.stage.disk.entry import decode, decode_header
 from dsd_node.stage.disk.store import DIRECTORY, MAX_AGE_SECONDS, PrefixStore
-from tests.node.stage.disk.test_store import BLOCK_BYTES, TOKEN_BYTES, found, text
+from tests.node.stage.disk.test_store import BLOCK_BYTES, FROZEN, TOKEN_BYTES, found, text, with_new_checksum
 
 pytestmark = pytest.mark.quick
 
-OF_0_8_0 = Path(__file__).with_name("format_2.prefix")
-WITH_REUSE = Path(__file__).with_name("format_1_with_reuse.prefix")
 
 
-def save(store, tokens, reuse=Reuse.NONE, caller="a"):
+def save(store, tokens, reuse=Reuse.NONE, caller=b"a"):
     """Save a prefix of zeros, and return whether the store has taken it."""
     blocks = tuple(Block("kv", start, stop, TOKEN_BYTES * (stop - start)) for start, stop in block_ranges(len(tokens)))
     pending = store.begin(caller, HashedTokens(np.array(tokens)), SavedPrefix(len(tokens), blocks), len(tokens), reuse)
@@ -38,7 +35,7 @@ def age(data_dir, seconds):
         os.utime(path, (0, time.time() - seconds))
 
 
-@pytest.mark.parametrize("batch", ["a", "b"], ids=["its own caller", "another caller"])
+@pytest.mark.parametrize("batch", [b"a", b"b"], ids=["its own caller", "another caller"])
 def test_at_the_limit_on_entries_short_rows_leave_long_prefixes(tmp_path, monkeypatch, batch):
     monkeypatch.setattr(stores, "MAX_ENTRIES", 5)
     store = PrefixStore(tmp_path, 1 << 30, "span")
@@ -74,7 +71,8 @@ def test_reuse_is_stored_if_the_text_is_already_there_and_passes_to_the_next_tur
     for length, reuse in (200, Reuse.NONE), (200, Reuse.CONTINUED), (300, Reuse.NONE):
         save(store, text(length), reuse)
         store = PrefixStore(tmp_path, 1 << 30, "span")
-    entry, length = store.match("a", PrefixHashes.of(text(300)))
+    store.unlock(b"a")
+    entry, length = store.match(b"a", PrefixHashes.of(text(300)))
     assert (length, entry.reuse) == (300, Reuse.CONTINUED)
 
 
@@ -85,26 +83,12 @@ def test_reuse_does_not_delay_the_expiry(tmp_path):
     assert not any((tmp_path / DIRECTORY).iterdir())
 
 
-def test_a_hybrids_entry_of_0_8_0_is_found_and_still_expires(tmp_path):
-    frozen = decode(content := OF_0_8_0.read_bytes())
-    (directory := tmp_path / DIRECTORY).mkdir()
-    (directory / f"{frozen.name}.prefix").write_bytes(content)
-    for file in frozen.files:
-        (directory / f"{file.name}.block").write_bytes(bytes(file.nbytes))
-    entry, length = PrefixStore(tmp_path, 1 << 30, frozen.span).match(frozen.caller, PrefixHashes.of(frozen.text.tokens))
-    assert (length, entry.reuse, entry.saved.version) == (len(frozen.text), Reuse.NONE, 2)
-    age(tmp_path, MAX_AGE_SECONDS + 1)
-    PrefixStore(tmp_path, 1 << 30, frozen.span)
-    assert not any(directory.iterdir())
-
-
 def test_a_frozen_entry_keeps_its_reuse():
-    entry = decode(content := WITH_REUSE.read_bytes())
-    assert (entry.reuse, entry.prompt_tokens, encode(entry)) == (Reuse.CONTINUED, 120, content)
+    entry = decode(next(FROZEN.glob("*.prefix")).read_bytes(), b"a")
+    assert (entry.reuse, entry.prompt_tokens) == (Reuse.CONTINUED, 120)
 
 
 @pytest.mark.parametrize("value", [b"3", b"-1", b'"2"', b"null", b"[]", b"1e999"])
 def test_an_entry_with_an_impossible_reuse_is_damaged(value):
-    magic, _, rest = WITH_REUSE.read_bytes().partition(b"\n")
-    body = rest[DIGEST_BYTES:].replace(b'"reuse": 2', b'"reuse": ' + value)
-    assert decode(magic + b"\n" + hashlib.sha256(body).digest() + body) is None
+    content = next(FROZEN.glob("*.prefix")).read_bytes()
+    assert decode_header(with_new_checksum(content.replace(b'"reuse": 2', b'"reuse": ' + value))) is None

@@ -1,6 +1,5 @@
 """No prefix cache answers from replaced weights, even if the edit escapes the fingerprint."""
 
-import hashlib
 import shutil
 from dataclasses import replace
 
@@ -8,16 +7,13 @@ import pytest
 
 from dsd_client.client import Client
 from dsd_client.session import prefix_lookup
-from dsd_client.session.prefix_index import PrefixIndex
 from dsd_core.backends.find import find_model
 from dsd_core.backends.pytorch.model import resolve
 from dsd_core.gguf.hub import HubFiles
 from dsd_core.hub.safetensors_header import read_header
-from dsd_core.model.prefix_archive import open_archive
 from dsd_core.network.transport import Secure
-from dsd_node.stage.disk.entry import decode
 from tests.core.gguf.hub import CHECKPOINT, serving
-from tests.node.stage.disk.restarts import Machines, real_nodes
+from tests.node.stage.disk.restarts import real_nodes
 
 PROMPT = [1 + 7 * index % 300 for index in range(300)]
 WEIGHTS = "model.safetensors"
@@ -108,15 +104,3 @@ def test_the_id_of_hub_weights_follows_the_commit_and_a_file_replaced_in_the_dow
     assert len({model.weights_id for model in models}) == 3
 
 
-async def test_a_hub_models_entries_have_the_keys_of_release_0_4_0(hub, target, tmp_path, monkeypatch):
-    monkeypatch.setattr(type(target), "source", property(lambda _: resolve(CHECKPOINT)))
-    machines, source = Machines(target, [range(2), range(2, 4)], tmp_path), resolve(CHECKPOINT)
-    async with machines.running() as client:
-        await ask(client)
-        last = machines.swarm.nodes[-1]
-        layout = open_archive(last.engine.span).layout
-    [entry] = [decode(path.read_bytes()) for path in machines.files("*.prefix", node=1)]
-    span = f"{source.shape.manifest_hash} {source.shape.fingerprint} {source.revision} range(2, 4) {layout}"
-    assert entry.span == hashlib.sha256(span.encode()).hexdigest()
-    owner, tag = Secure.from_data_dir(tmp_path / "client").peer_id, PrefixIndex.load(tmp_path / "client").tag(last.peer)
-    assert entry.caller in {hashlib.sha256(f"{owner} ".encode() + bytes([form]) + tag).hexdigest() for form in range(4)}

@@ -1,5 +1,6 @@
 """The directory of the prefix cache on disk: its format, budget and lifetime."""
 
+import hashlib
 import os
 import random
 import shutil
@@ -22,17 +23,18 @@ pytestmark = pytest.mark.quick
 
 TOKEN_BYTES = 128
 BLOCK_BYTES = 128 * TOKEN_BYTES
-FROZEN = Path(__file__).with_name("format_1")
+CHECKED_FROM = len(entries.MAGIC) + entries.DIGEST_BYTES
+FROZEN = Path(__file__).with_name("format_4")
 
 
 def text(length, first=1):
     return [first, *range(2, length + 1)]
 
 
-def save(store, tokens, caller="a", *, commits=True):
+def save(store, tokens, key=b"a", *, commits=True):
     """Save a prefix whose every byte is its block's number, and return the number of blocks written."""
     blocks = tuple(Block("kv", start, stop, TOKEN_BYTES * (stop - start)) for start, stop in block_ranges(len(tokens)))
-    pending = store.begin(caller, HashedTokens(np.array(tokens)), SavedPrefix(len(tokens), blocks))
+    pending = store.begin(key, HashedTokens(np.array(tokens)), SavedPrefix(len(tokens), blocks))
     if pending is None:
         return 0
     data = [(path, np.full(block.nbytes, blocks.index(block), np.uint8)) for block, path in pending.paths.items()]
@@ -44,8 +46,18 @@ def save(store, tokens, caller="a", *, commits=True):
     return len(data)
 
 
-def found(store, tokens, caller="a"):
-    return store.match(caller, PrefixHashes.of(tokens))[1]
+def found(store, tokens, key=b"a"):
+    store.unlock(key)
+    return store.match(key, PrefixHashes.of(tokens))[1]
+
+
+def files_of(store, tokens):
+    assert found(store, tokens) == len(tokens)
+    return store.files_of(*store.match(b"a", PrefixHashes.of(tokens)))[1]
+
+
+def with_new_checksum(content):
+    return entries.MAGIC + hashlib.sha256(content[CHECKED_FROM:]).digest() + content[CHECKED_FROM:]
 
 
 def used_bytes(data_dir):
@@ -62,8 +74,8 @@ def test_entries_are_found_only_by_their_span_and_caller(tmp_path):
     save(PrefixStore(tmp_path, 1 << 30, "span"), text(300))
     assert found(PrefixStore(tmp_path, 1 << 30, "other span"), text(300)) == 0
     store = PrefixStore(tmp_path, 1 << 30, "span")
-    assert (found(store, text(300)), found(store, text(300), "b")) == (300, 0)
-    assert save(store, text(300), "b") == 3
+    assert (found(store, text(300)), found(store, text(300), b"b")) == (300, 0)
+    assert save(store, text(300), b"b") == 3
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="it has ACLs instead of modes")
@@ -76,11 +88,11 @@ def test_only_the_nodes_user_can_read_the_files(tmp_path):
 def test_the_caller_that_holds_the_most_loses_its_oldest_entry(tmp_path):
     budget = 8 * BLOCK_BYTES
     store = PrefixStore(tmp_path, budget, "span")
-    save(store, text(256), "b")
+    save(store, text(256), b"b")
     for first in (1, 2, 3):
         save(store, text(256, first))
         assert used_bytes(tmp_path) <= store.nbytes <= budget
-    assert [found(store, text(256), "b"), *(found(store, text(256, first)) for first in (1, 2, 3))] == [256, 0, 256, 256]
+    assert [found(store, text(256), b"b"), *(found(store, text(256, first)) for first in (1, 2, 3))] == [256, 0, 256, 256]
     PrefixStore(tmp_path, 3 * BLOCK_BYTES, "span")
     assert 0 < used_bytes(tmp_path) <= 3 * BLOCK_BYTES
 
@@ -95,7 +107,7 @@ def test_the_checkpoint_of_a_sliding_window_counts_towards_the_part_that_fits(tm
     store, tokens = PrefixStore(tmp_path, 6 * BLOCK_BYTES + 8192, "span"), HashedTokens(np.array(text(1024)))
     cells = [Block("kv", start, stop, BLOCK_BYTES) for start, stop in block_ranges(len(tokens))]
     window = Block("window", 128, 256, BLOCK_BYTES)
-    pending = store.begin("a", tokens, SavedPrefix(len(tokens), (*cells, window), min_length=300))
+    pending = store.begin(b"a", tokens, SavedPrefix(len(tokens), (*cells, window), min_length=300))
     assert pending.entry.saved.blocks == (*cells[:5], window)
 
 
@@ -119,7 +131,7 @@ def test_a_failed_entry_leaves_the_one_that_it_would_have_replaced(tmp_path, mon
 
 @pytest.mark.sampled("sessions")
 @pytest.mark.parametrize("next_turn", [text(1400), text(900) + [7] * 500], ids=["continued", "regenerated"])
-@pytest.mark.parametrize("other_caller", ["a", "b"])
+@pytest.mark.parametrize("other_caller", [b"a", b"b"])
 def test_an_interrupted_write_to_a_full_cache_leaves_the_previous_turn(tmp_path, next_turn, other_caller):
     store = PrefixStore(tmp_path, 14 * BLOCK_BYTES, "span")
     save(store, text(1024))
@@ -161,34 +173,57 @@ def test_expiry_spares_the_blocks_that_a_span_is_writing_until_that_span_is_gone
 
 def test_no_change_to_an_entry_goes_unnoticed():
     [content], chance = [path.read_bytes() for path in FROZEN.glob("*.prefix")], random.Random(0)
+    assert entries.decode(content, b"a").text.tokens.tolist() == text(130)
     for _ in range(300):
         at = chance.randrange(len(content))
         flipped = content[:at] + bytes([content[at] ^ 1 << chance.randrange(8)]) + content[at + 1 :]
-        assert [entries.decode(changed) for changed in (flipped, content[:at], content + flipped[:at] + b"0")] == [None] * 3
+        changes = flipped, content[:at], content + flipped[:at] + b"0"
+        assert [entries.decode_header(changed) for changed in changes] == [None] * 3
+        assert at < CHECKED_FROM or entries.decode(with_new_checksum(flipped), b"a") is None
 
 
-def test_an_entry_of_format_2_keeps_its_version_and_its_checkpoints():
-    entry = entries.decode(content := FROZEN.with_name("format_2.prefix").read_bytes())
-    assert (entry.saved.version, entry.saved.fields["checkpoints"]) == (2, [["EARLIER", 256], ["PROMPT", 292]])
-    assert entries.encode(entry) == content
+def test_no_file_shows_a_token_or_a_block_and_no_name_follows_from_the_prompt(tmp_path):
+    for key in (b"a", b"b"):
+        save(PrefixStore(tmp_path, 1 << 30, "span"), text(300), key)
+    contents = [path.read_bytes() for path in (tmp_path / DIRECTORY).iterdir()]
+    assert len(set(contents)) == 2 * 4, "the two callers share no name and no ciphertext"
+    plain = [np.array([7, 8, 9], "<u4").tobytes(), b"7, 8, 9", *(bytes([number]) * 8 for number in range(3))]
+    assert not [part for part in plain for content in contents if part in content]
 
 
-def test_entries_of_format_3_keep_the_checkpoint_of_their_system_prompt():
-    contents = [FROZEN.with_name(f"format_3_{name}.prefix").read_bytes() for name in ("hybrid", "window")]
-    hybrid, window = (entries.decode(content) for content in contents)
-    assert [entries.encode(hybrid), entries.encode(window)] == contents
-    assert (hybrid.saved.version, hybrid.saved.fields["checkpoints"][0]) == (3, ["BOUNDARY", 1515])
-    assert [window.saved.usable_length(length) for length in (1400, 1515, 2000, 3000)] == [0, 1515, 1531, 3000]
+def test_after_a_start_only_the_right_key_unlocks_an_entry_and_a_wrong_one_destroys_nothing(tmp_path):
+    save(first := PrefixStore(tmp_path, 1 << 30, "span"), text(300))
+    store = PrefixStore(tmp_path, 1 << 30, "span")
+    assert store.match(b"a", PrefixHashes.of(text(300))) == (None, 0)
+    assert store.nbytes == first.nbytes
+    assert [found(store, text(300), key) for key in (b"", b"wrong", b"a")] == [0, 0, 300]
+    assert store.nbytes == first.nbytes
+
+
+def test_an_entry_that_does_not_decrypt_is_a_miss_and_is_deleted(tmp_path):
+    save(PrefixStore(tmp_path, 1 << 30, "span"), text(300))
+    [path] = (tmp_path / DIRECTORY).glob("*.prefix")
+    path.write_bytes(with_new_checksum(path.read_bytes() + b"x"))
+    store = PrefixStore(tmp_path, 1 << 30, "span")
+    assert store.has_locked(b"a")
+    assert (found(store, text(300)), store.nbytes, used_bytes(tmp_path)) == (0, 0, 0)
+
+
+def test_a_prefix_that_extends_a_locked_one_can_read_the_blocks_that_they_share(tmp_path):
+    save(PrefixStore(tmp_path, 1 << 30, "span"), text(256))
+    assert save(PrefixStore(tmp_path, 1 << 30, "span"), text(300)) == 1
+    assert [set(block) for block in read_blocks(files_of(PrefixStore(tmp_path, 1 << 30, "span"), text(300)))] == [{0}, {1}, {2}]
 
 
 @pytest.mark.parametrize("free_bytes", [None, 0], ids=["read", "mapped"])
-def test_a_cache_of_format_1_is_read_and_verified(tmp_path, free_bytes, monkeypatch):
+def test_a_cache_of_format_4_is_read_and_verified(tmp_path, free_bytes, monkeypatch):
     monkeypatch.setattr("dsd_core.model.block_files.available_bytes", lambda: free_bytes)
+    monkeypatch.setattr("dsd_core.model.block_files.CHUNK_BYTES", 50)
     shutil.copytree(FROZEN, tmp_path / DIRECTORY, copy_function=shutil.copyfile)
     store = PrefixStore(tmp_path, 1 << 30, "span")
-    entry, length = store.match("a", PrefixHashes.of(text(130)))
-    _, files = store.files_of(entry, length)
-    assert (length, [block.tolist() for block in read_blocks(files)]) == (130, [[0] * 128, [1] * 2])
+    files = files_of(store, text(130))
+    assert [block.tolist() for block in read_blocks(files)] == [[0] * 128, [1] * 2]
+    assert [block.tolist() for block in read_blocks(files)[1:]] == [[1] * 2]
     assert save(store, text(140)) == 1
     Path(files[0].path).write_bytes(bytes([1] * 128))
     with pytest.raises(InvalidWeights, match="damaged"):

@@ -56,6 +56,7 @@ TOUCHED = {
     "dsd_client/drafters/": "sessions gguf",
     "dsd_client/embeddings/": "sessions differential",
     "dsd_client/gateway/": "sessions openapi clients agents differential",
+    "dsd_client/gateway/chats/": "sessions web",
     "dsd_client/gateway/models/": "sessions weights week",
     "dsd_client/gateway/static/": "web",
     "dsd_client/gateway/web/": "sessions web",

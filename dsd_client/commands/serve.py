@@ -78,6 +78,7 @@ async def serve(
         admission=admission,
         controls=controls,
         owner_key=controls.owner_key if controls else partial(owner_key, options.client["data_dir"]),
+        data_dir=options.client["data_dir"],
         embedding_models=embedding_models,
         reasoning=lambda: (controls.reasoning() if controls else None) or options.reasoning,
     )

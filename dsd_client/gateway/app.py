@@ -12,6 +12,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
 from dsd_client.gateway.anthropic.routes import anthropic_routes
+from dsd_client.gateway.chats.routes import chat_routes
 from dsd_client.gateway.embeddings.admission import EmbeddingAdmission
 from dsd_client.gateway.embeddings.routes import embedding_routes
 from dsd_client.gateway.gateway import Gateway
@@ -58,10 +59,11 @@ def create_app(gateway: Gateway, paired_key: str | None = None) -> FastAPI:
     app.include_router(page.routes())
     keys, large_bodies = Keys([paired_key]) if paired_key else gateway.config.keys, Depends(LargeBodies(gateway))
     authentication = _key_required(keys) if keys else _account_identified(gateway.config.owner_key)
-    backlog = Depends(RequestBacklog(gateway.admission, gateway.remembered))
+    backlog = RequestBacklog(gateway.admission, gateway.remembered)
     apis = (openai_routes, responses_routes, anthropic_routes, ollama_routes, llama_cpp_routes, tokenization_routes)
     for routes in (*apis, embedding_routes, document_routes, partial(_monitoring_routes, is_owner=not paired_key)):
-        app.include_router(routes(gateway), dependencies=[*authentication, backlog, large_bodies])
+        app.include_router(routes(gateway), dependencies=[*authentication, Depends(backlog), large_bodies])
+    app.include_router(chat_routes(gateway, backlog), dependencies=authentication)
     app.add_middleware(EmbeddingAdmission, budget=gateway.embedding_memory, keys=keys)
     if not paired_key:
         app.include_router(control_routes(gateway))

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from dsd_client.conversation_options import ConversationOptions
@@ -35,6 +36,8 @@ class GatewayConfig:
     """The owner's controls of this machine, which `dsd up` supplies. With None, their routes do not exist."""
     owner_key: OwnerKey = field(default_factory=lambda: lambda: None)
     """Returns the key of this machine's owner, for `bears_owner_key`. By default no request is the owner's."""
+    data_dir: Path | None = None
+    """The client's data directory, which has the chats of the web page. With None, they last as long as the gateway."""
     embedding_models: Sequence[str] = ()
     """Embedding and reranking models that requests may name, besides the defaults and those on this machine's disks."""
     reasoning: Callable[[], str | None] = field(default_factory=lambda: lambda: None)

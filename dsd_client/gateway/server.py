@@ -50,6 +50,7 @@ async def serve(gateway: Gateway, listener: socket.socket, *others: socket.socke
     deadline = 0.0
 
     async def run() -> None:
+        await gateway.chats.open()
         await server.serve([listener, *others])
         admission = gateway.admission  # It also counts the requests of paired devices, which have their own server.
         while (admission.running or admission.waiting) and loop.time() < deadline:  # noqa: ASYNC110
@@ -67,4 +68,5 @@ async def serve(gateway: Gateway, listener: socket.socket, *others: socket.socke
             except asyncio.CancelledError:
                 gateway.stop()
         stopping.cancel()
+        await run_shielded(gateway.chats.close())
         await run_shielded(gateway.embedder.close())

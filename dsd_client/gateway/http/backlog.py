@@ -1,8 +1,8 @@
 """Bounds the memory of the generation requests that wait or run, by the size of their bodies and documents."""
 
 import re
-from collections.abc import AsyncIterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager, suppress
 
 from fastapi import Request
 
@@ -35,7 +35,12 @@ class RequestBacklog:
         if request.method != "POST" or not GENERATION_PATH.match(request.scope["path"]):
             yield
             return
-        size = len(await request.body()) + await self._continued_bytes(request)
+        with self.holding(len(await request.body()) + await self._continued_bytes(request)):
+            yield
+
+    @contextmanager
+    def holding(self, size: int) -> Iterator[None]:
+        """Count a request of `size` bytes during the block, and whatever it adds by `add_request_bytes`."""
         self._require_room(size, self._requests)
         self._requests, self._bytes = self._requests + 1, self._bytes + size
 

@@ -38,12 +38,16 @@ RETRY_SECONDS = 10
 MEDIA = "dsd.media"
 """The key of a large chat request's MediaExtractor in its ASGI scope."""
 CHAT_PATH = re.compile(r"/(v1/(chat/completions|responses|messages|dsd/documents)|api/(chat|generate)|tokenize)(/|$)")
+UPLOAD_PATHS = ("/v1/dsd/chats/messages", "/v1/dsd/chats/import")
+MAX_UPLOAD_BYTES = 256 << 20
+"""Maximum size of the web page's message, or imported conversation, with its attachments in base64."""
 MAX_DRAIN_BYTES, MAX_DRAIN_SECONDS = 2 * MAX_CHAT_BODY_BYTES, 10.0
 """Limits on draining a rejected request's body, in bytes and seconds.
 
 Many clients read the response only after they have sent the whole body.
 """
 TOO_LONG = f"the request is longer than {MAX_BODY_BYTES} bytes, or {MAX_CHAT_BODY_BYTES} with the media of a chat; send less"
+UPLOAD_TOO_LONG = f"it has more than {MAX_UPLOAD_BYTES * 3 // 4 >> 20} MiB with its attachments"
 SECURITY_HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
@@ -84,7 +88,7 @@ class Edge:
         if is_ollama_request(scope) and not self._is_foreign(headers):
             MutableHeaders(scope=scope)["content-type"] = "application/json"
         is_chat = CHAT_PATH.match(scope["path"])
-        max_bytes = MAX_CHAT_BODY_BYTES if is_chat else MAX_HELD_BYTES if scope["path"] in EMBEDDING_PATHS else MAX_BODY_BYTES
+        max_bytes = MAX_CHAT_BODY_BYTES if is_chat else _max_bytes(scope["path"])
         body = _Body(receive, max_bytes, is_coming=headers.get("expect", "").lower() != "100-continue")
         sender = _Sender(scope, send, self._metrics, body)
         if (refusal := self._caller_refusal(scope, headers) or self._refusal(headers, max_bytes)) is not None:
@@ -138,8 +142,15 @@ class Edge:
 
     def _refusal(self, headers: Headers, max_bytes: int) -> Failure | None:
         if not headers.get("content-length", "0").isdecimal() or _length(headers) > max_bytes:
-            return failure(413, TOO_LONG)
+            return failure(413, UPLOAD_TOO_LONG if max_bytes == MAX_UPLOAD_BYTES else TOO_LONG)
         return None
+
+
+def _max_bytes(path: str) -> int:
+    """Return the limit on the body of a route that takes no chat."""
+    if path in UPLOAD_PATHS:
+        return MAX_UPLOAD_BYTES
+    return MAX_HELD_BYTES if path in EMBEDDING_PATHS else MAX_BODY_BYTES
 
 
 def _length(headers: Headers) -> int:

@@ -73,21 +73,33 @@ async def generate(
     A request that fails because the swarm has switched models before it was accepted starts again.
     """
     sender = sender_of(request)
-    gateway.admission.require_room(1, sender)  # Refused clients retry, and tokenizing for them would slow the others.
-
-    async def translate_for_sender() -> tuple[GenerationRequest, ResponseWriter]:
-        prepared, writer = await translate()
-        return replace(prepared, sender=sender), writer
-
     if not is_stream:
-        return JSONResponse(await while_connected(request.receive, _whole(gateway, translate_for_sender)))
-    events = _stream(gateway, translate_for_sender, form)
+        return JSONResponse(await while_connected(request.receive, _whole(gateway, _admitted(gateway, sender, translate))))
+    events = stream_events(gateway, sender, translate, form)
     try:  # The first event is awaited here, so that an early error gets its own HTTP status.
         first = await while_connected(request.receive, anext(events))
     except BaseException:
         await events.aclose()
         raise
     return EventStream(first, events, form.media_type)
+
+
+def stream_events(
+    gateway: Gateway, sender: Hashable, translate: Translate, form: StreamForm = OPENAI_STREAM
+) -> AsyncGenerator[bytes, None]:
+    """Return the events of a streamed request, for which no connection need be open. An error before the first is raised."""
+    return _stream(gateway, _admitted(gateway, sender, translate), form)
+
+
+def _admitted(gateway: Gateway, sender: Hashable, translate: Translate) -> Translate:
+    """Return `translate` for a request of `sender`. Raises OutOfCapacity if the gateway's queue is full."""
+    gateway.admission.require_room(1, sender)  # Refused clients retry, and tokenizing for them would slow the others.
+
+    async def translate_for_sender() -> tuple[GenerationRequest, ResponseWriter]:
+        prepared, writer = await translate()
+        return replace(prepared, sender=sender), writer
+
+    return translate_for_sender
 
 
 async def _whole(gateway: Gateway, translate: Translate) -> Any:

@@ -1,0 +1,147 @@
+"""The bodies of the page's requests for chats, and the reading of those that hold attachments."""
+
+import asyncio
+import base64
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Annotated, Any, Literal, Self, TypeVar
+
+from fastapi import Request
+from fastapi.exceptions import RequestValidationError
+from pydantic import BeforeValidator, Field, StrictBool, ValidationError, model_validator
+
+from dsd_client.chat.messages import Body, InvalidRequest, Text
+from dsd_client.chat_store.records import Attachment, new_id
+from dsd_client.gateway.chats.person_chats import UserMessage
+from dsd_client.gateway.http.edge import MAX_BODY_BYTES, MAX_UPLOAD_BYTES, RETRY_SECONDS
+from dsd_client.gateway.openai.fields import Effort, ReasoningBudget, TokenLimit
+from dsd_client.surrogates import replace_surrogates
+from dsd_core.errors import OutOfCapacity
+
+MAX_HELD_BYTES = 2 * MAX_UPLOAD_BYTES
+"""The most bytes of all uploads that are being read or stored."""
+MAX_TITLE_CHARACTERS = 200
+MAX_QUERY_CHARACTERS = 1000
+
+Parsed = TypeVar("Parsed", bound=Body)
+
+
+def _decode(value: Any) -> Any:
+    return base64.b64decode(value, validate=True) if isinstance(value, str) else value
+
+
+WHOLE_CHARACTERS = BeforeValidator(replace_surrogates)
+"""It precedes a check of the length, which refuses half an emoji."""
+LongText = Annotated[Text, Field(max_length=MAX_BODY_BYTES), WHOLE_CHARACTERS]
+Content = Annotated[bytes, BeforeValidator(_decode)]
+"""A file's bytes, which JSON has in base64."""
+MediaType = Annotated[Text, Field(pattern=r"^[a-z]+/[a-z0-9.+-]{1,64}$")]
+
+
+class Options(Body):
+    """The fields of a chat completion that the page can set."""
+
+    model: Text | None = None
+    temperature: float | None = Field(None, ge=0, le=2)
+    max_tokens: TokenLimit | None = None
+    seed: int | None = Field(None, ge=0, le=2**64 - 1)
+    reasoning_effort: Effort | None = None
+    enable_thinking: StrictBool | None = None
+    reasoning_budget_tokens: ReasoningBudget | None = None
+
+
+class NewAttachment(Body):
+    """An image, or the text of a document as /v1/dsd/documents has returned it."""
+
+    kind: Literal["image", "document"]
+    content: Content
+    media_type: MediaType = "text/plain"
+    name: Text = ""
+    pages: int | None = None
+    warnings: list[Text] = Field(default_factory=list)
+
+
+class NewMessage(Body):
+    """A message for the chat `chat`, or without one for a new chat with the prompt `system`."""
+
+    chat: Text | None = None
+    system: LongText = ""
+    prompt: LongText
+    attachments: list[NewAttachment] = Field(default_factory=list)
+    options: Options
+
+    @model_validator(mode="after")
+    def _require_content(self) -> Self:
+        if not (self.prompt or self.attachments):
+            raise ValueError("the message is empty")
+        return self
+
+    def as_message(self) -> UserMessage:
+        given = {new_id(): each for each in self.attachments}
+        attachments = [
+            Attachment(key, each.kind, each.name, each.media_type, each.pages, tuple(each.warnings))
+            for key, each in given.items()
+        ]
+        return UserMessage(self.prompt, attachments, {key: each.content for key, each in given.items()})
+
+
+class OfTurn(Body):
+    turn: Text
+
+
+class Resume(OfTurn):
+    options: Options
+
+
+class Regenerate(Resume):
+    first_turn: int | None = Field(None, ge=0)
+
+
+class Edit(Resume):
+    prompt: LongText
+
+
+class Count(Body):
+    first_turn: int = Field(ge=0)
+    options: Options
+
+
+class Update(Body):
+    title: Annotated[Text, Field(min_length=1, max_length=MAX_TITLE_CHARACTERS), WHOLE_CHARACTERS] | None = None
+    system: LongText | None = None
+
+
+class Search(Body):
+    query: Annotated[Text, Field(min_length=1, max_length=MAX_QUERY_CHARACTERS), WHOLE_CHARACTERS]
+
+
+class Uploads:
+    """Reads large bodies. FastAPI would do so before it checks the API key, and would parse them on the event loop."""
+
+    def __init__(self) -> None:
+        self._held_bytes = 0
+
+    @asynccontextmanager
+    async def read(self, request: Request, model: type[Parsed]) -> AsyncIterator[Parsed]:
+        """Yield the validated body, which counts towards MAX_HELD_BYTES during the block. Raises OutOfCapacity."""
+        content = bytearray()
+        try:
+            async for chunk in request.stream():
+                content += chunk
+                self._held_bytes += len(chunk)
+                if self._held_bytes > MAX_HELD_BYTES:
+                    raise OutOfCapacity("the gateway holds too many uploads", "try again later", retry_after=RETRY_SECONDS)
+            yield await asyncio.to_thread(_parse, content, model)
+        finally:
+            self._held_bytes -= len(content)
+
+
+def _parse(content: bytearray, model: type[Parsed]) -> Parsed:
+    try:
+        return model.model_validate(json.loads(content))
+    except ValidationError as error:
+        errors = error.errors(include_url=False, include_input=False)
+        raise RequestValidationError([{**each, "loc": ("body", *each["loc"])} for each in errors]) from None
+    except (ValueError, RecursionError):
+        raise InvalidRequest("the body is not JSON in UTF-8", None, "reload the page") from None

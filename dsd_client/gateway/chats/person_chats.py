@@ -1,0 +1,264 @@
+"""What a person can do with their chats. All their tabs share one `PersonChats`, which orders their changes."""
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+from weakref import WeakValueDictionary
+
+from dsd_client.chat_store.records import Answer, Attachment, Chat, ChatHeader, Turn, new_id, title_of
+from dsd_client.chat_store.store import ChatStore, now_milliseconds
+from dsd_client.chat_store.talks import migrate_talks
+from dsd_client.gateway.chats.arriving_answer import with_all_origins
+from dsd_client.gateway.chats.changes import Changes
+from dsd_client.gateway.chats.people import Person
+from dsd_client.gateway.chats.running_answer import RunningAnswer
+from dsd_core.errors import DsdError, Fault, OutOfCapacity
+from dsd_core.tasks import TaskSet
+
+log = logging.getLogger(__name__)
+
+MAX_RUNNING = 4
+"""The most answers of one person at a time. They outlast their tabs, so nothing else would bound them."""
+RETRY_SECONDS = 5.0
+"""The delay that the refusal of a further answer suggests."""
+
+Complete = Callable[[ChatStore, Chat], AsyncGenerator[bytes, None]]
+"""Returns the events of the completion for a chat's last turn, which goes on from that turn's answer if it has any text."""
+
+
+class ChatConflict(DsdError):
+    """A chat's state does not allow what a tab asks for, as after a change in another tab."""
+
+    fault = Fault.USER
+
+
+@dataclass(frozen=True, slots=True)
+class UserMessage:
+    """A message to send. `files` has the content of its attachments, by key."""
+
+    prompt: str
+    attachments: Sequence[Attachment]
+    files: Mapping[str, bytes]
+
+
+class PersonChats:
+    """One person's stored chats and running answers. Methods raise the store's errors, ChatConflict and OutOfCapacity."""
+
+    def __init__(self, store: ChatStore, tasks: TaskSet) -> None:
+        self.store = store
+        self.answers: dict[str, RunningAnswer] = {}
+        """The answers that run or are not yet saved, by the id of their chat."""
+        self.changes = Changes()
+        """Counts the changes in this process, apart from the growth of an answer."""
+        self._tasks = tasks
+        self._lock = asyncio.Lock()
+        self._heir: PersonChats | None = None
+        """The owner's chats, once this person's have moved there."""
+
+    async def read(self, chat_id: str) -> tuple[Chat, RunningAnswer | None]:
+        """Return a chat as it is stored, and the answer that is ahead of that, if any."""
+        async with self._lock:
+            answer = self.answers.get(chat_id)
+            return await asyncio.to_thread(self.store.read, chat_id), answer
+
+    async def read_latest(self, chat_id: str) -> Chat:
+        """Return a chat with all that has arrived of its answer, even if that could not be saved."""
+        chat, answer = await self.read(chat_id)
+        return _replace_answer(chat, answer.turn.id, answer.arriving.whole()) if answer else chat
+
+    # -- answers -----------------------------------------------------------------------------------------------------
+
+    async def begin(self, system: str, message: UserMessage, complete: Complete) -> str:
+        """Create a chat, start its first answer, and return its id."""
+        async with self._lock:
+            self._require_capacity()
+            turn = Turn(new_id(), None, message.prompt, tuple(message.attachments))
+            chat = Chat(ChatHeader(new_id(), title_of(turn), now_milliseconds(), turn.id, system), (turn,))
+            await asyncio.to_thread(self.store.add, chat, message.files)
+            self._start(chat, complete)
+            return chat.header.id
+
+    async def ask(self, chat_id: str, message: UserMessage, complete: Complete) -> None:
+        """Add a message to a chat, and start its answer."""
+        async with self._lock:
+            chat = await self._read_to_answer(chat_id)
+            turn = Turn(new_id(), chat.header.head, message.prompt, tuple(message.attachments))
+            self._start(await self._add(chat, turn, message.files), complete)
+
+    async def edit(self, chat_id: str, turn_id: str, prompt: str, complete: Complete) -> None:
+        """Answer another version of a message, with the same attachments. The earlier one stays, with all that follows it."""
+        async with self._lock:
+            chat = await self._read_to_answer(chat_id)
+            turn = replace(chat.turn(turn_id), id=new_id(), prompt=prompt, answer=Answer())
+            if not (turn.prompt or turn.attachments):
+                raise ChatConflict("the message is empty", "write something, or remove it")
+            self._start(await self._add(chat, turn, {}), complete)
+
+    async def regenerate(self, chat_id: str, turn_id: str, complete: Complete, first_turn: int | None = None) -> None:
+        """Answer the last message again. An earlier answer stays as a version.
+
+        With `first_turn`, requests leave out the turns before that one from now on, and all earlier reasoning.
+        """
+        async with self._lock:
+            chat = await self._read_to_answer(chat_id)
+            last = _last_turn(chat, turn_id)
+            if first_turn is not None:
+                index = len(chat.path) - 1
+                cuts: dict[str, Any] = {"first_turn": min(first_turn, index), "first_reasoning": index}
+                chat = replace(chat, header=await asyncio.to_thread(self.store.update, chat_id, **cuts))
+            if last.answer.has_output:
+                self._start(await self._add(chat, replace(last, id=new_id(), answer=Answer()), {}), complete, replaced=last)
+            else:
+                self._start(await self._with_answer(chat, last, Answer()), complete)
+
+    async def resume(self, chat_id: str, turn_id: str, complete: Complete) -> None:
+        """Continue the last answer where it ends, which may be within its reasoning."""
+        async with self._lock:
+            chat = await self._read_to_answer(chat_id)
+            last = _last_turn(chat, turn_id)
+            self._start(await self._with_answer(chat, last, replace(with_all_origins(last.answer), error=None)), complete)
+
+    async def stop(self, chat_id: str) -> None:
+        """End a chat's answer, if one runs, and wait until it has ended."""
+        if answer := self.answers.get(chat_id):
+            answer.stop()
+            await answer.has_ended.wait()
+
+    # -- other changes -----------------------------------------------------------------------------------------------
+
+    async def select(self, chat_id: str, turn_id: str) -> None:
+        """Show another version of a turn, and go on from there."""
+        async with self._lock:
+            self._require_idle(chat_id)
+            await asyncio.to_thread(self.store.select, chat_id, turn_id)
+            self.changes.notify()
+
+    async def remove(self, chat_id: str, turn_id: str) -> None:
+        """Remove a version of a turn with all that follows it. A chat without a turn goes too."""
+        async with self._lock:
+            self._require_idle(chat_id)
+            await asyncio.to_thread(self.store.remove_turn, chat_id, turn_id)
+            if (await asyncio.to_thread(self.store.header, chat_id)).head is None:
+                await asyncio.to_thread(self.store.delete, chat_id)
+            self.changes.notify()
+
+    async def update(self, chat_id: str, fields: Mapping[str, Any]) -> None:
+        """Change a chat's title or system prompt. A running answer goes on."""
+        async with self._lock:
+            await asyncio.to_thread(self.store.update, chat_id, **fields)
+            self.changes.notify()
+
+    async def delete(self, chat_id: str) -> None:
+        async with self._lock:
+            await asyncio.to_thread(self.store.delete, chat_id)
+            if answer := self.answers.get(chat_id):
+                answer.abandon()
+            self.changes.notify()
+
+    async def move_to(self, owner: "PersonChats") -> None:
+        """Make all of this person's chats the owner's, with their running answers."""
+        async with self._lock, owner._lock, AsyncExitStack() as writes:
+            for answer in list(self.answers.values()):
+                await writes.enter_async_context(answer.writing)
+            if not await asyncio.to_thread(self.store.move_to_owner):
+                return
+            for answer in self.answers.values():
+                answer.store = owner.store
+            owner.answers |= self.answers
+            self.answers, self._heir = {}, owner
+            self.changes.notify()
+            owner.changes.notify()
+
+    # -- steps -------------------------------------------------------------------------------------------------------
+
+    def _require_idle(self, chat_id: str) -> None:
+        answer = self.answers.get(chat_id)
+        if answer and answer.has_ended.is_set():
+            raise ChatConflict(f"the last answer of this conversation is not saved yet: {answer.unsaved}")
+        if answer:
+            raise ChatConflict("an answer is running in this conversation", "wait for it", "stop it")
+
+    def _require_capacity(self) -> None:
+        if len(self.answers) >= MAX_RUNNING:
+            unsaved = next((answer.unsaved for answer in self.answers.values() if answer.unsaved), "")
+            running = f"{len(self.answers)} answers are running in other conversations; wait for one of them, or stop it"
+            raise OutOfCapacity(unsaved or running, retry_after=RETRY_SECONDS)
+
+    async def _read_to_answer(self, chat_id: str) -> Chat:
+        self._require_idle(chat_id)
+        self._require_capacity()
+        return await asyncio.to_thread(self.store.read, chat_id)
+
+    async def _add(self, chat: Chat, turn: Turn, files: Mapping[str, bytes]) -> Chat:
+        await asyncio.to_thread(self.store.add_turn, chat.header.id, turn, files)
+        header = await asyncio.to_thread(self.store.header, chat.header.id)  # A shorter path moves its `first_turn`.
+        return Chat(replace(header, head=turn.id), (*chat.turns, turn))
+
+    async def _with_answer(self, chat: Chat, turn: Turn, answer: Answer) -> Chat:
+        await asyncio.to_thread(self.store.save_answer, chat.header.id, turn.id, answer)
+        return _replace_answer(chat, turn.id, answer)
+
+    def _start(self, chat: Chat, complete: Complete, replaced: Turn | None = None) -> None:
+        answer = RunningAnswer(self.store, chat.header.id, chat.path[-1], complete(self.store, chat), replaced)
+        self.answers[answer.chat_id] = answer
+        self._tasks.start(self._run(answer))
+        self.changes.notify()
+
+    async def _run(self, answer: RunningAnswer) -> None:
+        def holder() -> PersonChats:
+            return self._heir if self._heir and answer.store is self._heir.store else self
+
+        try:
+            await answer.run(lambda: holder().changes.notify())
+        finally:
+            holder().answers.pop(answer.chat_id, None)
+            holder().changes.notify()
+            answer.end()
+
+
+def _replace_answer(chat: Chat, turn_id: str, answer: Answer) -> Chat:
+    return replace(chat, turns=tuple(replace(turn, answer=answer) if turn.id == turn_id else turn for turn in chat.turns))
+
+
+def _last_turn(chat: Chat, turn_id: str) -> Turn:
+    if chat.header.head != turn_id:
+        raise ChatConflict("this conversation has changed in another place", "look at it, and try again")
+    return chat.turn(turn_id)
+
+
+class PageChats:
+    """The chats of all who use a gateway's page, on any of its ports."""
+
+    def __init__(self, data_dir: Path | None) -> None:
+        """Without a `data_dir`, the chats last until `close`."""
+        self._data_dir = data_dir
+        self._temporary: TemporaryDirectory[str] | None = None
+        self._people = WeakValueDictionary[Person, PersonChats]()
+        """Only requests and running answers hold a person's entry, so no secret stays in memory beyond them."""
+        self._tasks = TaskSet()
+
+    def of(self, person: Person) -> PersonChats:
+        if self._data_dir is None:
+            self._temporary = TemporaryDirectory(prefix="dsd-chats-")
+            self._data_dir = Path(self._temporary.name)
+        return self._people.setdefault(person, PersonChats(ChatStore(self._data_dir, person.secret), self._tasks))
+
+    async def open(self) -> None:
+        """Bring in the chats that the terminal of an earlier release has saved."""
+        if self._data_dir is not None:
+            for problem in await asyncio.to_thread(migrate_talks, self._data_dir):
+                log.warning("%s", problem)
+
+    async def close(self) -> None:
+        """End all answers, and save what has arrived."""
+        for chats in list(self._people.values()):
+            for answer in chats.answers.values():
+                answer.abandon()
+        await asyncio.gather(*self._tasks)
+        if self._temporary:
+            await asyncio.to_thread(self._temporary.cleanup)

@@ -26,6 +26,7 @@ from tests.faults.week.sockets import socket_in
 
 DEPTH, ANSWER = 2000, 300
 GATEWAY_PORT, METRICS_PORT = 4180, 9100
+SMALL_MEMORY = ("--memory", "7MB", "--context-length", "3200")
 CUT = """table inet cut { chain in { type filter hook input priority 0; iifname != "lo" drop; };
                           chain out { type filter hook postrouting priority 0; oifname != "lo" drop; }; }"""
 
@@ -84,15 +85,15 @@ def throttled(node):
 class Swarm:
     """Nodes with `spans` and prefix caches on disk, and a gateway on a host of its own."""
 
-    def __init__(self, internet, programs, model, spans, options=("--memory", "7MB", "--context-length", "3200")):
+    def __init__(self, internet, programs, model, spans, options=SMALL_MEMORY, *, drafter="none", sessions=1):
         self.nodes, origin = [], ("--private", "--model", str(model))
         for index, span in enumerate(spans):
             own = ("--name", "abc"[index], "--metrics", f"127.0.0.1:{METRICS_PORT}", *(("--layers", span) if span else ()))
-            common = ("--wait", "--prefix-cache-disk", "1", "--sessions", "1", *EVERYWHERE, *options)
+            common = ("--wait", "--prefix-cache-disk", "1", "--sessions", str(sessions), *EVERYWHERE, *options)
             self.nodes.append(programs.node(internet.public_host(), *origin, *own, *common))
             if not index:
                 origin = "--join", next(each for each in iter(self.nodes[0].next_message, None) if "join" in each)["join"]
-        serve = ("dsd_client", "serve", "--wait", "--json", "--drafter", "none", "--port", str(GATEWAY_PORT), *origin)
+        serve = ("dsd_client", "serve", "--wait", "--json", "--drafter", drafter, "--port", str(GATEWAY_PORT), *origin)
         self.gateway = programs.start(internet.public_host(), *serve)
         self.wait_until_ready()
 

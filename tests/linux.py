@@ -11,6 +11,9 @@ from pathlib import Path
 
 PR_SET_PDEATHSIG, PR_SET_MM, PR_SET_CHILD_SUBREAPER = 1, 35, 36
 PR_SET_MM_MAP = 14
+M_PERTURB, PERTURB_BYTE = -6, 165
+OVERWRITE_FREED_MEMORY = {"MALLOC_PERTURB_": str(PERTURB_BYTE), "GLIBC_TUNABLES": "glibc.malloc.tcache_count=0"}
+"""With these variables, glibc overwrites all that a program frees. A use after free then crashes at once, and not by chance."""
 
 _command_lines: list[ctypes.Array[ctypes.c_char]] = []
 """The kernel reads these buffers for as long as the process lives."""
@@ -32,6 +35,12 @@ def adopting_orphans() -> Iterator[None]:
         yield
     finally:
         _libc().prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+
+
+def overwrite_freed_memory() -> None:
+    """Apply OVERWRITE_FREED_MEMORY to this process and its forks, but for the few small chunks that each thread caches."""
+    if mallopt := getattr(_libc(), "mallopt", None):
+        mallopt(M_PERTURB, PERTURB_BYTE)
 
 
 def end_with_parent(by: int | None = None) -> None:

@@ -20,7 +20,7 @@ import psutil
 import pytest
 
 from tests import linux, zygote
-from tests.runner.jobs import Job
+from tests.runner.jobs import GROUPS_WITH_FREED_MEMORY_OVERWRITTEN, Job
 from tests.runner.timeouts import is_timeout
 from tests.tiers import NOT_APPLICABLE
 
@@ -137,6 +137,10 @@ def _run_pytest(call: PytestCall) -> NoReturn:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+    if call.job.group in GROUPS_WITH_FREED_MEMORY_OVERWRITTEN and sys.platform == "linux":
+        linux.overwrite_freed_memory()
+        os.environ.update(linux.OVERWRITE_FREED_MEMORY)
+        zygote.ENVIRONMENT.update(linux.OVERWRITE_FREED_MEMORY)
     if call.is_warm:
         zygote.prepare_for_long_tests()
     job, code = call.job, pytest.ExitCode.INTERNAL_ERROR

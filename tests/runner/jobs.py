@@ -20,6 +20,8 @@ SLICE_JOBS = 24
 """It is about a twentieth of all, and somewhat more than fit into CI's five minutes."""
 GROUPS_NOT_IN_SLICE = ("install", "depth", "cuda")
 """The first downloads in every test, the second needs 30 GB of disk, and the third compiles for minutes."""
+GROUPS_WITH_FREED_MEMORY_OVERWRITTEN = ("failover", "load", "nat", "week")
+"""They close connections that are in use. The groups that measure a model's memory would see every allocated page touched."""
 LARGE_DOWNLOADS = (
     "tests/faults/gguf/test_makers_model.py", "tests/faults/gguf/test_real_families.py",
     "tests/faults/images/test_api_smolvlm.py", "tests/faults/images/test_smolvlm.py",

@@ -73,7 +73,7 @@ def _watch_waits():
 
     def watched_blocking_sleep(seconds):
         blocking_sleep(seconds)
-        check_deadline(sys._getframe(1))
+        check_deadline(sys._getframe().f_back)  # There is none if gRPC sleeps while Python exits.
 
     asyncio.Timeout.__aenter__, asyncio.Timeout.__aexit__ = watched_enter, watched_leave
     asyncio.sleep, time.sleep = watched_sleep, watched_blocking_sleep

@@ -50,6 +50,12 @@ class PrefillLine:
         else:  # A line that wraps could not be erased.
             self._write(wait_text(reason)[: shutil.get_terminal_size().columns - 1])
 
+    def show_log(self, line: str) -> None:
+        """Print a log record on a line of its own."""
+        self.clear()
+        print(f"\n{line}" if self.follows_text else line, file=sys.stderr, flush=True)
+        self.follows_text = False
+
     def _write(self, text: str) -> None:
         if sys.stderr.isatty():
             if self.follows_text:

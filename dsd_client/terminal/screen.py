@@ -1,6 +1,5 @@
 """Output for the chat command: plain text for any stream, or live Markdown in a terminal."""
 
-import re
 import sys
 import time
 from collections import Counter
@@ -8,19 +7,19 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Protocol
 
-from markdown_it import MarkdownIt
-from rich.console import Console, ConsoleOptions, ConsoleRenderable, Group, RenderableType, RenderResult
+from rich.console import Console, ConsoleOptions, ConsoleRenderable, RenderableType, RenderResult
 from rich.control import Control
 from rich.live import Live
-from rich.markdown import Markdown
 from rich.segment import ControlType, Segment, Segments
 from rich.text import Text
 
 from dsd_client.chat.output_parser import OutputPart, reasoning_in, text_in
 from dsd_client.results import Chunk, Stats
 from dsd_client.terminal import colors
+from dsd_client.terminal.log_lines import showing_logs
+from dsd_client.terminal.markdown_blocks import AnswerMarkdown, BlockSplitter
 from dsd_client.terminal.prefill_line import PrefillLine, prefill_text, queue_text, wait_text
-from dsd_client.terminal.table_bars import parse_keeping_cells
+from dsd_client.terminal.preview import REASONING_STYLE, LastRows, Preview
 from dsd_core.decoding.events import Origin
 
 Show = Callable[[Chunk, Sequence[OutputPart]], None]
@@ -30,9 +29,6 @@ MIN_RATE_SECONDS = 0.2
 """How long a running completion decodes before its speed is shown. Accepted drafts arrive in bursts."""
 REFRESHES_PER_SECOND = 12.0
 """The redraw rate of a streaming completion, high enough to look smooth."""
-REASONING_STYLE = "dim italic"
-RESERVED_LINES = 2
-"""The number of terminal lines reserved for the status line and the cursor below it."""
 ERASE_BELOW = Segments([Segment("\r\x1b[J", control=[(ControlType.ERASE_IN_LINE, 0)])])
 """Erases the cursor's line and all below it. rich has no name for that code, so it is marked as the nearest."""
 
@@ -133,7 +129,7 @@ class TerminalScreen:
     def answering(self) -> Iterator[Show]:
         if not self.colors:
             try:
-                with _LiveMarkdown(self._console) as self._answer:
+                with _LiveMarkdown(self._console) as self._answer, showing_logs(self._answer.show_log):
                     yield self._answer.show
             finally:
                 self._answer = None
@@ -158,12 +154,11 @@ class _LiveMarkdown:
 
     def __init__(self, console: Console) -> None:
         self._console = console
-        self._live = _ResizableLive(
-            console=console, transient=True, refresh_per_second=REFRESHES_PER_SECOND
-        )
-        self._thoughts = ""
-        self._text = ""
-        self._printed = 0
+        self._live = _ResizableLive(console=console, transient=True, refresh_per_second=REFRESHES_PER_SECOND)
+        self._thoughts: list[str] = []
+        self._blocks = BlockSplitter()
+        self._has_content = False
+        self._preview = Preview(is_reasoning=True)
         self._origins: Counter[Origin] = Counter()
         self._first_tokens, self._first_at = 0, 0.0
         """The tokens of the first chunk, and when it came. The speed of decoding counts from there."""
@@ -175,37 +170,48 @@ class _LiveMarkdown:
     def __exit__(self, *_: object) -> None:
         self._live.stop()
         self._print_reasoning()
-        self._print_up_to(len(self._text))
+        self._print_blocks(self._blocks.open_block, end="")
 
     def show_progress(self, text: str) -> None:
-        so_far = (Text(self._thoughts, REASONING_STYLE), _Markdown(self._text[self._printed :])) if self._origins else ()
-        self._live.update(Group(*so_far, Text(text, "dim")))
+        self._live.update(LastRows(self._preview.lines(), Text(text, "dim")))
+
+    def show_log(self, line: str) -> None:
+        self._console.print(Text.from_ansi(line))
 
     def show(self, chunk: Chunk, parts: Sequence[OutputPart]) -> None:
-        self._thoughts += colors.strip_controls(reasoning_in(parts))
-        self._text += colors.strip_controls(text_in(parts))
         self._origins.update(token.origin for token in chunk.tokens)
         if not self._first_tokens:
             self._first_tokens, self._first_at = len(chunk.tokens), time.perf_counter()
-        if self._text:
+        if thought := colors.strip_controls(reasoning_in(parts)):
+            self._thoughts.append(thought)
+            if not self._has_content:
+                self._preview.push(thought)
+        blocks = self._push_content(colors.strip_controls(text_in(parts)))
+        self._live.update(LastRows(self._preview.lines(), self._status(len(chunk.route))))
+        if self._has_content:
             self._print_reasoning()
-        self._print_up_to(settled(self._text))
-        rest = _Markdown(self._text[self._printed :])
-        self._live.update(Group(Text(self._thoughts, REASONING_STYLE), rest, self._status(len(chunk.route))))
+        self._print_blocks(blocks, end="\n")
+
+    def _push_content(self, text: str) -> str:
+        """Add content to the preview, and return the blocks that it completes, which leave the preview."""
+        if not text:
+            return ""
+        blocks, unfinished = self._blocks.push(text)
+        if blocks or not self._has_content:
+            self._preview = Preview(is_reasoning=False)
+        self._has_content = True
+        self._preview.push(unfinished)
+        return blocks
 
     def _print_reasoning(self) -> None:
         """Print the buffered reasoning, once the content starts or the completion ends."""
         if self._thoughts:
-            self._console.print(Text(self._thoughts, REASONING_STYLE), end="\n\n")
-            self._thoughts = ""
+            self._console.print(Text("".join(self._thoughts), REASONING_STYLE), end="\n\n")
+            self._thoughts.clear()
 
-    def _print_up_to(self, end: int) -> None:
-        """Print the pending Markdown blocks up to the character offset `end`, with a blank line if more may follow."""
-        blocks = self._text[self._printed : end].strip("\n")
-        if blocks:
-            ends = end == len(self._text) and not self._live.is_started
-            self._console.print(_Markdown(blocks), end="" if ends else "\n")
-            self._printed = end
+    def _print_blocks(self, blocks: str, end: str) -> None:
+        if blocks.strip("\n"):
+            self._console.print(AnswerMarkdown(blocks.strip("\n")), end=end)
 
     def _status(self, peers: int) -> Text:
         tokens = self._origins.total()
@@ -213,15 +219,6 @@ class _LiveMarkdown:
         seconds = time.perf_counter() - self._first_at
         rate = (tokens - self._first_tokens) / seconds if seconds >= MIN_RATE_SECONDS else 0.0
         return _status(tokens, rate, accepted, accepted + self._origins[Origin.RECOVERED], peers)
-
-
-class _Markdown(Markdown):
-    """Markdown with HTML disabled, because models write text such as `vector<int>` and `<think>`."""
-
-    def __init__(self, text: str) -> None:
-        super().__init__("")
-        parser = MarkdownIt("commonmark", {"html": False}).enable(["strikethrough", "table"])
-        self.parsed = parse_keeping_cells(parser, with_line_breaks(text))
 
 
 class _ResizableLive(Live):
@@ -233,7 +230,7 @@ class _ResizableLive(Live):
     def process_renderables(self, renderables: list[ConsoleRenderable]) -> list[ConsoleRenderable]:
         if not self._parks_cursor:
             return super().process_renderables(renderables)
-        return [ERASE_BELOW, *renderables, _Tail(self.renderable)]
+        return [ERASE_BELOW, *renderables, _Parked(self.renderable)]
 
     def stop(self) -> None:
         super().stop()
@@ -245,18 +242,16 @@ class _ResizableLive(Live):
         return self.console.is_interactive and not self.console.legacy_windows
 
 
-class _Tail:
-    """Renders the last lines that fit the terminal, since no others can be redrawn, and moves back to their top."""
+class _Parked:
+    """Renders its content, and moves back to the top of that."""
 
     def __init__(self, content: RenderableType) -> None:
         self._content = content
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        lines = console.render_lines(self._content, options, pad=False)[-max(1, console.height - RESERVED_LINES) :]
-        for line in lines:
-            yield from line
-            yield Segment.line()
-        yield Control.move(y=-len(lines))
+        segments = list(console.render(self._content, options))
+        yield Segments(segments)
+        yield Control.move(y=-sum(segment.text == "\n" for segment in segments))
 
 
 class _PlainAnswer:
@@ -285,7 +280,8 @@ def _clearing(progress: PrefillLine, show: Show) -> Iterator[Show]:
         progress.follows_text = True
 
     try:
-        yield clear_and_show
+        with showing_logs(progress.show_log):
+            yield clear_and_show
     finally:
         progress.follows_text = False
         progress.clear()
@@ -305,41 +301,3 @@ def _status(
     fields = [f"{tokens} tokens", *speed, *acceptance, f"{peers} peer{'s' * (peers != 1)}"]
     fields += [f"{known[0]} of {known[1]} prompt tokens cached"] if known[0] else []
     return Text(" · ".join(fields), "dim", no_wrap=True, overflow="ellipsis")
-
-
-_FENCE = re.compile(r" {0,3}(```+|~~~+)")
-
-
-def settled(text: str) -> int:
-    """Return the length, in characters, of the complete Markdown blocks at the start of `text`.
-
-    A block ends with a blank line outside a code fence. Later text never changes how these blocks are rendered.
-    """
-    end = at = 0
-    fence = ""
-    for line in text.splitlines(keepends=True):
-        at += len(line)
-        fence = _fence_after(line, fence)
-        if not fence and line.endswith("\n") and not line.strip():
-            end = at
-    return end
-
-
-def with_line_breaks(text: str) -> str:
-    """Turn newlines outside code fences into Markdown hard line breaks, since models intend them as such."""
-    lines, fence = [], ""
-    for line in text.splitlines():
-        was_open, fence = bool(fence), _fence_after(line, fence)
-        lines.append(line if was_open or fence or not line.strip() else f"{line}  ")
-    return "\n".join(lines)
-
-
-def _fence_after(line: str, fence: str) -> str:
-    """Return the code fence that is open after `line`, or "". A closing fence has the same character and is no shorter."""
-    found = _FENCE.match(line)
-    if found is None:
-        return fence
-    if not fence:
-        return found[1]
-    closes = found[1].startswith(fence) and not line.strip().strip(fence[0])
-    return "" if closes else fence

@@ -1,6 +1,7 @@
 """Messages of several lines, and an answer's redraw in a terminal that is narrowed meanwhile."""
 
 import io
+import logging
 import re
 import time
 
@@ -10,10 +11,11 @@ from prompt_toolkit.input import create_pipe_input
 from prompt_toolkit.output import DummyOutput
 from rich.console import Console
 
+from dsd_client.chat.output_parts import ReasoningDelta
 from dsd_client.results import Chunk
-from dsd_client.terminal import spinner
+from dsd_client.terminal import markdown_blocks, preview, spinner
 from dsd_client.terminal.keyboard import EditorKeyboard, LineKeyboard, ScriptKeyboard, unquoted
-from dsd_client.terminal.screen import TerminalScreen
+from dsd_client.terminal.screen import PlainScreen, TerminalScreen
 from dsd_core.model.loading_bar import loading_bar
 
 TYPED = ['"""one', "", '/exit """two""" three', '"""', "next"]
@@ -82,3 +84,78 @@ def test_narrowing_the_terminal_repeats_no_text_and_erases_none(width):
         show(Chunk((), ()), ["last"])
     text = " ".join(rows_after(before, console.file.getvalue()[len(before) :], width))
     assert text.split() == ["Settled.", "First", *["word"] * 40, "last"]
+
+
+def terminal_console(file=None):
+    return Console(file=file or io.StringIO(), force_terminal=True, width=60, height=12, legacy_windows=False, _environ={})
+
+
+def visible(console):
+    return [row.strip() for row in rows_after(console.file.getvalue(), "", None) if row.strip()]
+
+
+LONG_BLOCKS = {
+    "code": ("```python\n", "x{0} = {0}\n", "x299 = 299"),
+    "list": ("", "{0}. **item**\n", "299 item"),
+    "nested list": ("- top\n", "    - item {0}\n", "• item 299"),
+    "table": ("| a | b |\n|---|---|\n", "| row | {0} |\n", "| row | 299 |"),
+    "one line": ("", "some more words {0} ", "299"),
+    "reasoning": ("", "thought {0}\n\n", "thought 299"),
+}
+
+
+@pytest.mark.parametrize("kind", LONG_BLOCKS)
+def test_a_further_chunk_of_a_long_block_renders_only_its_own_line(kind, monkeypatch):
+    start, line, last_row = LONG_BLOCKS[kind]
+    part = ReasoningDelta if kind == "reasoning" else str
+    console, rendered, parsed = terminal_console(), [], []
+    screen = TerminalScreen(console)
+    monkeypatch.setattr("dsd_client.terminal.screen.REFRESHES_PER_SECOND", 0.001)
+    with screen.answering() as show:
+        show(Chunk((), ()), [part(start + "".join(map(line.format, range(299))))])
+        screen._answer._live.refresh()
+        render, parse = preview.Line._renderable, markdown_blocks.with_line_breaks
+        monkeypatch.setattr(preview.Line, "_renderable", lambda line: rendered.append(line.text) or render(line))
+        monkeypatch.setattr(markdown_blocks, "with_line_breaks", lambda text: parsed.append(text) or parse(text))
+        show(Chunk((), ()), [part(line.format(299))])
+        screen._answer._live.refresh()
+        *rows, status = visible(console)
+        most = preview.MAX_LINE_CHARACTERS if kind == "one line" else len(line.format(299))
+        assert 0 < len("".join(rendered)) <= most
+        assert len("".join(parsed)) <= most
+        assert (rows[-1].endswith(last_row), status) == (True, "0 tokens · 0 peers")
+        assert len(rows) < console.height
+        monkeypatch.setattr("dsd_client.terminal.screen.AnswerMarkdown", lambda text: "")  # It would take most of the time.
+
+
+def test_a_finished_table_replaces_its_preview_with_aligned_columns():
+    console = terminal_console()
+    screen = TerminalScreen(console)
+    with screen.answering() as show:
+        for chunk in ("| a | b |\n|---|---|\n| long one | 1 |\n", "| x | 2 |\n\nAfter"):
+            show(Chunk((), ()), [chunk])
+            screen._answer._live.refresh()
+    header, _, first, second, after = visible(console)
+    assert (header.index("b"), second.index("2"), after) == (first.index("1"), first.index("1"), "After")
+
+
+@pytest.mark.parametrize("kind", ["Markdown", "colours", "plain"])
+def test_a_warning_during_an_answer_gets_a_line_of_its_own(kind, monkeypatch):
+    terminal = io.StringIO()
+    terminal.isatty = lambda: True
+    for stream in ("sys.stdout", "sys.stderr"):
+        monkeypatch.setattr(stream, terminal)
+    monkeypatch.setattr(logging.getLogger(), "handlers", [handler := logging.StreamHandler(terminal)])
+    console = terminal_console(terminal)
+    screen = PlainScreen() if kind == "plain" else TerminalScreen(console)
+    screen.colors = kind == "colours"
+    with screen.answering() as show:
+        show(Chunk((), (), rest="An autumn evening"), ["An autumn evening"])
+        if kind == "Markdown":
+            screen._answer._live.refresh()
+        logging.getLogger("dsd_client").warning("a node is [bold]being shut down")
+        show(Chunk((), (), rest=" by the sea"), [" by the sea"])
+    rows = visible(console)
+    rows.remove("a node is [bold]being shut down")
+    assert " ".join(rows).startswith("An autumn evening by the sea")
+    assert handler.stream is terminal

@@ -10,7 +10,8 @@ from rich.console import Console
 from dsd_client.chat.output_parser import ReasoningDelta
 from dsd_client.results import Chunk, Token
 from dsd_client.terminal.colors import strip_controls
-from dsd_client.terminal.screen import PlainScreen, TerminalScreen, settled, with_line_breaks
+from dsd_client.terminal.markdown_blocks import BlockSplitter, with_line_breaks
+from dsd_client.terminal.screen import PlainScreen, TerminalScreen
 from dsd_core.decoding.events import Origin
 
 
@@ -30,12 +31,14 @@ from dsd_core.decoding.events import Origin
     ],
 )
 def test_text_is_settled_up_to_the_last_blank_line_outside_a_code_fence(text: str, whole: str) -> None:
-    assert text[: settled(text)] == whole
+    assert BlockSplitter().push(text) == (whole, text[len(whole) :])
 
 
-@given(st.lists(st.sampled_from(["\n", "\n\n", "```", "~~~", "a", " ", "# ", "- "])).map("".join), st.text("a\n`"))
-def test_the_settled_prefix_never_shrinks(text: str, more: str) -> None:
-    assert settled(text + more) >= settled(text)
+@given(st.lists(st.lists(st.sampled_from(["\n", "\n\n", "`", "```", "~~~", "a", " ", "# ", "- "])).map("".join)))
+def test_the_blocks_do_not_depend_on_the_chunks(chunks: list[str]) -> None:
+    splitter = BlockSplitter()
+    blocks = "".join(splitter.push(chunk)[0] for chunk in chunks)
+    assert (blocks, splitter.open_block) == BlockSplitter().push("".join(chunks))
 
 
 def test_hard_line_breaks_are_added_only_outside_code_blocks() -> None:

@@ -24,7 +24,7 @@ from dsd_core.network.seeds import Seeds
 from dsd_core.written_text import SAVE_AS_UTF_8, NotText, decode, describe_fault
 
 SETUP_VERSION = 1
-"""The format of setup.json. A file without a version has format 1."""
+"""The format of setup.json."""
 LOCK_FILE = "node.lock"
 HOW_TO_START = "run `dsd up MODEL` on the first machine, such as `dsd up smollm2`, and `dsd up --join CODE` on the others"
 
@@ -106,7 +106,7 @@ class State:
     environment: dict[str, str] = field(default_factory=dict)
     """The launcher's variables for the settings that a second `dsd up` sends to the node, whose own shell may lack them."""
     release: str = ""
-    """The launcher's release of DSD; "" up to 0.8.0."""
+    """The launcher's release of DSD."""
     second_phase: str = ""
     second_detail: str = ""
     """The state of the node that keeps the model of `--also` loaded. Both are "" while there is none."""
@@ -188,6 +188,15 @@ def _dialled(listen: Address) -> Address:
     return Address("127.0.0.1", listen.port) if listen.is_unspecified else listen
 
 
+def _migrated(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return the content of any release's setup.json as this one writes it. 0.3.0 stored no version."""
+    migrated = {"version": 1} | stored
+    options = stored.get("options")
+    if isinstance(options, dict) and options.get("drafter") == "off":  # as up to 0.8.0
+        migrated["options"] = options | {"drafter": "none"}
+    return migrated
+
+
 def _parse_setup(text: str) -> Setup:
     """Raise ValueError with the key and the reason. No value is quoted, since it may be a secret."""
     try:
@@ -196,7 +205,8 @@ def _parse_setup(text: str) -> Setup:
         raise ValueError(describe_fault(error)) from None
     if not isinstance(stored, dict):
         raise ValueError("it must be a JSON object")
-    version = stored.get("version", SETUP_VERSION)
+    stored = _migrated(stored)
+    version = stored["version"]
     if type(version) is int and version > SETUP_VERSION:
         raise UsageError(f"this machine's setup has format {version}, from a later release", "update DSD")
     join, options = stored.get("join"), stored.get("options")

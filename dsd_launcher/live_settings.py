@@ -50,8 +50,8 @@ def change_settings(home: Home, setup: Setup, previous: Setup | None) -> None:
     live_flags = LIVE_FLAGS if setup.seeds.may_serve else {"reasoning"}  # A guest has only a gateway.
     if fixed := [f"--{flag}" for flag in changed if flag not in live_flags]:
         raise UsageError(f"{' and '.join(fixed)} cannot change while `dsd up` runs", "stop it with `dsd down`, and try again")
-    if "reasoning" in changed and other_release(home):
-        raise UsageError("the `dsd up` that runs here is of another release, which may not know --reasoning", RESTART)
+    if changed and other_release(home):
+        raise UsageError("the `dsd up` that runs here is of another release, so its settings cannot change", RESTART)
     if for_node := [flag for flag in changed if flag not in ("auto-switch", "reasoning")]:
         _change_node(home, setup, previous, for_node)
     if "reasoning" in changed:  # The gateway looks it up for each request.
@@ -67,8 +67,6 @@ def change_settings(home: Home, setup: Setup, previous: Setup | None) -> None:
 
 def _change_node(home: Home, setup: Setup, previous: Setup, changed: list[str]) -> None:
     state = home.read_state()
-    if "also" in changed and not state.release:
-        raise UsageError("the `dsd up` that runs here is too old for --also", RESTART)
     os.environ.update(state.environment)  # A request has all settings, so it would otherwise lift a limit in $DSD_MEMORY.
     require_drafter(setup, previous, may_wait=False)
     if home.read_state().phase not in (Phase.SERVING, Phase.DRAINING):
@@ -76,7 +74,7 @@ def _change_node(home: Home, setup: Setup, previous: Setup, changed: list[str]) 
     phase = home.read_state().phase  # The checks take seconds.
     if phase == Phase.PAUSED:
         _save_options(home, setup.options, changed)
-        control.ask(home.node_dir, _reload_request(setup, changed))
+        control.ask(home.node_dir, _reload_request(setup))
         show("saved; this machine is paused, and `dsd resume` starts it with the new settings")
     elif phase == Phase.SERVING:
         _reload(home, setup, previous, changed)
@@ -106,7 +104,7 @@ def _wait_for_second_model(home: Home) -> None:
 
 def _reload(home: Home, setup: Setup, previous: Setup, changed: list[str]) -> None:
     """The settings are saved once the node has accepted them, so that they also hold if this command is interrupted."""
-    request, lines, is_saved = control.ask(home.node_dir, _reload_request(setup, changed)), StepLines(), False
+    request, lines, is_saved = control.ask(home.node_dir, _reload_request(setup)), StepLines(), False
     while (report := control.read_report(home.node_dir) or request).id == request.id and not report.has_ended:
         if not home.is_running():
             break
@@ -135,15 +133,14 @@ def _context_length(setup: Setup) -> int:
     return int(chosen(setup, node_cli, "context-length") or DEFAULT_SIZING.context_length)
 
 
-def _reload_request(setup: Setup, changed: list[str]) -> control.Reload:
+def _reload_request(setup: Setup) -> control.Reload:
     memory, drafter = chosen(setup, node_cli, "memory"), drafter_of(setup)
     gib = parse_gib(memory or "")
     sizing = {
         "context_length": _context_length(setup),
         "drafter": drafter if needs_fetching(drafter) else None,
+        "second_model": setup.options.get("also"),
     }
-    if "also" in changed:  # A node up to 0.8.0 refuses this field.
-        sizing["second_model"] = setup.options.get("also")
     minutes = chosen(setup, node_cli, "idle-unload")
     return control.Reload(
         memory=None if gib is None else int(gib * GIB),

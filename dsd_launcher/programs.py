@@ -67,8 +67,7 @@ def drafter_of(setup: Setup) -> str:
     """Return the --drafter in force. A client that is set not to draft needs no draft model."""
     if chosen(setup, client_cli, "speculation") == "off" or chosen(setup, client_cli, "head-drafts") == "only":
         return "none"
-    drafter = chosen(setup, client_cli, "drafter") or "auto"
-    return "none" if drafter == "off" else drafter  # Releases up to 0.8.0 saved that word.
+    return chosen(setup, client_cli, "drafter") or "auto"
 
 
 def client_drafter(setup: Setup, fetched: str) -> str:

@@ -78,7 +78,7 @@ def checked_options(given: Mapping[str, str]) -> dict[str, str]:
 
 
 def require_valid_options(saved: Mapping[str, str]) -> None:
-    """Raise UsageError for a saved value that cannot be used. Releases up to 0.6.0 saved some without a check."""
+    """Raise UsageError for a saved value that cannot be used. The file may have been edited by hand."""
     for flag in saved.keys() & SAVED_OPTIONS.keys():
         try:
             checked_options({flag: saved[flag]})

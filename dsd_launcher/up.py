@@ -28,7 +28,6 @@ from dsd_launcher.ports import Ports, choose_ports
 from dsd_launcher.preflight import require_device, require_drafter, require_memory, require_servable
 from dsd_launcher.programs import NODE, gateway_program, node_program, second_program
 from dsd_launcher.progress import Progress
-from dsd_launcher.running_release import LOG_LINE
 from dsd_launcher.saved_setup import rolled_back, unsaved_flags
 from dsd_launcher.second_model import SECOND, SecondProgress
 from dsd_launcher.supervisor import Supervisor
@@ -86,7 +85,7 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
             _show_invitation(home, setup, state)
             advise_backup(home, setup, previous)
         with closing(Output(home.log_file, verbose=presentation.verbose)) as output:
-            output.log("dsd", LOG_LINE + installed_release())
+            output.log("dsd", f"this machine runs DSD {installed_release()}")
             _say_notes(output, home, setup, previous, ports)
             progress = Progress(state, output, partial(_hand_over_page, home, presentation))
             programs = _Programs(home, setup, ports, output, progress.second)

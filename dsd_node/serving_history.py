@@ -2,7 +2,6 @@
 
     model_revision       a hub model's name, a space, and its commit
     model_root           the root of a model from peers, a space, and its name
-    layers               a line for each model, the latest first: its manifest hash, a space, and A:B
     stored-spans.json    the last span of each model, with the files that it was loaded from
     last-served/*.json   the span files that no sweep may delete; it lies beside them, not in the data directory
 
@@ -44,8 +43,6 @@ from dsd_node.upgraded_context import SPLIT_RULE, UpgradeWatch
 log = logging.getLogger(__name__)
 
 PIN_FILE, ROOT_FILE, LAYERS_FILE, SPANS_FILE = "model_revision", "model_root", "layers", "stored-spans.json"
-MAX_MODELS = 32
-"""The file of layers must stay below `private_file.MAX_BYTES`."""
 MAX_SPANS_BYTES = 1 << 20
 
 
@@ -59,7 +56,6 @@ def write_placed_span(
 ) -> None:
     """Note the span that a node with automatic placement has just loaded. `other_contexts` are those of the other stages."""
     if data_dir:
-        _write_last_layers(data_dir, plan.source.shape.files_hash, span.layers)
         _write_stored_span(data_dir, plan, span, context_tokens, other_contexts)
 
 
@@ -110,18 +106,18 @@ def write_root(data_dir: Path | None, model: str, root: str) -> None:
 # -- layers --------------------------------------------------------------------------------------------------------------
 
 
-def read_last_layers(data_dir: Path | None, manifest_hash: str) -> range | None:
+def read_last_layers(data_dir: Path | None, files_hash: str) -> range | None:
     """Return the span of this model that the node last served. It is only a preference, so a damaged file is ignored."""
-    return _read_layers(data_dir).get(manifest_hash) if data_dir else None
+    if data_dir is None:
+        return None
+    for entry in _read_entries(data_dir):
+        if without_settings(ordered_model(entry.span.model)).manifest_hash == files_hash:
+            return entry.span.layers
+    return _migrated_layers(data_dir).get(files_hash)
 
 
-def _write_last_layers(data_dir: Path, manifest_hash: str, layers: range) -> None:
-    others = [(model, span) for model, span in _read_layers(data_dir).items() if model != manifest_hash]
-    lines = [f"{model} {span.start}:{span.stop}\n" for model, span in [(manifest_hash, layers), *others]]
-    _write(data_dir / LAYERS_FILE, "".join(lines[:MAX_MODELS]))
-
-
-def _read_layers(data_dir: Path) -> dict[str, range]:
+def _migrated_layers(data_dir: Path) -> dict[str, range]:
+    """Read the file in which 0.3.0 and 0.4.0 noted only the layers: for each model its manifest hash, a space, and A:B."""
     content = None
     with suppress(UsageError):
         content = private_file.read_text(data_dir / LAYERS_FILE)
@@ -228,8 +224,6 @@ def _watch_upgrade(data_dir: Path, span: StoredSpan, other_contexts: Sequence[in
 
 def _to_json(entry: _Entry) -> dict[str, object]:
     span, layers = asdict(entry.span), entry.span.layers
-    if not entry.span.model.settings:  # 0.6.0 ignores a file with this key.
-        del span["model"]["settings"]
     return asdict(entry) | {"span": span | {"layers": [layers.start, layers.stop]}}
 
 

@@ -27,8 +27,8 @@ _INDEX = re.compile(r"(?<![^.])[0-9]{1,9}(?![^.])")
 def fingerprint(tensors: Iterable[str], read_sample: Callable[[str], bytes]) -> str:
     """Return the hex SHA-256 over the samples. `read_sample` reads a tensor's `sample_range`, and must be thread-safe.
 
-    Returns "" with a warning if samples are neither cached nor available from the hub, as with a partial download by an
-    earlier release: a node that has its own layers must still start.
+    Returns "" with a warning if samples are neither cached nor available from the hub, as with a partial download by
+    another program: a node that has its own layers must still start.
     """
     names = sampled_tensors(tensors)
     digest = hashlib.sha256(b"dsd-fingerprint-v1")

@@ -120,22 +120,19 @@ class Listing:
         """Return the cached listing from the last lookup of a revision, or None."""
         match read_metadata(_key(repository_id, revision), "files"):
             case [str(commit), dict(sizes), dict(checksums)]:
-                if read_metadata(_key(repository_id, commit), "files") is None:  # earlier releases stored it by branch only
-                    write_metadata(_key(repository_id, commit), "files", [commit, sizes, checksums])
                 return cls(repository_id, commit, sizes, checksums)
         return None
 
     @classmethod
     def _downloaded(cls, repository_id: str, revision: str) -> Self | None:
-        """List what another program or an earlier release downloaded, or return None if that names no weights."""
+        """List what another program downloaded, or return None if that names no weights."""
         directory = download_directory(repository_id)
         try:
             commit = (directory / "refs" / revision).read_text().strip()
         except OSError:
             commit = revision
         snapshot = directory / "snapshots" / commit
-        names = read_metadata(commit, "files")
-        sizes = dict.fromkeys(map(str, names), 0) if isinstance(names, list) else {}
+        sizes: dict[str, int] = {}
         with contextlib.suppress(OSError, ValueError, LookupError, AttributeError, TypeError):  # `weight_files` reports these
             sizes |= dict.fromkeys(map(str, json.loads((snapshot / INDEX).read_bytes())["weight_map"].values()), 0)
         sizes |= {path.relative_to(snapshot).as_posix(): path.stat().st_size for path in snapshot.rglob("*") if path.is_file()}

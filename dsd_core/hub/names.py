@@ -13,8 +13,8 @@ from dsd_core.model_settings import split_name
 from dsd_core.pasted_text import without_invisible
 
 SHORT_NAMES = {name: entry.hub_name for name, entry in CATALOGUE.items()}
-RELEASED_SHORT_NAMES = ("smollm2",)
-"""The short names that every release knows. They come before a file or directory of the same name; later ones do not."""
+RESERVED_SHORT_NAMES = ("smollm2",)
+"""The short names that saved setups and orders hold unexpanded. They precede a file or directory of the same name."""
 _WORD = "[A-Za-z0-9_][A-Za-z0-9_.-]{0,95}"
 _REVISION = f"{_WORD}(/{_WORD})*"
 HUB_NAME = re.compile(
@@ -60,16 +60,16 @@ def expand_short_name(model: str) -> str:
         return str(path)
     name, at, revision = model.partition("@")
     short, _, quantisation = name.partition(":")
-    if short not in SHORT_NAMES or (os.path.exists(short) and name not in RELEASED_SHORT_NAMES):
+    if short not in SHORT_NAMES or (os.path.exists(short) and name not in RESERVED_SHORT_NAMES):
         return model
     full = f"{SHORT_NAMES[short].partition(':')[0]}:{quantisation}" if quantisation else SHORT_NAMES[short]
     return full + at + revision
 
 
 def announced_name(model: str) -> str:
-    """Return the name under which a node serves `model`. Peers of other releases may lack a short name, or mean another."""
-    is_new = model.partition("@")[0] not in RELEASED_SHORT_NAMES and re.split("[:@]", model)[0] in SHORT_NAMES
-    return expand_short_name(model) if is_new else model
+    """Return the name under which a node serves `model`. Another release's catalogue may give a short name another meaning."""
+    is_expanded = model.partition("@")[0] not in RESERVED_SHORT_NAMES and re.split("[:@]", model)[0] in SHORT_NAMES
+    return expand_short_name(model) if is_expanded else model
 
 
 def absolute_name(model: str) -> str | None:

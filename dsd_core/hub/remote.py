@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dsd_core.errors import InvalidWeights, ModelNotFound
-from dsd_core.hub.cache import download_directory, read_metadata
+from dsd_core.hub.cache import download_directory
 from dsd_core.hub.checksums import blob_checksum
 from dsd_core.hub.download import download
 from dsd_core.hub.errors import hub_errors
@@ -14,7 +14,7 @@ from dsd_core.hub.listing import Listing
 from dsd_core.hub.names import HubName, expand_short_name
 from dsd_core.hub.remote_file import HubFile
 from dsd_core.hub.repository import weight_files
-from dsd_core.hub.safetensors_header import SAMPLE_BYTES, StoredTensor, TensorShape, read_header, read_range, read_remote_header
+from dsd_core.hub.safetensors_header import SAMPLE_BYTES, StoredTensor, read_header, read_range, read_remote_header
 
 log = logging.getLogger(__name__)
 
@@ -54,12 +54,6 @@ class HubRepository:
         with hub_errors(self.repository_id, file):
             return download(self.repository_id, file, self.commit)
 
-    def header(self, file: str) -> Mapping[str, TensorShape]:
-        try:  # earlier releases cached shapes without offsets, which is enough to start offline
-            return {name: TensorShape(dtype, tuple(shape)) for name, (dtype, shape) in read_metadata(self.commit, file).items()}
-        except (ValueError, TypeError, AttributeError):
-            return self.layout(file)
-
     def layout(self, file: str) -> Mapping[str, StoredTensor]:
         if (self.directory / file).is_file():
             return read_header(self.directory / file)
@@ -71,9 +65,6 @@ class HubRepository:
             return read_remote_header(remote.beginning, remote.size, str(remote))
 
     def beginning(self, file: str, tensor: str) -> bytes:
-        remembered = read_metadata(self.commit, f"beginning of {tensor}")  # by earlier releases
-        if isinstance(remembered, str):
-            return bytes.fromhex(remembered)
         stored = self.layout(file)[tensor]
         return self.sample(file, stored.start, min(stored.nbytes, SAMPLE_BYTES))
 

@@ -1,7 +1,6 @@
 """A file on the hub, read with HTTP range requests: a node downloads only the layers that it serves."""
 
 import contextlib
-import re
 import sys
 from collections.abc import Iterator
 
@@ -74,12 +73,6 @@ class HubFile:
         sample = self._read_alone(start, count)
         write_metadata(self._files.commit, record, sample.hex())
         return sample
-
-    def cached_samples(self) -> set[tuple[int, int]]:
-        """Return the start and length of each sample that is cached."""
-        record = re.compile(rf"{re.escape(self._beginning.stem)} (\d+)-(\d+)\.json")
-        matches = (record.fullmatch(path.name) for path in self._beginning.parent.glob("*.json"))
-        return {(int(match[1]), int(match[2])) for match in matches if match}
 
     def read(self, start: int, count: int) -> bytes:
         """Read `count` bytes, resuming after interruptions. Raises ModelNotFound if the hub does not come back."""

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 from dsd_core.errors import InvalidWeights
 from dsd_core.hub.checksums import listed_checksum
 from dsd_core.hub.repair import how_to_repair
-from dsd_core.hub.safetensors_header import StoredTensor, TensorShape, read_beginning, read_header, read_range
+from dsd_core.hub.safetensors_header import StoredTensor, read_beginning, read_header, read_range
 from dsd_core.written_text import SAVE_AS_UTF_8, NotText, read_text
 
 CONFIG = "config.json"
@@ -37,9 +37,6 @@ class Repository(Protocol):
 
     def fetch(self, file: str) -> Path | None:
         """Return a file's local path, downloading it if necessary, or None if the repository has no such file."""
-
-    def header(self, file: str) -> Mapping[str, TensorShape]:
-        """Return the dtype and shape of each tensor in a safetensors file, without downloading its data."""
 
     def layout(self, file: str) -> Mapping[str, StoredTensor]:
         """Return the tensors of a safetensors file with their byte offsets, without fetching the rest of it."""
@@ -71,9 +68,6 @@ class Directory:
     def fetch(self, file: str) -> Path | None:
         path = self.directory / file
         return path if path.is_file() else None
-
-    def header(self, file: str) -> Mapping[str, TensorShape]:
-        return self.layout(file)
 
     def layout(self, file: str) -> Mapping[str, StoredTensor]:
         return read_header(self.directory / file)

@@ -56,19 +56,17 @@ class Source:
     @classmethod
     def of(cls, installed: Distribution) -> "Source":
         """Return an installation's source. Raises UsageError rather than ask an index, where `dsd` is another project."""
-        unknown = UsageError("this installation has not recorded its source", NAME_ONE)
         try:
             record = json.loads(installed.read_text(RECORD) or "")
             [kind] = (kind for kind in Kind if kind in record)
             source = cls(kind, record["url"], record[kind].get("requested_revision"))
             path = source.path
         except (ValueError, KeyError, TypeError, AttributeError):
-            raise unknown from None
+            raise UsageError("this installation has not recorded its source", NAME_ONE) from None
         if record[kind].get("editable"):
             raise UsageError(f"this installation runs the files in {source}", "run `git pull` there, and install it again")
         if path and not path.exists():
-            is_installers_copy = path.match("dsd/work/source")  # Installers up to 0.5.0 left the record as it was.
-            raise unknown if is_installers_copy else UsageError(f"this installation's source, {path}, is gone", NAME_ONE)
+            raise UsageError(f"this installation's source, {path}, is gone", NAME_ONE)
         return source
 
     @property

@@ -59,7 +59,6 @@ def submit(data_dir: Path, model: str) -> Report:
     if not (0 < len(model) <= MAX_MODEL_CHARACTERS and model.isprintable()):
         raise UsageError("that is not a model's name", "`dsd models` lists some")
     request = Report(secrets.token_hex(8), model)
-    # A node of 0.3.0 to 0.5.0, still running after an upgrade, ignores a request with a field that it does not know.
     write_json(data_dir / REQUEST_FILE, {"id": request.id, "model": request.model})
     return request
 

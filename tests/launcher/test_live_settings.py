@@ -58,7 +58,7 @@ def test_a_running_node_gets_all_settings_and_they_are_saved(home, monkeypatch):
     seen = script_node(home, monkeypatch, {"step": "loading"}, {"step": "done"})
     assert dsd_up(home, "--memory", "8GB", "--idle-unload", "2").stdout.endswith("applied; serving\n")
     assert seen[0].idle_unload_seconds == 120
-    assert (seen[0].memory, seen[0].sizing) == (8 << 30, {"context_length": 8192, "drafter": "auto"})
+    assert (seen[0].memory, seen[0].sizing) == (8 << 30, {"context_length": 8192, "drafter": "auto", "second_model": None})
     assert home.read_setup().options == {"context-length": "8192", "memory": "8", "idle-unload": "2"}
 
 
@@ -175,7 +175,8 @@ def test_a_drafter_that_is_off_is_none_also_if_an_earlier_release_saved_it(home,
     seen = script_node(home, monkeypatch, {"step": "done"})
     assert dsd_up(home, "--drafter", "off").exit_code == 0
     assert (seen[0].sizing["drafter"], home.read_setup().options["drafter"]) == (None, "none")
-    assert drafter_of(replace(SETUP, options={"drafter": "off"})) == "none"
+    home.save_setup(replace(SETUP, options={"drafter": "off"}))
+    assert drafter_of(home.read_setup()) == "none"
 
 
 @pytest.mark.parametrize("phase", ["serving", "paused", "loading"])

@@ -1,6 +1,5 @@
 """Every command that reports on a running `dsd up` says if that is of another release."""
 
-from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -10,7 +9,6 @@ from dsd_core.home_files import State
 from dsd_core.release import RELEASE
 from dsd_launcher import __main__ as main
 from dsd_launcher.home import Home
-from dsd_launcher.output import Output
 from dsd_launcher.running_release import other_release
 from tests.launcher.test_live_settings import SETUP, dsd_up, home
 
@@ -42,14 +40,14 @@ def test_each_command_warns_before_it_does_anything(home, command, monkeypatch):
     assert (done.stdout, "is DSD 0.1.0, but" in done.stderr) == ("", True)
 
 
-def test_a_release_that_publishes_none_is_known_by_its_log(home):
-    home.publish(RUNNING)
-    assert "is an earlier release, but" in other_release(home)
-    with closing(Output(home.log_file, verbose=False)) as output:
-        for source, release in (("dsd", "0.6.0"), ("dsd", "0.7.0"), ("node", "0.2.0")):
-            output.log(source, f"this machine runs DSD {release}")
-    assert "is DSD 0.7.0, but" in other_release(home)
-    assert "too old for --also" in str(dsd_up(home, "--also=smollm2").exception)
+@pytest.mark.parametrize("option", ["--also=smollm2", "--reasoning=off", "--memory=1"])
+@pytest.mark.parametrize(("release", "named"), [("", "an earlier release"), ("0.12.0-dev", "DSD 0.12.0-dev")])
+def test_no_setting_changes_while_another_release_runs(home, option, release, named):
+    home.publish(replace(RUNNING, release=release))
+    done = dsd_up(home, option)
+    assert f"is {named}, but" in done.output
+    assert "so its settings cannot change; restart it" in str(done.exception)
+    assert home.read_setup().options == SETUP.options
 
 
 def test_nothing_is_said_of_the_same_release_or_a_stopped_launcher(home, tmp_path):

@@ -86,7 +86,7 @@ def resolve(model: str) -> ModelSource:
     config = _text_config(settings, repository)
     shards = weight_files(repository)
     stamps = {file: file_stamp(repository.directory / file) for file in shards if not _is_pinned(repository, file)}
-    headers = {file: repository.header(file) for file in shards}
+    headers = {file: repository.layout(file) for file in shards}
     files = {tensor: file for file, header in headers.items() for tensor in header}
     tensors = {tensor: shape for header in headers.values() for tensor, shape in header.items()}
     if any(".lora_A." in tensor for tensor in tensors):

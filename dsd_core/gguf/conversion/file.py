@@ -222,8 +222,8 @@ def _decoder_tensors(repository: Repository, open_file: Callable[[str], StoredFi
     located = {name: (file, stored) for file, name, stored in stored_tensors(repository, open_file)}
     names = standard_names(located, str(repository), is_tied=config.is_tied is not False)
     head, embedding = names[HEAD], names[EMBEDDING]
-    hub_files = {file for file, _ in located.values()} if repository.commit else ()
-    if head == embedding or (config.is_tied and is_copy(located[head], located[embedding], hub_files=hub_files)):
+    is_from_hub = bool(repository.commit)
+    if head == embedding or (config.is_tied and is_copy(located[head], located[embedding], is_from_hub=is_from_hub)):
         del names[HEAD]
     return {name: located[stored_name] for name, stored_name in names.items()}
 

@@ -1,18 +1,13 @@
 """Decides whether a stored LM head only repeats the token embedding, so that a GGUF file needs no second copy of it."""
 
-import logging
-from collections.abc import Iterable
 from functools import lru_cache
 from math import prod
 
 import numpy as np
 
-from dsd_core.errors import ModelNotFound
 from dsd_core.gguf.conversion.numbers import FLOATS, to_floats
 from dsd_core.gguf.format import StoredFile
 from dsd_core.hub.safetensors_header import StoredTensor
-
-log = logging.getLogger(__name__)
 
 SAMPLES, SAMPLE_ELEMENTS = 8, 2048
 """The samples of a hub model. Training changes every row of a head, since each token has a share in the softmax."""
@@ -21,8 +16,8 @@ CHUNK_ELEMENTS = 1 << 20
 Located = tuple[StoredFile, StoredTensor]
 
 
-def is_copy(head: Located, embedding: Located, *, hub_files: Iterable[StoredFile]) -> bool:
-    """Return whether the two tensors have equal values. `hub_files` are all weight files of a hub model, and none of another.
+def is_copy(head: Located, embedding: Located, *, is_from_hub: bool) -> bool:
+    """Return whether the two tensors have equal values.
 
     A hub model is only sampled, even once it is downloaded: a client never fetches it, and all peers must decide alike.
     """
@@ -30,8 +25,7 @@ def is_copy(head: Located, embedding: Located, *, hub_files: Iterable[StoredFile
     are_floats = head_tensor.dtype in FLOATS and embedding_tensor.dtype in FLOATS
     if not are_floats or head_tensor.shape != embedding_tensor.shape or 0 in head_tensor.shape:
         return False
-    files = list(hub_files)
-    return _samples_are_equal(head, embedding, files) if files else _are_equal(head, embedding)
+    return _samples_are_equal(head, embedding) if is_from_hub else _are_equal(head, embedding)
 
 
 @lru_cache(maxsize=16)
@@ -44,28 +38,13 @@ def _are_equal(head: Located, embedding: Located) -> bool:
     return True
 
 
-def _samples_are_equal(head: Located, embedding: Located, files: list[StoredFile]) -> bool:
-    """Raises ModelNotFound without the hub, unless an earlier release has cached the model: that must still start."""
-    from dsd_core.hub.remote_file import HubFile  # The hub's client takes 0.2 s to import.
-
+def _samples_are_equal(head: Located, embedding: Located) -> bool:
+    """Raises ModelNotFound if a sample is neither cached nor available from the hub."""
     elements = prod(head[1].shape)
     count = min(SAMPLE_ELEMENTS, elements)
     starts = [step * (elements - count) // (SAMPLES - 1) for step in range(SAMPLES)]
     parts = [range(start, start + count) for start in starts]
-
-    needed = {(file, _bytes_of(tensor, part)) for file, tensor in (head, embedding) for part in parts}
-    cached = {(file, sample) for file in files if isinstance(file, HubFile) for sample in file.cached_samples()}
-    to_ask = [file for file, _ in needed - cached if isinstance(file, HubFile)]
-    is_from_earlier_release = bool(to_ask and cached - needed)
-    try:
-        if is_from_earlier_release:
-            to_ask[0].require_hub()
-        matches = [_match(head, embedding, part) for part in parts]  # All are read, so that all are cached.
-    except ModelNotFound as error:
-        if not is_from_earlier_release:
-            raise
-        log.warning("the LM head of %s is taken for a copy of the embedding, as its config says: %s", head[0], error)
-        return True
+    matches = [_match(head, embedding, part) for part in parts]  # All are read, so that all are cached.
     return all(matches)
 
 

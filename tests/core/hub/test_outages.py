@@ -15,7 +15,7 @@ from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.disk.stored_models import remove_model
 from dsd_core.errors import ModelUnavailable
 from dsd_core.hub import errors, listing, remote_file
-from dsd_core.hub.cache import download_directory, write_metadata
+from dsd_core.hub.cache import download_directory
 from dsd_core.hub.names import SHORT_NAMES
 from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
 from tests.core.gguf.hub import CHECKPOINT, COMMIT, Handler, serving
@@ -123,19 +123,12 @@ def test_range_requests_are_limited_in_size(hub, monkeypatch):
     assert max(last + 1 - first for first, last in ends) == 5000
 
 
-def test_the_cache_of_an_earlier_release_opens_offline(hub, target, monkeypatch, caplog):
-    """That cache holds tensor shapes and only one sample of the files that were not downloaded."""
-    source, query = target.source, "model.layers.3.self_attn.q_proj.weight"
-    directory = download_directory(CHECKPOINT)
-    shutil.copytree(target.directory, directory / "snapshots" / COMMIT, ignore=shutil.ignore_patterns("*.safetensors"))
-    (directory / "refs").mkdir()
-    (directory / "refs" / "main").write_text(COMMIT)
-    write_metadata(COMMIT, "files", sorted(source.repository.files))
-    write_metadata(COMMIT, "model.safetensors", {name: [tensor.dtype, tensor.shape] for name, tensor in source.tensors.items()})
-    write_metadata(COMMIT, f"beginning of {query}", source.repository.beginning("model.safetensors", query).hex())
+def test_a_model_without_cached_samples_opens_offline_without_a_fingerprint(hub, monkeypatch, caplog):
+    manifest_hash = find_model(CHECKPOINT).shape.manifest_hash
+    monkeypatch.setattr("dsd_core.hub.fingerprint.sampled_tensors", list)  # These are more than the cache has.
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     shape = find_model(CHECKPOINT).shape
-    assert (shape.manifest_hash, shape.fingerprint) == (source.manifest_hash, "")
+    assert (shape.manifest_hash, shape.fingerprint) == (manifest_hash, "")
     assert "cannot be fingerprinted" in caplog.text
 
 

@@ -18,7 +18,7 @@ from dsd_core.hub.repair import DOWNLOAD_AGAIN, SAVE_AGAIN, how_to_repair
 from dsd_core.hub.repository import INDEX, SINGLE_FILE
 from dsd_core.hub.tensor_names import HEAD, PREFIXES, standard_names
 from dsd_core.model.interface import TreeRows, compute_alone
-from tests.core.gguf.hub import CHECKPOINT, COMMIT, serving
+from tests.core.gguf.hub import CHECKPOINT, serving
 from tests.core.hub.test_checkpoint_files import BOTH, change
 
 EMBEDDING = "model.embed_tokens.weight"
@@ -132,18 +132,6 @@ def test_an_outage_of_the_hub_never_drops_a_fine_tuned_head(save, tmp_path, monk
         with pytest.raises(ModelUnavailable):
             find_model(f"{CHECKPOINT}:F32")
         assert "output.weight" in find_model(f"{CHECKPOINT}:F32").weights.tensors
-
-
-@pytest.mark.faults("gguf")
-def test_a_model_that_an_earlier_release_has_cached_opens_without_waiting_for_the_hub(save, tmp_path, monkeypatch):
-    monkeypatch.setattr(errors.time, "sleep", lambda _: pytest.fail("it waits for the hub"))
-    name = f"{CHECKPOINT}:F32@{COMMIT}"
-    with serving(save("repository", with_copied_head, is_tied=True), tmp_path / "home", monkeypatch) as hub:
-        with monkeypatch.context() as earlier_release:
-            earlier_release.setattr("dsd_core.gguf.conversion.file.is_copy", lambda *_, **__: True)
-            shape = find_model(name).shape
-        hub.status = 503
-        assert find_model(name).shape == shape
 
 
 def refusal(name):

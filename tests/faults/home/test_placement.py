@@ -15,7 +15,7 @@ from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.pipelines.partition.members import Speed
 from dsd_core.pipelines.partition.own_speed import OwnSpeed
 from dsd_node import control
-from dsd_node.serving_history import LAYERS_FILE
+from dsd_node.serving_history import SPANS_FILE
 from testbed.emulation.slow_runtime import SlowRuntime, device, emulated_devices
 from testbed.simulation.world import simulated
 from tests.conftest import LAYERS, eventually
@@ -113,18 +113,19 @@ async def test_equal_nodes_that_start_together_agree_on_an_even_split_before_the
 
 
 async def test_a_restarted_node_takes_the_layers_that_it_had(target, nodes, tmp_path):
-    manifest_hash = target.source.manifest_hash
+    file = tmp_path / SPANS_FILE
     async with stopped(nodes):
-        for content, layers in ((f"{manifest_hash} 1:3\n", 2), ("damaged", 3)):
-            await nodes.start(machine(target, FAST, 3, data_dir=tmp_path))
-            await eventually(lambda: (tmp_path / LAYERS_FILE).exists())
-            await nodes.end(0)
-            assert (tmp_path / LAYERS_FILE).read_text() == "{} {}:{}\n".format(manifest_hash, *nodes.ready[-1]["layers"])
-            (tmp_path / LAYERS_FILE).write_text(content)
+        await nodes.start(machine(target, FAST, 3, data_dir=tmp_path))
+        await eventually(file.exists)
+        await nodes.end(0)
+        stored = json.loads(file.read_text())
+        assert stored["spans"][0]["span"]["layers"] == list(nodes.ready[-1]["layers"])
+        stored["spans"][0]["span"]["layers"] = [1, 3]
+        for content, layers in ((json.dumps(stored), 2), ("damaged", 3)):
+            file.write_text(content)
             (again,) = await nodes.start(machine(target, FAST, 3, data_dir=tmp_path))
             assert width(again) == layers
             await nodes.end(0)
-            (tmp_path / LAYERS_FILE).unlink()
 
 
 @simulated

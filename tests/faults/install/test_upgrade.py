@@ -115,18 +115,6 @@ def test_failures_and_interruptions_change_no_file(user):
     assert (user.files(), user.copies()) == (files, [])
 
 
-def test_an_installation_by_the_last_releases_installer_is_told_its_git_url_once(user):
-    user.publish("1.3")
-    installer = user.home / "install.sh"
-    installer.write_bytes(subprocess.check_output(["git", "show", "60bcc9ec:install.sh"], cwd=CHECKOUT))
-    user.output("sh", installer, user.origin.as_uri())
-    assert "has not recorded its source; run `dsd upgrade SOURCE` once" in user.refusal()
-    assert "has nothing newer" in user.output(user.dsd, "upgrade", f"git+{user.origin.as_uri()}")
-    user.publish("1.4")
-    user.output(user.dsd, "upgrade")
-    assert user.version() == "1.4"
-
-
 def test_a_wheel_is_installed_again_by_pip_or_uv_and_pytorchs_gpu_build_stays(user):
     """PyTorch and transformers are only metadata here."""
     [site], python, wheel = user.venv.glob("lib/*/site-packages"), user.venv / "bin/python", "dsd-1.5-py3-none-any.whl"

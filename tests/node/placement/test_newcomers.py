@@ -19,7 +19,7 @@ from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
-from dsd_node.serving_history import LAYERS_FILE
+from dsd_node.serving_history import SPANS_FILE
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import FakeModel
 from testbed.simulation.world import simulated
@@ -175,9 +175,9 @@ async def test_twins_that_restart_together_load_different_halves(world, seed):
     await asyncio.sleep(10)
     for machine in world.machines.values():
         machine.kill()
-    remembered = (twins[seed % 2].data_dir / LAYERS_FILE).read_text()
+    remembered = (twins[seed % 2].data_dir / SPANS_FILE).read_text()
     for twin in twins:
-        (twin.data_dir / LAYERS_FILE).write_text(remembered)
+        (twin.data_dir / SPANS_FILE).write_text(remembered)
         twin.start(MODEL)
     await world.until_served()
     assert sorted(load.layers.start for twin in twins for load in twin.loads[1:]) == [0, 2]

@@ -143,7 +143,6 @@ RELEASES = (
         Quirks(ignores_patterns=True, is_early=True),
     ),
     Release("0.4.0-dev", "0.23.0", _WITHOUT_MOE_CACHE, quirks=Quirks(ignores_patterns=True)),
-    Release("0.4.1-dev", "0.24.0", _WITHOUT_MOE_CACHE),
     Release("0.5.0-dev", "0.25.3", _WITHOUT_MOE_CACHE),
     Release("0.6.0-dev", "0.26.0", _context_params(after_yarn=(_DEFRAG,), after_types=(_MOE_CACHE,))),
     Release(

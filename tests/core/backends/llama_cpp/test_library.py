@@ -106,7 +106,7 @@ def test_a_near_match_of_a_known_commit_is_refused(ggml: str, commit: str) -> No
 
 def test_a_shifted_struct_layout_is_detected() -> None:
     known = {release.llama: release.context_params for release in RELEASES}
-    early, late = known["0.4.1-dev"], known["0.6.0-dev"]
+    early, late = known["0.5.0-dev"], known["0.6.0-dev"]
     said = late()
     for name, value in library.CONTEXT_DEFAULTS.items():
         setattr(said, name, value)

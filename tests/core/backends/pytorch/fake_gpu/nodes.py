@@ -3,7 +3,6 @@
 import asyncio
 import logging
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 
@@ -105,8 +104,7 @@ async def test_a_gpu_that_joins_a_cpu_computes_in_16_bits_and_tells_its_clients(
     assert (coarsest_dtype(stages), coarsest_dtype(stages[1:])) == (DType.BFLOAT16, DType.FLOAT32)
 
 
-def test_a_gpu_needs_half_the_memory_of_its_cpu_founder_unless_a_peer_is_older(in_bf16):
-    founder = peer_with(in_bf16, range(2), release="0.8.0")
-    plans = [plan_serving(None, "fake", "auto", None, [peer]) for peer in (founder, replace(founder, release="0.7.0"))]
+def test_a_gpu_needs_half_the_memory_of_its_cpu_founder(in_bf16):
+    plans = [plan_serving(None, device, "auto", None, [peer_with(in_bf16, range(2))]) for device in ("fake", "cpu")]
     assert [plan.runtime.dtype for plan in plans] == [DType.FLOAT32] * 2
     assert 2 * plans[0].weight_bytes == plans[1].weight_bytes

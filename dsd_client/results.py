@@ -22,6 +22,8 @@ class Token:
     top: tuple[Candidate, ...] = ()
     drift: float = 0.0
     """For a token from relaxed acceptance, its gap to the target's own choice, in nats of noise-perturbed logits."""
+    is_forced: bool = field(default=False, kw_only=True)
+    """Whether DSD wrote the token in the model's place, to close its reasoning."""
 
 
 @dataclass(frozen=True, slots=True)

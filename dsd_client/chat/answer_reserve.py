@@ -48,7 +48,7 @@ def why_empty(structure: OutputStructure, result: Result) -> str | None:
     if not result.tokens or result.finish_reason is FinishReason.CANCELLED:
         return None
     parser = OutputParser(structure.form, structure.tools)
-    parts = [*parser.read(result.tokens), *parser.flush()]
+    parts = parser.read_whole(result.tokens)
     if text_in(parts).strip():
         return None
     if result.finish_reason is not FinishReason.STOP:

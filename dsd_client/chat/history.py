@@ -143,9 +143,14 @@ class ChatHistory:
             return detect_reasoning_format(self.target.tokenizer).within_content()
         return detect_reasoning_format(self.target.tokenizer).after(self._text[-END:])
 
-    def add_completion(self, text: str, token_ids: list[int]) -> None:
-        """Append a completion to the conversation. Its end token is dropped, because the template writes its own."""
-        self.messages.append({"role": "assistant", **self._split_reasoning(text, token_ids)})
+    def add_completion(self, text: str, token_ids: list[int], parts: Sequence[OutputPart] | None = None) -> None:
+        """Append a completion to the conversation. Its end token is dropped, because the template writes its own.
+
+        `parts` are those of `OutputParser.read_whole`, which also knows whether the reasoning was closed by force.
+        """
+        parts = self._parse(text, token_ids) if parts is None else parts
+        thoughts = reasoning_in(parts)
+        self.messages.append({"role": "assistant", "content": text_in(parts), **({REASONING: thoughts} if thoughts else {})})
         ended = bool(token_ids) and token_ids[-1] in self.target.end_tokens
         tokens, shown = self._shown(text, token_ids[:-1] if ended else token_ids)
         self._tokens += tokens
@@ -203,8 +208,7 @@ class ChatHistory:
     def _system_messages(self) -> list[dict[str, Any]]:
         return [{"role": "system", "content": self.system}] if self.system else []
 
-    def _split_reasoning(self, text: str, token_ids: list[int]) -> dict[str, str]:
-        """Split a completion into the `content` and `reasoning_content` fields of a message."""
+    def _parse(self, text: str, token_ids: list[int]) -> list[OutputPart]:
         reader, detokenizer, parts = OutputParser(self.output_format), self._detokenizer(), list[OutputPart]()
         for token in token_ids:
             if not text.startswith(piece := detokenizer.push(token)):
@@ -212,9 +216,7 @@ class ChatHistory:
             reader.note(token)
             parts += reader.push(piece)
             text = text.removeprefix(piece)
-        parts += [*reader.push(text), *reader.flush()]
-        thoughts = reasoning_in(parts)
-        return {"content": text_in(parts), **({REASONING: thoughts} if thoughts else {})}
+        return [*parts, *reader.push(text), *reader.flush()]
 
     def _detokenizer(self) -> Detokenizer:
         tokenizer = self.target.tokenizer

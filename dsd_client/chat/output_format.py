@@ -12,6 +12,8 @@ from dsd_core.chat.tool_formats import NAMESPACE, CallFormat
 
 TAG = re.compile(rf"{re.escape(NAMESPACE)}|｜DSML｜|<(?!/?｜DSML｜)[^<>\s]+>|\[/?[A-Z_]+\]")
 """Matches a tag that may be a single token. In DeepSeek's DSML tags, only the namespace is a token."""
+CHARACTERS_PER_TOKEN = 4
+"""What a budget counts as a token if the closing tag has several tokens, since a grammar can then count only characters."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +27,10 @@ class ReasoningBudget:
     """The ids of the format's tags that are tokens of any kind."""
     partial: Mapping[int, Sequence[int]] = field(default_factory=dict, compare=False, repr=False)
     """The vocabulary's `partial_tokens`, with which reasoning finishes its last character beyond the budget."""
+
+    def is_spent(self, tokens: int, characters: int) -> bool:
+        """Test whether reasoning of this length, with its tags, may have met the budget."""
+        return tokens >= self.tokens or characters >= self.tokens * CHARACTERS_PER_TOKEN
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +55,8 @@ class OutputFormat:
     """Whether the prompt ends within the text of the caller's own reasoning."""
     continues_content: bool = False
     """Whether the prompt ends within a message of content, after which further messages may come."""
+    is_json: bool = False
+    """Whether a schema constrains the content, which may then spell any tag within its strings."""
 
     @property
     def is_harmony(self) -> bool:

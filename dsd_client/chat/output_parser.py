@@ -9,6 +9,7 @@ from dsd_client.chat.inkling_parser import InklingParser
 from dsd_client.chat.message_parser import MessageParser
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.output_parts import OutputPart, ReasoningDelta
+from dsd_client.chat.second_closing import SecondClosing
 from dsd_client.chat.spelled_tags import SpelledTags, unmarked
 from dsd_client.chat.tools.parser import ToolCallFragment, ToolCallParser
 from dsd_client.detokenizer import overlap
@@ -38,6 +39,12 @@ class OutputParser:
 
     def __init__(self, form: OutputFormat, tools: Mapping[str, Any] | None = None) -> None:
         self.thinking_tokens = 0
+        self._thinking_characters = 0
+        self._form, self._tools = form, tools
+        self._second_closing: SecondClosing | None = None
+        """Filters the content once the reasoning has been closed by force."""
+        self._due_closings = 0
+        self._has_reasoning = False
         self._parser: MessageParser | _TagParser
         if parser := MESSAGE_PARSERS.get(form.thoughts):
             names = (tools or ()) if form.calls else None
@@ -59,7 +66,8 @@ class OutputParser:
     @property
     def held(self) -> str:
         """The text that was pushed and not yet returned."""
-        return unmarked(self._parser.held)
+        filtered = self._second_closing.held if self._second_closing else ""
+        return unmarked(filtered + self._parser.held)
 
     @property
     def pending(self) -> int:
@@ -70,20 +78,62 @@ class OutputParser:
         """Parse the text of `tokens`, then `rest`, and count the reasoning tokens in `thinking_tokens`."""
         parts = list[OutputPart]()
         for token in tokens:
+            if self._second_closing is None and (token.is_forced or self._has_spent_budget):
+                self._expect_second_closing()
             self.note(token.id)
             parts += self.push(token.text)
-            self.thinking_tokens += self._parser.is_thinking
+            overruns = self._second_closing is not None and self._second_closing.dropped < self._due_closings
+            if self._parser.is_thinking or overruns:
+                self.thinking_tokens += 1
+                self._thinking_characters += len(token.text)
         return [*parts, *self.push(rest)]
+
+    def look_ahead(self, output: Sequence[Token]) -> None:
+        """Announce the finished output that is read next, so that what precedes a second closing tag counts as reasoning."""
+        if self._form.budget is not None or any(token.is_forced for token in output):
+            first_pass = OutputParser(self._form, self._tools)
+            first_pass.read(output)
+            self._due_closings = first_pass._second_closing.dropped if first_pass._second_closing else 0
+
+    def read_whole(self, output: Sequence[Token]) -> list[OutputPart]:
+        """Parse a finished output, of which nothing has been streamed."""
+        self.look_ahead(output)
+        return [*self.read(output), *self.flush()]
 
     def note(self, token: int) -> None:
         """Announce the token whose text is pushed next. Without this, a spelled-out tag counts like its token."""
         self._spelled.note(token)
 
     def push(self, text: str) -> list[OutputPart]:
-        return list(map(_unmarked, self._parser.push(self._spelled.mark(text))))
+        return self._filtered(self._parser.push(self._spelled.mark(text)))
 
     def flush(self) -> list[OutputPart]:
-        return list(map(_unmarked, self._parser.flush()))
+        parts = self._filtered(self._parser.flush())
+        return [*parts, *map(_unmarked, self._second_closing.flush())] if self._second_closing else parts
+
+    @property
+    def _has_spent_budget(self) -> bool:
+        budget = self._form.budget
+        return budget is not None and budget.is_spent(self.thinking_tokens, self._thinking_characters)
+
+    def _expect_second_closing(self) -> None:
+        """Start to filter the content. A parser of messages reads a second closing tag as the end of a message anyway."""
+        tags = self._form.thoughts
+        if tags is not None and isinstance(self._parser, _TagParser) and not self._form.is_json:
+            self._second_closing = SecondClosing(list(filter(None, (tags.closes, tags.content))), self._due_closings)
+
+    def _filtered(self, parts: Sequence[OutputPart]) -> list[OutputPart]:
+        filtered = list[OutputPart]()
+        for part in parts:
+            self._has_reasoning |= isinstance(part, ReasoningDelta)
+            if self._second_closing is None:
+                filtered.append(part)
+            elif isinstance(part, str):
+                self._second_closing.has_reasoning |= self._has_reasoning
+                filtered += self._second_closing.push(part)
+            else:
+                filtered += [*self._second_closing.flush(), part]
+        return list(map(_unmarked, filtered))
 
 
 def _unmarked(part: OutputPart) -> OutputPart:

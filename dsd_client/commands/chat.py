@@ -10,7 +10,7 @@ from rich.console import Console
 
 from dsd_client.capacity import prompt_too_long, reduced_capacity
 from dsd_client.chat.history import ChatHistory
-from dsd_client.chat.output_format import tag_ids
+from dsd_client.chat.output_format import OutputFormat, tag_ids
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.reasoning_budget import with_budget
@@ -373,15 +373,15 @@ class _Chat:
                     peers = chunk.route
                 show(Chunk((), peers), reader.flush())
         except KeyboardInterrupt:
-            self._record(answers.result, len(peers))
+            self._record(answers.result, form, len(peers))
             raise
-        self._record(result := answers.result, len(peers))
+        self._record(result := answers.result, form, len(peers))
         return result
 
-    def _record(self, result: Result, num_peers: int) -> None:
+    def _record(self, result: Result, form: OutputFormat, num_peers: int) -> None:
         self._last_stats = result.stats
         self._screen.answered(result.stats, num_peers)
-        self.history.add_completion(result.text, result.token_ids)
+        self.history.add_completion(result.text, result.token_ids, OutputParser(form).read_whole(result.tokens))
         self._autosave()
         if self._needs_session_per_turn:
             self._close()

@@ -251,7 +251,8 @@ class AnswerStream:
         top = committed.verdict.top
         self._tokens_without_statistics += not top
         own = next((best.log_prob for best in top if best.token == committed.token), None) if self._logprobs else None
-        return Token(committed.token, text, committed.origin, own, top[: self._logprobs], committed.drift)
+        shown = top[: self._logprobs]
+        return Token(committed.token, text, committed.origin, own, shown, committed.drift, is_forced=committed.is_forced)
 
 
 def _schedule(counts: Counts) -> dict[str, Any]:

@@ -231,5 +231,8 @@ def _gap_before_closing(tokenizer: Any, tags: ReasoningTags) -> str:
 
 def _forced(tokens: Sequence[TokenId], beside: CommittedToken) -> tuple[CommittedToken, ...]:
     """Return tokens that are certain, as under a grammar. No lane has chosen them, so they have no judge."""
-    verdicts = (replace(beside.verdict, top=(Candidate(token, log_prob=0.0, score=0.0),)) for token in tokens)
-    return tuple(CommittedToken(token, Origin.BONUS, verdict, None) for token, verdict in zip(tokens, verdicts, strict=True))
+    forced = []
+    for token in tokens:
+        verdict = replace(beside.verdict, top=(Candidate(token, log_prob=0.0, score=0.0),))
+        forced.append(CommittedToken(token, Origin.BONUS, verdict, judge=None, is_forced=True))
+    return tuple(forced)

@@ -252,6 +252,8 @@ class CommittedToken:
     """The token's gap to the target's choice, in nats of perturbed score; 0 under exact acceptance."""
     kl_bound: float = 0.0
     """The token's term of `Stats.kl_bound_nats`, which means nothing at temperature 0."""
+    is_forced: bool = False
+    """Whether the client wrote the token to close the reasoning."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from dsd_client.chat.output_format import TAG, ReasoningBudget, tokens_in
+from dsd_client.chat.output_format import CHARACTERS_PER_TOKEN, TAG, ReasoningBudget, tokens_in
 from dsd_client.chat.tools.argument_text import text_before
 from dsd_core.chat.tool_formats import ITEM, NAMESPACE, PYTHON_LITERALS, QUOTE, Keyed
 from dsd_core.errors import UsageError
@@ -15,8 +15,6 @@ from dsd_core.grammar.strings import ANYTHING, quoted
 
 NEWLINE = r'"\n"?'
 """The newline that models may put after any argument."""
-CHARACTERS_PER_TOKEN = 4
-"""Converts a reasoning budget where the closing tag is not a token, and a grammar can therefore count only characters."""
 
 
 class TaggedRules(Rules):

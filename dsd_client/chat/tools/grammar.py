@@ -51,7 +51,8 @@ def completion_grammar(
         body = f"{body} | {content}" if tools else content
     elif form.text and not tools:
         body = rules.content(body)
-    rules.add("start", rules.after_reasoning(body, early_calls, is_free=is_free))
+    is_any_text = is_free and not form.text and (not (tools and form.calls) or bool(form.calls and form.calls.tag))
+    rules.add("start", rules.after_reasoning(body, early_calls, is_free=is_free, may_close_again=is_any_text))
     return rules.joined()
 
 
@@ -72,8 +73,11 @@ class _Rules(TaggedRules):
         self._form = form
         self._forced = forced
 
-    def after_reasoning(self, body: str, early_calls: str = "", *, is_free: bool) -> str:
-        """Return the rule of a completion: reasoning and then `body`, or open reasoning that `early_calls` go on from."""
+    def after_reasoning(self, body: str, early_calls: str = "", *, is_free: bool, may_close_again: bool = False) -> str:
+        """Return the rule of a completion: reasoning and then `body`, or open reasoning that `early_calls` go on from.
+
+        `may_close_again` lets a model mark where its thought ends if it goes on after a forced tag; see `SecondClosing`.
+        """
         form, thoughts = self._form, self._form.thoughts
         if thoughts is None:
             return body
@@ -87,6 +91,8 @@ class _Rules(TaggedRules):
             opens = "opening"
         gap = "" if is_free and form.calls and form.calls.tag else r" /\n+/?"
         inner = self.reasoning_until(thoughts.closes, thoughts.closes, form.budget) + gap
+        if may_close_again and self._is_token(thoughts.closes):
+            inner += f" (TEXT? {closes})?"
         if form.is_thinking:
             return f"{inner} ({body}) | {early_calls}" if early_calls else f"{inner} ({body})"
         blocks = f"({opens} {inner}){'?' if form.budget else '*'}"

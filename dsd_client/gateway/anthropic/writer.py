@@ -49,7 +49,7 @@ class MessageWriter:
 
     def whole(self, answers: Sequence[Finished]) -> Json:
         [finished] = answers
-        self._add_parts(self._parser.read(finished.result.tokens))
+        self._add_parts(self._parser.read_whole(finished.result.tokens))
         stop, usage = self._finish(finished.result)
         return {**self._message, "content": self._blocks, **stop, "usage": usage, "dsd": telemetry(answers)}
 

@@ -43,7 +43,7 @@ class OllamaWriter:
     def whole(self, answers: Sequence[Finished]) -> Json:
         [finished] = answers
         tokens = finished.result.tokens
-        return self._body([*self._parser.read(tokens), *self._parser.flush()], tokens, is_last=True) | self._ending(finished)
+        return self._body(self._parser.read_whole(tokens), tokens, is_last=True) | self._ending(finished)
 
     def write(self, event: CompletionEvent) -> bytes:
         match event:

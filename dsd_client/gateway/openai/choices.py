@@ -199,7 +199,7 @@ def _delta(parts: Sequence[OutputPart]) -> Json:
 
 def _read(tokens: Sequence[Token], reader: OutputParser) -> Any:
     """Parse a finished completion into the fields of an assistant message."""
-    said = _delta([*reader.read(tokens), *reader.flush()])
+    said = _delta(reader.read_whole(tokens))
     if not reader.calls:
         return {"content": "", **said}
     calls = [{name: value for name, value in call.items() if name != "index"} for call in said["tool_calls"]]

@@ -59,6 +59,7 @@ class OutputItemsWriter:
 
     def whole(self, answers: Sequence[Finished]) -> Json:
         [finished] = answers
+        self._reader.look_ahead(finished.result.tokens)
         self._read(finished.result.tokens)
         self._finish(finished)
         return self._body

@@ -122,6 +122,7 @@ async def test_the_answer_to_a_small_limit_continues_an_empty_block_of_reasoning
     expected = await client.generate([*prompt, *closing], max_new_tokens=60 - len(closing), **options)
     answer = await client.chat(chat, max_new_tokens=60, **options)
     assert (list(answer.result.token_ids), answer.thoughts) == ([*closing, *expected.token_ids], "")
+    assert [token.id for token in answer.result.tokens if token.is_forced] == closing
     assert answer.result.stats.cached_tokens <= answer.result.stats.prompt_tokens == len(prompt)
 
 

@@ -188,7 +188,7 @@ async def test_reasoning_is_returned_separately_from_the_content(openai: AsyncOp
         assert thoughts == message.reasoning_content
     said = await openai.chat.completions.create(response_format=schema, reasoning_effort="none", **asked)
     assert not hasattr(said.choices[0].message, "reasoning_content")
-    effort: Any = {"reasoning": {"effort": "high"}, "max_output_tokens": 60}
+    effort: Any = {"reasoning": {"effort": "high", "max_tokens": -1}, "max_output_tokens": 60}
     response = await openai.responses.create(model=model, input=HELLO, **effort)
     assert response.output[0].type == "reasoning"
     assert response.usage is not None

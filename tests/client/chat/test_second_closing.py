@@ -1,0 +1,71 @@
+"""A model that reasons on after a forced closing tag, and then writes its own."""
+
+from dataclasses import replace
+
+import pytest
+
+from dsd_client.chat.output_format import OutputFormat, ReasoningBudget
+from dsd_client.chat.output_parser import OutputParser, reasoning_in, text_in
+from dsd_client.results import Token
+from dsd_core.chat.reasoning_formats import REASONING_TAGS
+from dsd_core.chat.tool_formats import TAGGED
+from dsd_core.decoding.events import Origin
+from tests.client.chat.family_turns import SCHEMAS, model_of, summary
+
+OPEN = OutputFormat(REASONING_TAGS["<think>"], is_thinking=True)
+
+
+def output(thought, rest, closing="\n</think>", *, is_forced=True):
+    """Each character is a token."""
+    pieces = (thought, False), (closing, is_forced), (rest, False)
+    return [Token(0, character, Origin.BONUS, is_forced=forced) for text, forced in pieces for character in text]
+
+
+def whole(tokens, form=OPEN):
+    parts = OutputParser(form).read_whole(tokens)
+    return reasoning_in(parts), text_in(parts)
+
+
+def test_what_precedes_the_second_tag_is_reasoning_in_a_finished_output():
+    tokens, parser = output("It", " is Ida.\n</think>\n\nIda."), OutputParser(OPEN)
+    parser.read_whole(tokens)
+    assert whole(tokens) == ("It\nis Ida.", "Ida.")
+    assert parser.thinking_tokens == len("It\n</think> is Ida.\n</think>") - 1
+    assert whole(output("", "a</think>b</think>\n\nIda. </thi")) == ("a\nb", "Ida. </thi")
+
+
+@pytest.mark.parametrize(("rest", "content"), [(" so.\n</think>\n\nIda.", " so.\n\n\nIda."), ("\n</think>\n\nIda.", "Ida.")])
+def test_a_stream_never_has_the_second_tag(rest, content):
+    parser = OutputParser(OPEN)
+    parts = [part for token in output("It", rest) for part in parser.read([token])]
+    assert text_in([*parts, *parser.flush()]) == content
+
+
+def test_a_spent_budget_counts_as_a_forced_tag():
+    tokens = output("12345678", "9</think>Ida.", is_forced=False)
+    spent, ample = (replace(OPEN, budget=ReasoningBudget(count, frozenset(), {})) for count in (8, 99))
+    assert (whole(tokens, spent), whole(tokens, ample)) == (("12345678\n9", "Ida."), ("12345678", "9</think>Ida."))
+
+
+def test_an_answer_may_quote_the_tag_after_its_own_closing_or_within_json():
+    assert whole(output("Hm", "Write </think>.", is_forced=False)) == ("Hm", "Write </think>.")
+    assert whole(output("Hm", '{"tag": "</think>"}'), replace(OPEN, is_json=True)) == ("Hm", '{"tag": "</think>"}')
+
+
+def test_a_call_after_the_second_tag_keeps_its_arguments():
+    call = '<tool_call>\n{"name": "count", "arguments": {"of": "</think>"}}\n</tool_call>'
+    parts = OutputParser(replace(OPEN, calls=TAGGED), SCHEMAS).read_whole(output("It", f" is.</think>\n\n{call}"))
+    assert summary(parts) == ("It\nis.", "", [("count", {"of": "</think>"})])
+
+
+def test_the_header_after_the_second_tag_is_dropped_too():
+    form = replace(model_of("Cohere2MoE").form(), token_ids={}, calls=None)
+    closing = "<|END_THINKING|><|START_TEXT|>"
+    assert whole(output("It", f" is.{closing}Ida.<|END_TEXT|>", closing), form) == ("It\nis.", "Ida.")
+
+
+def test_the_grammar_of_free_text_admits_a_second_tag_and_that_of_a_required_call_does_not():
+    model = model_of("LFM2.5")
+    call = model.tokenizer.decode(model.completion("Hm", "", [("count", {"of": "shells"})]))
+    again = model.tokens(call.replace("</think>", "</think>so.</think>"))
+    assert (model.admits(again), model.admits(again, required=True)) == (True, False)

@@ -15,7 +15,6 @@ READERS = {
     "dsd_client/chat/rendering.py": "removes its own markers from a chat template's error",
     "dsd_client/chat/tools/functions.py": "shortens pydantic's error",
     "dsd_client/documents/files.py": "cuts a media type, which is no error",
-    "dsd_client/gateway/http/large_bodies.py": "cuts a Content-Type, which is no error",
     "dsd_core/backends/llama_cpp/native/backend_libraries.py": "shortens ctypes' error",
     "dsd_core/backends/llama_cpp/runtime.py": "a crashed llama.cpp leaves only its last words",
     "dsd_core/backends/pytorch/device_errors.py": "most of PyTorch's devices report a lack of memory as a plain RuntimeError",

@@ -14,6 +14,7 @@ from pydantic import (
     ConfigDict,
     Discriminator,
     Field,
+    GetCoreSchemaHandler,
     InstanceOf,
     StrictBool,
     Tag,
@@ -22,7 +23,7 @@ from pydantic import (
     model_validator,
 )
 from pydantic.json_schema import SkipJsonSchema
-from pydantic_core import PydanticCustomError, from_json
+from pydantic_core import CoreSchema, PydanticCustomError, from_json
 
 from dsd_client.documents.files import InlineFile
 from dsd_client.documents.parts import document_in
@@ -65,6 +66,14 @@ RESULT_WITHOUT_CALL = "[The result of an earlier tool call:]\n{}"
 """The user text that stands for a tool result whose call the client has dropped. Many templates refuse such a result."""
 
 
+def _fail_fast(schema: Any) -> None:
+    """Set `fail_fast` on all lists within a core schema."""
+    if isinstance(schema, dict) and "items_schema" in schema:
+        schema["fail_fast"] = True
+    for part in schema.values() if isinstance(schema, dict) else schema if isinstance(schema, list | tuple) else ():
+        _fail_fast(part)
+
+
 class Body(BaseModel):
     """The base of request bodies. Validation is strict: a string is never coerced to a number."""
 
@@ -76,7 +85,14 @@ class Body(BaseModel):
         try:
             return replace_surrogates(value)
         except RecursionError:
-            raise ValueError("it is nested too deeply") from None
+            raise ValueError("it is nested too deeply; make it flatter") from None
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source: type[BaseModel], handler: GetCoreSchemaHandler, /) -> CoreSchema:
+        """Make every list stop at its first wrong item. An error for each would cost far more than the request."""
+        schema = handler(source)
+        _fail_fast(handler.resolve_ref_schema(schema))
+        return schema
 
 
 def by_type(choose: Callable[[str], type[Body]]) -> Discriminator:
@@ -253,6 +269,7 @@ class MessageBody(Body):
 class Message(MessageBody):
     role: Role
     tool_calls: list[AnyToolCall] | None = None
+    function_call: CalledFunction | None = Field(None, description="The earlier form of tool_calls.")
     tool_call_id: Text | None = None
     reasoning_content: Text | None = Field(None, description="DSD extension. The assistant's reasoning.")
     reasoning: Text | None = Field(None, description="DSD extension. An alias of reasoning_content.")
@@ -328,8 +345,9 @@ def to_template_messages(messages: Sequence[Message], *, with_images: bool = Fal
 def _message(message: Message, place: int) -> dict[str, Any]:
     """Convert the message at index `place` for a chat template, mapping OpenAI's `developer` role to `system`."""
     converted: dict[str, Any] = {"role": "system" if message.role == "developer" else message.role, "content": message.text}
-    if message.tool_calls and message.role == "assistant":
-        converted["tool_calls"] = [_call(call, f"call_{place}_{index}") for index, call in enumerate(message.tool_calls)]
+    calls = message.tool_calls or ([ToolCall(function=message.function_call)] if message.function_call else [])
+    if calls and message.role == "assistant":
+        converted["tool_calls"] = [_call(call, f"call_{place}_{index}") for index, call in enumerate(calls)]
     if message.name:
         converted["name"] = message.name
     if reasoning := message.reasoning_content or message.reasoning:

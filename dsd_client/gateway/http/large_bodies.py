@@ -1,4 +1,4 @@
-"""Validates the history of a large request in a thread. FastAPI would block the event loop for up to a second."""
+"""Checks the bounds of each request's body, and validates a large one in a thread. FastAPI would block the event loop."""
 
 import asyncio
 from contextlib import suppress
@@ -7,19 +7,27 @@ from typing import Any, get_type_hints
 
 from fastapi import Request
 from fastapi.exceptions import RequestValidationError
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 
+from dsd_client.gateway.embeddings.admission import EMBEDDING_PATHS
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.edge import MEDIA
+from dsd_client.gateway.protocol.bounds import require_bounded
 from dsd_core.errors import PromptTooLong
 
 MAX_INLINE_BYTES = 128 << 10
 """The largest body that is validated on the event loop, which takes 20 ms if it is all tiny messages."""
 MAX_ERRORS = 100
-"""The most validation errors among which the one to report is chosen. Every item of a history may have several."""
-HISTORY_FIELDS = ("messages", "input")
-GENERATING_PATHS = ("/v1/chat/completions", "/v1/responses", "/v1/messages")
-"""The routes that refuse a history beyond the context length. Those that count tokens take any."""
+"""The most validation errors among which the one to report is chosen. Every member of an object may have several."""
+LONG_FIELDS = {
+    **dict.fromkeys(EMBEDDING_PATHS, ("input", "documents")),
+    **dict.fromkeys(("/v1/completions", "/completion"), ("prompt",)),
+    "/detokenize": ("tokens",),
+    "/api/generate": ("context",),
+}
+"""The fields of each route that hold token ids or a batch of texts."""
+HISTORY_FIELDS = {"/v1/chat/completions": "messages", "/v1/responses": "input", "/v1/messages": "messages"}
+"""The routes that refuse a history beyond the context length, and its field. Those that count tokens take any."""
 MIN_COUNTED_MESSAGES = 10_000
 """Fewer messages are validated in about 0.1 s, and the error then has a better count, by which agents compact."""
 
@@ -32,28 +40,23 @@ class LargeBodies:
         self._turn = asyncio.Lock()
 
     async def __call__(self, request: Request) -> None:
-        if request.method == "POST" and MEDIA in request.scope:
-            await _restore_media(request)
-        if request.method != "POST" or len(await request.body()) <= MAX_INLINE_BYTES:
+        model = get_type_hints(request.scope["endpoint"]).get("body")
+        if model is None or (body := await _json_object(request)) is None:
             return
-        if request.headers.get("content-type", "").partition(";")[0] != "application/json":  # FastAPI has not parsed it.
+        path = request.scope["path"]
+        is_large = len(await request.body()) > MAX_INLINE_BYTES
+        if is_large:
+            await asyncio.to_thread(require_bounded, body, LONG_FIELDS.get(path, ()))
+        else:
+            require_bounded(body, LONG_FIELDS.get(path, ()))
+        if MEDIA in request.scope:  # The middleware has taken the media out of the text.
+            await asyncio.to_thread(request.scope[MEDIA].restore, body)
+        if not is_large:
             return
-        body, model = await request.json(), get_type_hints(request.scope["endpoint"]).get("body")
-        if model is None or not isinstance(body, dict):
-            return
-        histories = [name for name in HISTORY_FIELDS if name in model.model_fields and isinstance(body.get(name), list)]
-        if not histories:
-            return
-        if request.scope["path"] in GENERATING_PATHS and body.get("truncation") != "auto":
-            await self._refuse_too_many_messages(body[histories[0]], body.get("model"))
-        try:
-            async with self._turn:
-                validated = await asyncio.to_thread(model.model_validate, body)
-        except ValidationError as error:
-            errors = await asyncio.to_thread(error.errors, include_url=False, include_input=False)
-            raise RequestValidationError([{**each, "loc": ("body", *each["loc"])} for each in errors[:MAX_ERRORS]]) from None
-        # FastAPI validates this same dictionary next, and takes the items that are already models as they are.
-        body.update({name: getattr(validated, name) for name in histories})
+        if isinstance(history := body.get(HISTORY_FIELDS.get(path)), list) and body.get("truncation") != "auto":
+            await self._refuse_too_many_messages(history, body.get("model"))
+        async with self._turn:
+            await asyncio.to_thread(_validate_in_place, model, body)
 
     async def _refuse_too_many_messages(self, history: list[Any], name: Any) -> None:
         """Raise PromptTooLong if more messages have text than the context has tokens. Validating them would take a second."""
@@ -66,11 +69,26 @@ class LargeBodies:
             raise PromptTooLong.of(with_text, context, is_lower_bound=True)
 
 
-async def _restore_media(request: Request) -> None:
-    """Put the media that the middleware has taken out into the parsed body, which FastAPI validates next."""
-    with suppress(ValueError, RecursionError):  # It has another content type, which FastAPI refuses.
+async def _json_object(request: Request) -> dict[Any, Any] | None:
+    """Return the dictionary that FastAPI has parsed and validates next, or None for a body that it refuses."""
+    with suppress(ValueError, RecursionError):
         if isinstance(body := await request.json(), dict):
-            await asyncio.to_thread(request.scope[MEDIA].restore, body)
+            return body
+    return None
+
+
+def _validate_in_place(model: type[BaseModel], body: dict[str, Any]) -> None:
+    """Validate a body, and replace the objects in its lists by their models, which FastAPI then takes as they are."""
+    try:
+        validated = model.model_validate(body)
+    except ValidationError as error:
+        errors = error.errors(include_url=False, include_input=False)[:MAX_ERRORS]
+        raise RequestValidationError([{**each, "loc": ("body", *each["loc"])} for each in errors]) from None
+    fields = dict(validated)
+    for name in body:
+        items = fields.get(name.lower())  # Ollama's routes ignore the case.
+        if isinstance(items, list) and items and isinstance(items[0], BaseModel):
+            body[name] = items
 
 
 def _has_text(message: Any) -> bool:

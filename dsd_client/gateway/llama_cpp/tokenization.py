@@ -86,7 +86,7 @@ def tokenization_routes(gateway: Gateway) -> APIRouter:
     @routes.post("/tokenize", response_model=Tokenized)
     async def tokenize(body: TokenizeRequest, request: Request) -> Response:
         if sum(given is not None for given in (body.content, body.prompt, body.messages)) != 1:
-            raise InvalidRequest("send exactly one of content, prompt and messages", "content")
+            raise InvalidRequest("content, prompt and messages are alternatives", "content", "send exactly one of them")
         async with gateway.reading(body.model) as model:
             target, preprocessor = model.client.target, gateway.preprocessor(model)
             if body.messages:
@@ -102,7 +102,8 @@ def tokenization_routes(gateway: Gateway) -> APIRouter:
         async with gateway.reading(body.model) as model:
             target = model.client.target
             if max(body.tokens, default=0) >= target.shape.vocab_size:
-                raise InvalidRequest(f"tokens has ids outside the vocabulary of {target.shape.vocab_size}", "tokens")
+                cause = f"tokens has ids outside the vocabulary of {target.shape.vocab_size}"
+                raise InvalidRequest(cause, "tokens", "send those of this model's /tokenize")
             text = await asyncio.to_thread(target.tokenizer.decode, body.tokens, skip_special_tokens=False)
         return {"content": text, "prompt": text}
 

@@ -13,6 +13,8 @@ from dsd_core.errors import DsdError, Fault, ModelNotFound, NoPeers, OutOfCapaci
 
 RETRY_SECONDS = 2
 """The Retry-After value of a 503 response, in seconds: the swarm may have recovered by then."""
+REMEDIES = {"missing": "add it", "too_long": "send fewer", "too_short": "send at least one", "string_too_long": "shorten it"}
+"""What to do about a validation error that does not say so itself, by pydantic's type."""
 
 
 class ErrorDetail(TypedDict):
@@ -154,6 +156,8 @@ def invalid_body(errors: list[Any]) -> Failure:
     param = context.get("name") or ".".join(place) or None
     code = first["type"] if first["type"] == "unsupported_parameter" else "invalid_value"
     message = first["msg"] if first["type"] == "unsupported_parameter" else f"{param or 'the request'}: {first['msg']}"
+    if "; " not in message:
+        message += f"; {REMEDIES.get(first['type'], 'correct it')}"
     return failure(400, message, param=param, code=code)
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Annotated, Any, Literal
 
-from pydantic import StrictBool, Tag
+from pydantic import Field, StrictBool, Tag, model_validator
 
 from dsd_client.chat.messages import (
     MISPLACED,
@@ -18,8 +18,11 @@ from dsd_client.chat.messages import (
     other_than,
     text_of,
 )
+from dsd_client.gateway.anthropic.tools import ToolChange
 from dsd_client.gateway.protocol.content import Content, content_of
 from dsd_client.images.parts import image_in
+
+Effort = Literal["low", "medium", "high", "xhigh", "max"]
 
 
 class TextBlock(TextPart):
@@ -78,12 +81,14 @@ class ToolResultBlock(Body):
     tool_use_id: Text
     content: Text | list[ReadableBlock] | None = None
     is_error: StrictBool | None = None
+    status: Text | None = Field(None, description="`failed` is the same as is_error.")
 
     @property
     def chat_content(self) -> Content:
         """The result's text, images and files. Chat templates have no flag for a failure, so the text has to say it."""
         content = content_of(self.content, is_result=True)
-        if not self.is_error or text_of(content).lower().startswith("error"):
+        has_failed = self.is_error or self.status == "failed"
+        if not has_failed or text_of(content).lower().startswith("error"):
             return content
         match content:
             case str():
@@ -99,11 +104,14 @@ _BLOCKS: dict[str, type[Body]] = {
     "thinking": ThinkingBlock,
     "tool_use": ToolUseBlock,
     "tool_result": ToolResultBlock,
+    "tool_addition": ToolChange,
+    "tool_removal": ToolChange,
 }
 
 
 class OtherBlock(ForeignBlock):
     type: Text = other_than(*_BLOCKS)
+    tool_changes: list[ToolChange] | None = Field(None, description="Those of the messages that a compaction stands for.")
 
 
 Block = Annotated[
@@ -111,14 +119,34 @@ Block = Annotated[
     | Annotated[ThinkingBlock, Tag("ThinkingBlock")]
     | Annotated[ToolUseBlock, Tag("ToolUseBlock")]
     | Annotated[ToolResultBlock, Tag("ToolResultBlock")]
+    | Annotated[ToolChange, Tag("ToolChange")]
     | Annotated[OtherBlock, Tag("OtherBlock")],
     by_type(lambda kind: _BLOCKS.get(kind or "text", OtherBlock)),
 ]
 
 
+class TurnConfig(Body):
+    effort: Effort | None = None
+
+
 class InputMessage(MessageBody):
     role: Literal["user", "assistant", "system"]
     content: Text | list[Block] | None
+    clear_at: Literal["never", "next_user_message"] | None = Field(None, description="When a system message's text expires.")
+    output_config: TurnConfig | None = Field(None, description="A system message's. It holds until a later one replaces it.")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _allow_only_a_config(cls, message: Any) -> Any:
+        return {"content": None, **message} if isinstance(message, dict) and "output_config" in message else message
+
+    @property
+    def tool_changes(self) -> Iterator[ToolChange]:
+        for block in self.content if isinstance(self.content, list) else ():
+            if isinstance(block, ToolChange):
+                yield block
+            elif isinstance(block, OtherBlock):
+                yield from block.tool_changes or ()
 
     def as_chat(self) -> Iterator[Message]:
         """Yield the equivalent chat messages: the assistant's turn, the tool results, and then the text of any other role.

@@ -2,18 +2,20 @@
 
 import re
 from dataclasses import replace
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, StrictBool, model_validator
 
 from dsd_client.chat.messages import MISPLACED, Body, Message, Text, text_of
 from dsd_client.chat.reasoning_effort import UNENFORCED_SWITCH, reasoning_variables
 from dsd_client.chat.rendering import Ending
-from dsd_client.gateway.anthropic.blocks import InputMessage, ReadableBlock
-from dsd_client.gateway.anthropic.tools import MessagesToolChoice, Tool, choose_tools
+from dsd_client.gateway.anthropic.blocks import Effort, InputMessage, ReadableBlock
+from dsd_client.gateway.anthropic.server_state import ContextManagement, Resumption, Thread
+from dsd_client.gateway.anthropic.tools import MessagesToolChoice, Tool, after_changes, choose_tools
 from dsd_client.gateway.protocol.extension import DsdOptions
 from dsd_client.gateway.protocol.inference import MAX_STOPS, MAX_TOOLS, Chat, InferenceRequest
-from dsd_client.gateway.protocol.unsupported import refuse_unsupported
+from dsd_client.gateway.protocol.prompt_options import with_latest_reasoning
+from dsd_client.gateway.protocol.unsupported import THINKING_OFF, NeutralValues, refuse_unsupported, refused
 
 BILLING_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
 """The line with which Claude Code starts its system prompt. It changes between requests, so no prefix would ever be cached."""
@@ -30,8 +32,13 @@ class OutputSchema(Body):
 
 
 class OutputConfig(Body):
-    effort: Literal["low", "medium", "high", "xhigh", "max"] | None = None
+    effort: Effort | None = None
     format: OutputSchema | None = None
+
+    @model_validator(mode="before")
+    @classmethod
+    def _refuse_a_task_budget(cls, body: Any) -> Any:
+        return refused({"task_budget": ()}, body, "output_config.")
 
 
 class CountTokensRequest(Body):
@@ -46,27 +53,31 @@ class CountTokensRequest(Body):
     output_config: OutputConfig | None = None
     output_format: OutputSchema | None = Field(None, description="The earlier name of output_config.format.")
     chat_template_kwargs: dict[str, Any] | None = Field(None, description="Extension. Variables of the model's template.")
+    context_management: ContextManagement | None = None
+    thread: Thread | None = None
+    resumption: Resumption | None = None
+
+    unsupported: ClassVar[NeutralValues] = {"container": (), "mcp_servers": ([],)}
 
     @model_validator(mode="before")
     @classmethod
     def _refuse_unsupported_fields(cls, body: Any) -> Any:
-        return refuse_unsupported(body, cls.model_fields, {"container": (), "mcp_servers": ([],)})
+        return refuse_unsupported(body, cls.model_fields, cls.unsupported)
 
     @property
     def shows_thinking(self) -> bool:
         """Whether the response has thinking blocks. As in Anthropic's API, it has none unless the request asks for them."""
-        return self.thinking is not None and self.thinking.type != "disabled"
+        return self.thinking is not None and self.thinking.type not in THINKING_OFF
 
     def as_inference(self) -> InferenceRequest:
         """Return the internal request. Raises InvalidRequest for contradictory fields."""
-        system = BILLING_LINE.sub("", text_of(self.system, image_reason=MISPLACED))
-        messages = [Message.model_validate({"role": "system", "content": system})] if system else []
-        messages += [turn for message in self.messages for turn in message.as_chat()]
+        messages = self._chat_messages()
         is_prefilled = self.messages[-1].role == "assistant" and not (messages[-1].tool_calls or messages[-1].is_result)
         if is_prefilled and not messages[-1].text:  # An empty prefill is the same as none.
             messages, is_prefilled = messages[:-1], False
         ending = Ending.CONTINUED if is_prefilled else Ending.NEW_TURN
-        tools = choose_tools(self.tools or (), self.tool_choice)
+        changes = (change for message in self.messages for change in message.tool_changes)
+        tools = choose_tools(after_changes(self.tools or (), changes), self.tool_choice)
         chat = Chat(messages, tools, self._template_variables(), ending)
         schema = (self.output_config and self.output_config.format) or self.output_format
         names = {
@@ -76,8 +87,20 @@ class CountTokensRequest(Body):
         }
         return InferenceRequest(chat, self.model, schema=schema.definition if schema else None, field_names=names)
 
+    def _chat_messages(self) -> list[Message]:
+        system = BILLING_LINE.sub("", text_of(self.system, image_reason=MISPLACED))
+        messages = [Message.model_validate({"role": "system", "content": system})] if system else []
+        last_user = max((index for index, message in enumerate(self.messages) if message.role == "user"), default=0)
+        for index, message in enumerate(self.messages):
+            is_cleared = message.role == "system" and message.clear_at == "next_user_message" and index < last_user
+            if not is_cleared:
+                messages += message.as_chat()
+        turns = self.context_management.turns_with_reasoning if self.context_management else None
+        return messages if turns is None else with_latest_reasoning(messages, turns)
+
     def _template_variables(self) -> dict[str, Any]:
-        effort = self.output_config.effort if self.output_config else None
+        configs = [self.output_config, *(message.output_config for message in self.messages)]
+        effort = next((config.effort for config in reversed(configs) if config and config.effort), None)
         variables = reasoning_variables(self.shows_thinking, effort, self.thinking.budget_tokens if self.thinking else None)
         if self.thinking is None:  # Nobody asked for it, so a model that always reasons is not made to stop.
             variables[UNENFORCED_SWITCH] = True
@@ -93,6 +116,8 @@ class MessagesRequest(CountTokensRequest):
     seed: int | None = Field(None, ge=0, le=2**64 - 1, description="Extension.")
     stream: StrictBool | None = None
     dsd: DsdOptions | None = Field(None, description="Extension.")
+
+    unsupported: ClassVar[NeutralValues] = {**CountTokensRequest.unsupported, "compaction": ()}
 
     def as_inference(self) -> InferenceRequest:
         sampling = self.model_dump(include={"temperature", "top_p", "top_k", "seed"}, exclude_none=True)

@@ -1,12 +1,15 @@
 """The tools of /v1/messages, and their translation to functions."""
 
-from collections.abc import Sequence
+import json
+from collections.abc import Iterable, Sequence
 from typing import Annotated, Any, Literal
 
 from pydantic import Field, StrictBool, Tag
 
 from dsd_client.chat.messages import Body, Function, FunctionTool, InvalidRequest, Text, ToolName, by_type
 from dsd_client.chat.request import ToolChoice
+from dsd_client.gateway.protocol.inference import MAX_TOOLS
+from dsd_client.gateway.protocol.unsupported import AllowedCallers
 
 TEXT = {"type": "string"}
 PREDEFINED: dict[str, tuple[str, dict[str, Any]]] = {
@@ -26,7 +29,18 @@ PREDEFINED: dict[str, tuple[str, dict[str, Any]]] = {
 """The description and arguments of the tools that a client runs but names only by type, because Claude knows them."""
 
 
-class ClientTool(Body):
+class ToolUsage(Body):
+    """The fields of all tools that a client runs."""
+
+    input_examples: list[Any] | None = None
+    allowed_callers: AllowedCallers | None = None
+
+    def with_examples(self, description: str | None) -> str | None:
+        examples = [f"Example input: {json.dumps(each, ensure_ascii=False)}" for each in self.input_examples or ()]
+        return "\n".join([description or "", *examples]).lstrip("\n") if examples else description
+
+
+class ClientTool(ToolUsage):
     type: Literal["custom"] | None = None
     name: ToolName
     description: Text | None = None
@@ -35,14 +49,16 @@ class ClientTool(Body):
 
     @property
     def function(self) -> Function:
-        return Function(name=self.name, description=self.description, parameters=self.input_schema, strict=self.strict)
+        description = self.with_examples(self.description)
+        return Function(name=self.name, description=description, parameters=self.input_schema, strict=self.strict)
 
 
-class VersionedTool(Body):
+class VersionedTool(ToolUsage):
     """A tool that Anthropic defines, such as web_search_20250305. The model is told only of bash and the text editor."""
 
     type: str = Field(pattern=r"^[a-z0-9_]+_[0-9]{8}$|^tool_search_tool_")
     name: ToolName | None = None
+    allowed_callers: list[Text] | None = Field(None, description="Has no effect.")
 
     @property
     def function(self) -> Function | None:
@@ -52,13 +68,51 @@ class VersionedTool(Body):
         description, arguments = known
         required = [name for name in ("command", "path") if name in arguments]
         schema = {"type": "object", "properties": arguments, "required": required, "additionalProperties": False}
-        return Function(name=self.name, description=description, parameters=schema, strict=None)
+        return Function(name=self.name, description=self.with_examples(description), parameters=schema, strict=None)
 
 
 Tool = Annotated[
     Annotated[ClientTool, Tag("ClientTool")] | Annotated[VersionedTool, Tag("VersionedTool")],
     by_type(lambda kind: ClientTool if kind in ("", "custom") else VersionedTool),
 ]
+
+
+class ChangedTool(Body):
+    """A tool by its name, or with its definition."""
+
+    type: Text
+    name: Text | None = None
+    definition: Tool | None = None
+
+
+class ToolChange(Body):
+    """A content block that offers or withdraws a tool in the course of a conversation."""
+
+    type: Literal["tool_addition", "tool_removal"]
+    tool: ChangedTool | None = None
+
+
+def after_changes(tools: Sequence[Tool], changes: Iterable[ToolChange]) -> list[Tool]:
+    """Return the tools that are on offer after all `changes`. Raises InvalidRequest for too many."""
+    defined: dict[str | None, Tool] = {}
+    withdrawn = set[str | None]()
+    for change in changes:
+        if change.tool is None:
+            continue
+        definition = change.tool.definition
+        name = definition.name if definition else change.tool.name
+        if change.type == "tool_removal":
+            withdrawn.add(name)
+            continue
+        withdrawn.discard(name)
+        if definition:
+            defined[name] = definition
+    known = [*(tool for tool in tools if tool.name not in defined), *defined.values()]
+    offered = [tool for tool in known if tool.name not in withdrawn]
+    if len(offered) > MAX_TOOLS:
+        cause = f"tools has {len(offered)} with those in messages, but the limit is {MAX_TOOLS}"
+        raise InvalidRequest(cause, "tools", "send fewer")
+    return offered
 
 
 class MessagesToolChoice(Body):

@@ -1,13 +1,14 @@
-"""The `options` of Ollama's requests. As in Ollama, no number is refused: one beyond its range counts as the nearest valid."""
+"""The `options` of Ollama's requests. As in Ollama, a number beyond its range counts as the nearest valid one."""
 
 import math
 from typing import Annotated, Any
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
 from dsd_client.chat.messages import Text
 from dsd_client.gateway.protocol.extension import DsdOptions
 from dsd_client.gateway.protocol.inference import MAX_STOPS
+from dsd_client.gateway.protocol.unsupported import refusal
 from dsd_core.decoding.choice.sampling import MAX_PENALTY, MAX_REPETITION_PENALTY
 
 DEFAULT_PENALTY_WINDOW = 64
@@ -32,6 +33,14 @@ class Options(DsdOptions):
     frequency_penalty: float | None = None
     seed: int | float | None = Field(None, description="A negative one draws a random seed.")
     stop: Annotated[list[Text], Field(max_length=MAX_STOPS)] | None = None
+    typical_p: float | None = Field(None, description="Only a value that switches it off.")
+
+    @field_validator("typical_p")
+    @classmethod
+    def _refuse_typical_sampling(cls, value: float | None) -> float | None:
+        if value is not None and 0 < value < 1:
+            raise refusal("options.typical_p", "is not supported here; leave it out")
+        return value
 
     @property
     def sampling(self) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.openai.fields import GenerationFields, ResponseFormat, TemplateFields, TokenIds, TokenLimitOrZero
 from dsd_client.gateway.protocol.extension import DsdOptions
 from dsd_client.gateway.protocol.inference import MAX_BATCH, MAX_TOOLS, InferenceRequest, Infill, RawPrompts
+from dsd_client.gateway.protocol.prompt_options import Verbosity, with_verbosity
 from dsd_core.decoding.frames import MAX_TOP_COUNT
 from dsd_core.grammar.schema import Schema
 
@@ -75,6 +76,7 @@ class ChatRequest(Asked, TemplateFields):
     tools: Annotated[list[FunctionTool], Field(max_length=MAX_TOOLS)] | None = None
     tool_choice: Literal["none", "auto", "required"] | NamedTool | AllowedToolChoice | None = None
     parallel_tool_calls: StrictBool | None = None
+    verbosity: Verbosity | None = None
 
     @property
     def best_tokens(self) -> int | None:
@@ -95,8 +97,8 @@ class ChatRequest(Asked, TemplateFields):
     def as_inference(self) -> InferenceRequest:
         """Return the internal request. Raises InvalidRequest for contradictory fields."""
         if self.top_logprobs and not self.logprobs:
-            raise InvalidRequest("top_logprobs needs logprobs to be true", "top_logprobs")
-        request = self._inference(self._chat(self.messages, self.chosen_tools), {})
+            raise InvalidRequest("top_logprobs needs logprobs to be true", "top_logprobs", "set that, or leave this out")
+        request = self._inference(self._chat(with_verbosity(self.messages, self.verbosity), self.chosen_tools), {})
         return replace(request, choices=self.n or 1, logprobs=self.best_tokens)
 
 

@@ -5,13 +5,16 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, Field, Tag, TypeAdapter
+from pydantic import AfterValidator, Field, Tag, TypeAdapter, field_validator
 
 from dsd_client.chat.messages import CUSTOM_INPUT, MISPLACED, Body, ForeignPart, MessageBody, Text, by_type, other_than, text_of
 from dsd_client.documents.parts import document_in
+from dsd_client.gateway.openai.fields import Reasoning
+from dsd_client.gateway.openai_responses.text_options import TextOptions
 from dsd_client.gateway.openai_responses.tools import Tool, function_name
 from dsd_client.gateway.protocol.content import Content, content_of
 from dsd_client.gateway.protocol.inference import MAX_TOOLS
+from dsd_client.gateway.protocol.unsupported import refusal
 from dsd_client.images.files import DROPPED
 from dsd_client.images.parts import image_in
 
@@ -112,6 +115,15 @@ class ToolsItem(Body):
     tools: Annotated[list[Tool], Field(max_length=MAX_TOOLS)]
 
 
+class ConfigurationItem(Body):
+    """Settings that replace those of the request and of earlier such items."""
+
+    type: Literal["configuration_update"]
+    id: Text | None = None
+    reasoning: Reasoning | None = None
+    text: TextOptions | None = None
+
+
 class Reference(Body):
     """A reference to a stored item from an earlier request or response."""
 
@@ -128,6 +140,7 @@ _ITEMS: dict[str, type[Body]] = {
     "reasoning": ReasoningItem,
     "additional_tools": ToolsItem,
     "tool_search_output": ToolsItem,
+    "configuration_update": ConfigurationItem,
     "item_reference": Reference,
 }
 
@@ -145,8 +158,15 @@ class HostedItem(Body):
     operation: Any = None
     output: ToolOutput = ""
 
+    @field_validator("type")
+    @classmethod
+    def _refuse_to_compact(cls, kind: str) -> str:
+        if kind == "compaction_trigger":
+            raise refusal("input", "has a compaction_trigger, which is not supported here; ask the model for a summary instead")
+        return kind
 
-Item = MessageItem | CallItem | CustomCallItem | OutputItem | ReasoningItem | ToolsItem | HostedItem
+
+Item = MessageItem | CallItem | CustomCallItem | OutputItem | ReasoningItem | ToolsItem | ConfigurationItem | HostedItem
 InputItem = Annotated[
     Annotated[MessageItem, Tag("MessageItem")]
     | Annotated[CallItem, Tag("CallItem")]
@@ -154,6 +174,7 @@ InputItem = Annotated[
     | Annotated[OutputItem, Tag("OutputItem")]
     | Annotated[ReasoningItem, Tag("ReasoningItem")]
     | Annotated[ToolsItem, Tag("ToolsItem")]
+    | Annotated[ConfigurationItem, Tag("ConfigurationItem")]
     | Annotated[HostedItem, Tag("HostedItem")]
     | Annotated[Reference, Tag("Reference")],
     by_type(lambda kind: _ITEMS.get(kind or "message", HostedItem)),

@@ -10,6 +10,7 @@ from pydantic import Field, StrictBool, Tag
 from dsd_client.chat.messages import CUSTOM_INPUT, Body, Function, FunctionTool, InvalidRequest, Text, ToolName, by_type
 from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.protocol.inference import MAX_TOOLS
+from dsd_client.gateway.protocol.unsupported import AllowedCallers
 
 MAX_NAME_LENGTH = 128
 """The maximum length of a `ToolName`."""
@@ -21,6 +22,7 @@ class FlatTool(Body):
     description: Text | None = None
     parameters: dict[str, Any] | None = Field(None, description="A JSON schema.")
     strict: StrictBool | None = Field(None, description="Reject a schema that cannot be enforced.")
+    allowed_callers: AllowedCallers | None = Field(None, exclude=True)
 
     @property
     def function(self) -> Function:
@@ -40,6 +42,7 @@ class CustomTool(Body):
     name: ToolName
     description: Text | None = None
     format: CustomFormat | None = None
+    allowed_callers: AllowedCallers | None = Field(None, exclude=True)
 
     @property
     def function(self) -> Function:
@@ -138,7 +141,8 @@ def choose_tools(
 ) -> ToolChoice:
     """Interpret `tool_choice`. Raises InvalidRequest for too many tools, or if the choice demands a hosted one."""
     if len(declared) > MAX_TOOLS:
-        raise InvalidRequest(f"tools has {len(declared)} with those in namespaces, but the limit is {MAX_TOOLS}", "tools")
+        cause = f"tools has {len(declared)} with those in namespaces, but the limit is {MAX_TOOLS}"
+        raise InvalidRequest(cause, "tools", "send fewer")
     tools = [FunctionTool(type="function", function=tool.function) for tool in declared]
     match choice:
         case FlatNamedTool():

@@ -4,16 +4,21 @@ A field has no effect if its value switches its feature off, or if it is a setti
 """
 
 from collections.abc import Callable, Collection, Mapping
-from typing import Any
+from typing import Annotated, Any
 
+from pydantic import AfterValidator
 from pydantic_core import PydanticCustomError
 
+from dsd_client.chat.messages import Text
 from dsd_client.gateway.protocol import sampler_chain
 from dsd_client.gateway.protocol.sampler_chain import is_number
 
 Json = Mapping[str, Any]
 NeutralValues = Mapping[str, tuple[Any, ...]]
 """The values of each field, besides null, that have no effect and are therefore accepted."""
+
+THINKING_OFF = ("disabled", "between_tools")
+"""The types of `thinking` that switch reasoning off. With the second, Anthropic's models write only notes on their progress."""
 
 NEUTRAL_VALUES: NeutralValues = {
     # Supported on some routes
@@ -28,6 +33,7 @@ NEUTRAL_VALUES: NeutralValues = {
     # OpenAI
     "function_call": ("none", "auto"),
     "modalities": (["text"], []),
+    "moderation": (),
     "web_search_options": (),
     # vLLM
     "allowed_token_ids": ([],),
@@ -155,7 +161,7 @@ def _switches_reasoning_off(body: Json, obeyed: Collection[str]) -> bool:
         thinking = False
     switches = (
         _member(body.get("chat_template_kwargs"), "enable_thinking"),
-        thinking if thinking is None or isinstance(thinking, bool) else _member(thinking, "type") != "disabled",
+        thinking if thinking is None or isinstance(thinking, bool) else _member(thinking, "type") not in THINKING_OFF,
         body.get("enable_thinking"),
         _member(body.get("reasoning"), "enabled"),
     )
@@ -180,6 +186,16 @@ def refused(unsupported: NeutralValues, body: Any, prefix: str = "") -> Any:
         if value is not None and value not in values and not (test and test(value)):
             raise refusal(prefix + name, "is not supported here; leave it out")
     return body
+
+
+def _require_direct(callers: list[str]) -> list[str]:
+    if "direct" not in callers:
+        raise ValueError('no code runs here, so only the model can call a tool; add "direct"')
+    return callers
+
+
+AllowedCallers = Annotated[list[Text], AfterValidator(_require_direct)]
+"""Who may call a tool, in OpenAI's and Anthropic's APIs."""
 
 
 def refusal(name: str, reason: str) -> PydanticCustomError:

@@ -18,7 +18,7 @@ def translated(**fields):
 @pytest.mark.parametrize(
     ("options", "sampling"),
     [
-        ({"mirostat": 2, "tfs_z": 0.5, "typical_p": 0.7, "penalize_newline": True}, {}),
+        ({"mirostat": 2, "tfs_z": 0.5, "typical_p": 1, "penalize_newline": True}, {}),
         ({"top_k": 40.0, "seed": 7.0, "repeat_last_n": 16.0}, {"top_k": 40, "seed": 7, "penalty_window": 16}),
         ({"temperature": -1, "top_p": 1.5, "top_k": -1}, {"temperature": 0, "top_p": 1, "top_k": 0}),
         ({"temperature": 2.5, "presence_penalty": 3}, {"temperature": 2.5, "presence_penalty": 3}),

@@ -15,7 +15,7 @@ ABSENT_FIELDS = {
 OLLAMA = {
     "Default sampling": {"default penalty": TEXT | CONTEXT},
     "`repeat_last_n`": {"options.repeat_last_n=-1": TEXT | CONTEXT},
-    "Other samplers": {"options.typical_p=0.7": TEXT | CONTEXT},
+    "Other samplers": {"options.typical_p=0.7": STATUS},
     "Long histories": {"many turns that do not fit": LENGTH},
     "Long prompts": {"long message": STATUS, "long raw prompt": STATUS},
     "Long texts to embed": {"/v1/embeddings long": STATUS},

@@ -14,7 +14,7 @@ CONTEXT_STEP = 4096
 class KvCacheTooSmall(PromptTooLong, OutOfCapacity):
     """A session fits the model's context length, but no pipeline can reserve its KV cache, even when idle.
 
-    It is also an OutOfCapacity, with that exit code, because callers of earlier releases expect one.
+    It is also an OutOfCapacity, with that exit code, since more memory would also help.
     """
 
     exit_code = OutOfCapacity.exit_code

@@ -14,9 +14,9 @@ from dsd_core.cli.child_process import ORPHAN_SECONDS
 from dsd_core.cli.unsaved_options import naming_unsaved
 from dsd_core.errors import ProcessFailed, StorageFull, UsageError
 from dsd_core.home_files import Setup, State
-from dsd_core.installed_release import installed_release
 from dsd_core.network import private_file
 from dsd_core.network.access.owner_key import owners_link
+from dsd_core.release import RELEASE
 from dsd_launcher.backup import advise_backup
 from dsd_launcher.browser import open_page
 from dsd_launcher.child import Program
@@ -78,14 +78,14 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
         ports = choose_ports(setup)
         _save(home, setup, previous)
         apply_auto_switch(home, setup)
-        state = State(listen=str(ports.node), environment=live_variables(), release=installed_release())
+        state = State(listen=str(ports.node), environment=live_variables(), release=RELEASE)
         home.publish(state)
         if not presentation.is_service:
             home.set_wish(Wish.PAUSE, False)
             _show_invitation(home, setup, state)
             advise_backup(home, setup, previous)
         with closing(Output(home.log_file, verbose=presentation.verbose)) as output:
-            output.log("dsd", f"this machine runs DSD {installed_release()}")
+            output.log("dsd", f"this machine runs DSD {RELEASE}")
             _say_notes(output, home, setup, previous, ports)
             progress = Progress(state, output, partial(_hand_over_page, home, presentation))
             programs = _Programs(home, setup, ports, output, progress.second)

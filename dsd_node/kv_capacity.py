@@ -61,10 +61,7 @@ def context_length(span: Span, budget: KvBudget, *, stranger: bool) -> int:
 
 
 def cache_tokens(span: Span, budget: KvBudget, *, is_private: bool) -> int:
-    """Return the tokens of the KV cache. Snapshots are part of the budget, but add none.
-
-    Clients up to 0.11.0 take REQUEST_SHARE of these tokens for the context, so that must never be more than a request gets.
-    """
+    """Return the tokens of the KV cache. Snapshots are part of the budget, but add none."""
     share = 1.0 if is_private else REQUEST_SHARE
     return min(tokens_within(span, budget.total), int(context_length(span, budget, stranger=False) / share))
 

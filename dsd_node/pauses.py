@@ -1,6 +1,6 @@
 """When a node only relays: while its owner has paused it, and outside its --hours.
 
-Such a node advertises itself as a relay, so that even older clients send it no requests.
+Such a node advertises itself as a relay, so that clients send it no requests.
 """
 
 import asyncio

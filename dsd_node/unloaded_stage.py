@@ -13,7 +13,7 @@ from grpc_health.v1.health_pb2 import HealthCheckResponse
 from dsd_core.errors import Code, ErrorText, Refused
 from dsd_core.model.interface import tokens_within
 from dsd_core.network.cpu_tag import cpu_tag, gpu_tags
-from dsd_core.network.status import WAKING
+from dsd_core.network.status import LOADING
 from dsd_core.network.transport import Transport
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.kv_capacity import context_length
@@ -23,7 +23,7 @@ from dsd_node.rpc.late_services import STAGE_SERVICE, LateServices
 from dsd_node.rpc.stage import Context
 from dsd_node.span_services import Loaded
 
-_TRY_AGAIN = ErrorText(WAKING, "try again in a moment")
+_TRY_AGAIN = ErrorText(f"{LOADING}, which it had unloaded while idle", "try again in a moment")
 REFUSAL_SECONDS = 2.0
 """How long sessions are refused after a failed wake. Clients that wait ask several times a second, so each learns the cause."""
 
@@ -73,7 +73,7 @@ class UnloadedStage:
             raise Refused(_TRY_AGAIN, code=Code.WAKING)
         description = stage_pb2.DescribeResponse()
         description.CopyFrom(self._description)
-        description.most_capacity = self._context_tokens[self._quotas.is_stranger(self._transport.caller(context))]
+        description.max_session_tokens = self._context_tokens[self._quotas.is_stranger(self._transport.caller(context))]
         description.cpu_tag = cpu_tag(request.cpu_salt) if self._uses_cpu else b""
         description.gpu_tags[:] = gpu_tags(request.cpu_salt, self._device)
         return description

@@ -89,7 +89,7 @@ def _description(node: Machine) -> stage_pb2.DescribeResponse:
         dtype=dtype_to_wire(DType.FLOAT32),
         follows_link=True,
         weight_bits=4,
-        has_queue=True,
+        max_session_tokens=2**17,
         prefill_row_micros=PREFILL_ROW_SECONDS * 1e6,
         downstream_peers=[bytes(32)],
         downstream_bandwidths=[int(min(node.uplink_mbits, 1e4) * 1e6 / 8)],

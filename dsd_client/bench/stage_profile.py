@@ -1,4 +1,4 @@
-"""Asks a stage what its backend has measured. A stage that cannot tell, such as one of an earlier release, reports nothing."""
+"""Asks a stage what its backend has measured. A stage that cannot tell reports nothing."""
 
 from dsd_client.peers.stage import CALL_SECONDS, Stage
 from dsd_core.errors import DsdError

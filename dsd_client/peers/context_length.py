@@ -11,46 +11,22 @@ from dsd_client.peers.stage import Stage
 from dsd_core.errors import DsdError, NoPeers
 from dsd_core.membership.departures import REMEMBER_SECONDS
 from dsd_core.membership.record import PeerRecord
-from dsd_core.network.status import tokens_within_quota
 from dsd_core.pipelines.absence import is_worth_waiting
-from dsd_core.pipelines.failover.timers import MEASUREMENT_TTL_SECONDS
 from dsd_core.pipelines.memory.tiers import span_tables
 
 
-class ContextLimits:
-    """The session limit of each stage. Stages of the first release do not state theirs, but reveal it when they refuse."""
+def context_length(stages: Sequence[Stage], wishes: RouteConstraints, max_positions: int) -> int:
+    """Return the largest session, up to `max_positions` tokens, that a pipeline of `stages` admits. One must exist."""
 
-    def __init__(self) -> None:
-        self._inferred: dict[PeerName, tuple[int, float]] = {}
-        """The limit in tokens of each such stage, and when it expires. A node raises the quota of a peer that it has served."""
+    def has_pipeline(tokens: int) -> bool:
+        try:
+            return bool(select_pipeline([stage for stage in stages if stage.can_hold(tokens)], wishes=wishes))
+        except DsdError:
+            return False
 
-    def note_refusal(self, stages: Sequence[Stage], tokens: int, error: DsdError, now: float) -> None:
-        """Infer a limit if `error` says that a session of `tokens` tokens exceeds the quota on the pipeline `stages`."""
-        limit = tokens_within_quota(error, tokens)
-        if limit > 0:  # A stage without any KV cache is at fault itself; no prompt is too long for it.
-            self._inferred = {name: entry for name, entry in self._inferred.items() if entry[1] > now}
-            silent = (stage.name for stage in stages if stage.max_session_tokens is None)
-            self._inferred |= dict.fromkeys(silent, (limit, now + MEASUREMENT_TTL_SECONDS))
-
-    def context_length(self, stages: Sequence[Stage], wishes: RouteConstraints, max_positions: int, now: float) -> int:
-        """Return the largest session, up to `max_positions` tokens, that a pipeline of `stages` admits. One must exist."""
-        limits = {stage: self._limit(stage, max_positions, now) for stage in stages}
-
-        def has_pipeline(tokens: int) -> bool:
-            try:
-                return bool(select_pipeline([stage for stage in stages if limits[stage] >= tokens], wishes=wishes))
-            except DsdError:
-                return False
-
-        lengths = sorted(set(limits.values()), reverse=True)
-        # The smallest limit excludes no stage, so it needs no test.
-        return lengths[bisect_left(lengths[:-1], True, key=has_pipeline)]
-
-    def _limit(self, stage: Stage, max_positions: int, now: float) -> int:
-        if stage.max_session_tokens is not None:
-            return min(stage.max_session_tokens, max_positions)
-        tokens, expires_at = self._inferred.get(stage.name, (max_positions, now))
-        return min(tokens, max_positions) if now < expires_at else max_positions
+    lengths = sorted({min(stage.max_session_tokens, max_positions) for stage in stages}, reverse=True)
+    # The smallest limit excludes no stage, so it needs no test.
+    return lengths[bisect_left(lengths[:-1], True, key=has_pipeline)]
 
 
 @dataclass(slots=True)
@@ -77,7 +53,7 @@ class UsualContext:
         """Raise the usual context to that with the stages of `records`. A restarted client knows them only from the list."""
         model = stages[0].model
         limits: dict[PeerName, tuple[range, float]]
-        limits = {stage.name: (stage.span, stage.max_session_tokens or model.max_positions) for stage in stages}
+        limits = {stage.name: (stage.span, stage.max_session_tokens) for stage in stages}
         totals = {stage.name: stage.record.capacity.context_tokens for stage in stages if stage.record}
         share = min((limits[name][1] / total for name, total in totals.items() if total), default=1.0)
         for record in records:

@@ -9,17 +9,17 @@ from dsd_client.peers.transfer import hop_formats
 from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.decoding.frames import HeadInfo
 from dsd_core.errors import ProtocolError
-from dsd_core.wire.heads import BLOCK_KINDS, EARLIER_MAX_TAPS, head_info_from_wire, tap_bytes
+from dsd_core.wire.heads import BLOCK_KINDS, head_info_from_wire, tap_bytes
 
 
 def usable_head(stages: Sequence[Stage]) -> HeadInfo | None:
-    """Return the last stage's head, unless it is invalid or needs taps that an older stage would drop or refuse."""
+    """Return the last stage's head, unless it is invalid or needs taps that an earlier stage cannot pass on."""
     try:
         head = head_info_from_wire(stages[-1].description)
     except ProtocolError:
         return None  # A head affects only speed, so the stage can still serve.
-    limits = [(each.max_taps or EARLIER_MAX_TAPS) * each.passes_taps for each in (stage.description for stage in stages[:-1])]
-    return head if head and all(len(head.taps) <= limit for limit in limits) else None
+    passes_taps = all(stage.description.passes_taps for stage in stages[:-1])
+    return head if head and (passes_taps or not head.taps) else None
 
 
 def with_head_costs(costs: PipelineCosts, stages: Sequence[Stage], head: HeadInfo | None) -> PipelineCosts:

@@ -26,7 +26,7 @@ class ListWatch:
         return self._found if self._waiting else None
 
     def start(self, found: PeerList) -> None:
-        """Watch a list that has just arrived instead of the last, unless it is from an earlier release, which is polled."""
+        """Watch a list that has just arrived instead of the last. One without a version is polled."""
         if found.informant and found.version:
             for earlier in self._waiting:
                 earlier.cancel()

@@ -24,7 +24,7 @@ MAX_STAGES = 1024
 
 
 class SwarmLoad:
-    """One client's estimate of the load on each stage. On stages of 0.4.0 and earlier, only its own requests count."""
+    """One client's estimate of the load on each stage."""
 
     def __init__(self) -> None:
         self._own: dict[PeerName, deque[tuple[float, int]]] = {}
@@ -47,7 +47,7 @@ class SwarmLoad:
             return StageLoad()
         # Requests have come and gone since the probe, so whether the stage was full then does not say whether it is now.
         slots = said.sessions + (0 if said.waiting else said.free_tokens // max(1, tokens))
-        is_full = stage.description.has_queue and 0 < slots <= requests
+        is_full = 0 < slots <= requests
         running = slots if is_full else requests
         return StageLoad(running, requests - running, said.prefill_rows, is_full)
 

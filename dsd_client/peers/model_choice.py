@@ -28,7 +28,7 @@ HASHING_WAIT_SECONDS = 120.0
 async def find_target(model: str | None, swarm: Swarm) -> Model:
     """Return the named model, or else the one that the swarm serves, or else, if no peer gives a list, the embedded one.
 
-    Among several served models, the founder's choice wins, and then for compatibility the embedded one. A hub model is read at
+    Among several served models, the founder's choice wins, and then the embedded one. A hub model is read at
     the swarm's commit. Raise UsageError if the choice is ambiguous, and a DsdError such as ModelNotFound if the lookup fails.
     """
     if model:

@@ -83,7 +83,7 @@ class PeerView:
     name: str | None = None
     """The machine's name: one line of the peer's own text. If it could pass for another, it ends with the start of the id."""
     gpu: str | None = None
-    """The GPUs that the peer computes on. It is None on a CPU, and for earlier releases, which lack `memory_bytes` too."""
+    """The GPUs that the peer computes on. It is None on a CPU."""
     memory_bytes: int | None = None
     """The peer's memory budget for weights and KV cache."""
     loaded_bytes: int | None = None
@@ -116,7 +116,7 @@ class PeerView:
     is_unconnected: bool = False
     """Whether the model is served, but by no pipeline that could use the peer's layers."""
     release: str | None = None
-    """The release of DSD that the peer runs, such as "0.5.0"."""
+    """The release of DSD that the peer runs, such as "0.13.0"."""
 
     @classmethod
     def advertised(cls, record: PeerRecord) -> "PeerView":
@@ -255,6 +255,8 @@ class Survey:
     """The limit in Mbit/s of each of `relays` that has lately reached it."""
     late_inputs: Sequence[str] = ()
     """Sentences on whether this client's pipeline has late inputs, and if not, why not. Only a LAN gets any."""
+    set_aside: Sequence[PeerRecord] = ()
+    """The live machines of another protocol."""
 
 
 async def survey(swarm: Swarm, model: ModelShape) -> Survey:
@@ -302,13 +304,13 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     serving = {peer.peer_id for peer in peers if peer.state == State.SERVING.value}  # Its answer outweighs any suspicion.
     departed = [departure for departure in swarm.roster.informants.departed if departure.record.peer not in serving]
     limits = [stage.max_session_tokens for stage in answers.values() if isinstance(stage, Stage) and stage.contact in route]
-    context = min([model.max_positions, *(limit for limit in limits if limit is not None)]) if route else None
+    context = min([model.max_positions, *limits]) if route else None
     peers = listing(peers)
     stages = {stage.contact: stage for stage in answers.values() if isinstance(stage, Stage)}
     names = {PeerId(peer.peer_id): peer.name or peer.address for peer in peers if peer.peer_id}
     late_inputs = describe_late_inputs([stages[contact] for contact in route], names)
     saturated = saturated_relays(relays, swarm.dialler.records)
-    return Survey(peers, problem, relays, missing, departed, context, saturated, late_inputs)
+    return Survey(peers, problem, relays, missing, departed, context, saturated, late_inputs, swarm.roster.set_aside)
 
 
 def _with_weak_points(peers: Sequence[PeerView], records: Mapping[PeerId, PeerRecord], num_layers: int) -> list[PeerView]:

@@ -42,10 +42,7 @@ def leads_on_own_cores(stages: Sequence[Stage]) -> bool:
 
 def _cores_of(stage: Stage) -> bytes:
     """Return the tag of the cores on which a stage computes, or no bytes if it uses a GPU or they are unknown."""
-    if len(stage.description.cpu_tag) == TAG_BYTES:
-        return stage.description.cpu_tag
-    # An older node advertises nothing, so its address has to do.
-    return cpu_tag(CPU_SALT) if stage.costs is None and stage.address.is_loopback else b""
+    return stage.description.cpu_tag if len(stage.description.cpu_tag) == TAG_BYTES else b""
 
 
 def _link_row_seconds(stages: Sequence[Stage], extra_row_bytes: Sequence[int]) -> tuple[float, ...]:

@@ -26,7 +26,7 @@ from dsd_core.pipelines.failover.wakes import WAKE_WAIT_SECONDS
 from dsd_core.pipelines.model_mismatch import has_same_dimensions
 from dsd_core.pipelines.routes.load import ROUNDS
 from dsd_core.pipelines.routes.routing import Offer
-from dsd_core.pipelines.routes.ways import has_kv_capacity, stage_seconds
+from dsd_core.pipelines.routes.ways import stage_seconds
 from dsd_core.wire.costs import costs_from_wire
 from dsd_core.wire.hidden import DType, dtype_from_wire
 from dsd_core.wire.v1 import stage_pb2
@@ -130,26 +130,24 @@ class Stage:
         return costs_from_wire(self.description)
 
     @property
-    def max_session_tokens(self) -> int | None:
-        """The most KV cache tokens that one session of this client may reserve. The first release's stages do not say."""
-        return self.description.most_capacity if self.description.sessions_grow else None
+    def max_session_tokens(self) -> int:
+        """The most KV cache tokens that one session of this client may reserve."""
+        return self.description.max_session_tokens
 
     def can_hold(self, tokens: int) -> bool:
         """Return whether the stage may admit a session of `tokens` tokens when it is idle."""
-        return self.max_session_tokens is None or tokens <= self.max_session_tokens
+        return tokens <= self.max_session_tokens
 
     @property
     def offer(self) -> Offer:
         # A short wake is free, or the slightest advantage of being loaded would keep all requests on a slower replica.
         waking = max(0.0, self.wake_seconds - WAKE_WAIT_SECONDS) / ROUNDS
-        if self.record is None:
-            return Offer(self.span, seconds=waking)
-        is_full = not (self.description.has_queue or has_kv_capacity(self.record))  # A queue is priced by its length.
-        return Offer(self.span, seconds=stage_seconds(self.record) + waking, is_full=is_full)
+        computing = stage_seconds(self.record) if self.record else 0.0
+        return Offer(self.span, seconds=computing + waking)
 
     @property
     def wake_seconds(self) -> float:
-        """The time that the stage needs to load again after an idle time; 0 if it is loaded, or does not say."""
+        """The time that the stage needs to load again after an idle time; 0 if it is loaded."""
         return self.description.wake_millis / 1000
 
     @property
@@ -182,11 +180,6 @@ def coarsest_dtype(stages: Sequence[Stage]) -> DType:
 def names_of(stages: Iterable[Stage]) -> Names:
     """Return the peer names of a pipeline's stages, in order."""
     return tuple(stage.name for stage in stages)
-
-
-def have_queues(stages: Iterable[Stage]) -> bool:
-    """Return whether a session may queue on a pipeline. With one older stage, the two kinds of waiting could deadlock."""
-    return all(stage.description.has_queue and stage.description.sessions_grow for stage in stages)
 
 
 def are_near(stages: Sequence[Stage]) -> bool:

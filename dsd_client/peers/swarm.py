@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from dsd_client.peers.contact import Contact, PeerName
-from dsd_client.peers.context_length import ContextLimits, UsualContext
+from dsd_client.peers.context_length import UsualContext, context_length
 from dsd_client.peers.diagnosis import advise_joining, name_outage, name_successor, name_vacancy
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.drafter_peer import DrafterPeer
@@ -63,7 +63,6 @@ class Swarm:
         self._chosen: dict[tuple[ModelShape, RouteConstraints], tuple[float, Selection]] = {}
         """The cached (time, selection) for each model and set of requirements."""
         self._selections, self._selection_ended = 0, asyncio.Event()
-        self._limits = ContextLimits()
         self.load = SwarmLoad()
         self._has_found = False
         """Whether this client has ever found a pipeline."""
@@ -114,10 +113,9 @@ class Swarm:
         # A stage may have answered another request's probe since these were selected.
         latest = {stage.name: stage for stage in (*self.stages.present(), *candidates)}
         usable = [stage for stage in latest.values() if stage.peer not in self._excluded]
-        now = asyncio.get_running_loop().time()
-        tokens = self._limits.context_length(usable, wishes, model.max_positions, now)
+        tokens = context_length(usable, wishes, model.max_positions)
         if wishes == ANY:
-            self.usual_context.note(tokens, usable, now)
+            self.usual_context.note(tokens, usable, asyncio.get_running_loop().time())
         return tokens
 
     async def advertised_context_length(self, model: ModelShape) -> int:
@@ -157,10 +155,6 @@ class Swarm:
 
     async def is_too_old_for(self, model: ModelShape, protocol: int) -> bool:
         return False
-
-    def note_refusal(self, stages: Sequence[Stage], tokens: int, error: DsdError) -> None:
-        """Record that a pipeline failed to open a session of `tokens` tokens, which may reveal its context length."""
-        self._limits.note_refusal(stages, tokens, error, asyncio.get_running_loop().time())
 
     @property
     def is_new(self) -> bool:

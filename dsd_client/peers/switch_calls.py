@@ -49,10 +49,6 @@ async def take_inventory(swarm: Swarm, listing: SwarmListing) -> Inventory:
     models = stored_models(founders, (span for spans in others for span in spans))
     if not isinstance(answers[0], DsdError) and not answers[0].switches_on_request:
         return Inventory(models, "the founder does not let requests switch; run `dsd use` or `dsd up --auto-switch on` there")
-    for node, answer in zip(nodes, answers, strict=True):
-        if isinstance(answer, ProtocolError):  # It would download whatever it lacks.
-            advice = "update it, or run `dsd use` on the founder"
-            return Inventory(models, f"{machine_name(node)} runs an earlier release; {advice}")
     return Inventory(models, is_final=not any(isinstance(answer, DsdError) for answer in answers))
 
 

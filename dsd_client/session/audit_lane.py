@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Collection, Sequence
 
-from dsd_client.peers.stage import have_queues
 from dsd_client.session.lane_link import LaneLink
 from dsd_core.decoding.events import LaneEvent, LanePrefilled, LaneWaiting, VerdictsArrived
 from dsd_core.decoding.frames import MAX_VERDICT_ROWS, Frame, FrameRow, Verdict
@@ -37,9 +36,7 @@ class AuditLane:
 
     async def run(self) -> dict[int, Verdict]:
         """Return the verdicts by position, and close the link. Raises DsdError if the lane fails or makes no progress."""
-        # Stages from before the queue may report no progress, so they get the time for all chunks at once.
-        silent_chunks = 0 if have_queues(self._link.stages) else (len(self._text) - self._cached) // CHUNK
-        self._clock.wait(self._now(), frames_to_catch_up=1 + silent_chunks)
+        self._clock.wait(self._now(), frames_to_catch_up=1)
         try:
             await first_of(self._prefill(), self._link.serve(self._on_event), self._watch())
         except DsdError:

@@ -380,7 +380,7 @@ async def pipeline_without(swarm: Swarm, model: ModelShape, avoided: Pipeline, r
 
 
 async def _report(contradicted: Pipeline, others: Pipeline, *, is_outvoted: bool) -> None:
-    """Tell the stages that may have caused a difference, so that their owners learn of it. Earlier releases ignore that."""
+    """Tell the stages that may have caused a difference, so that their owners learn of it."""
     suspects = [stage for stage in contradicted if stage.name not in names_of(others)]
     request = peer_pb2.ReportAuditRequest(is_outvoted=is_outvoted, suspects=len(suspects))
 

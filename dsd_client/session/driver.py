@@ -18,7 +18,7 @@ from dsd_client.drafters.local import SessionDrafter
 from dsd_client.drafters.remote import peers_behind
 from dsd_client.peers.draft_head import with_head_costs
 from dsd_client.peers.pipeline_costs import leads_on_own_cores, pipeline_costs
-from dsd_client.peers.stage import Stage, are_near, have_queues
+from dsd_client.peers.stage import Stage, are_near
 from dsd_client.session.alarm import Alarm
 from dsd_client.session.auditing import Auditor
 from dsd_client.session.lane_link import LaneLink
@@ -411,7 +411,7 @@ class Conversation:
         is_short = link.capacity < self.session.config.capacity
         costs = self._costs(link.stages, link.head)
         # Images may take long to reach the first stage, which says nothing meanwhile.
-        sends_keepalives = have_queues(link.stages) and not self.images
+        sends_keepalives = not self.images
         return LaneOpened(link.lane, *link.held, link.capacity if is_short else None, costs, sends_keepalives)
 
     def _costs(self, stages: Sequence[Stage], head: HeadInfo | None) -> PipelineCosts:
@@ -444,7 +444,7 @@ class Conversation:
         if self._unshared_prompt:
             # The prefill was interrupted. A stage in a long pass confirms the close too late for the retry.
             self._source.prefixes.prefilled(link, tokens)
-        # Older stages report no progress, but say on closing how much of the prompt they have cached.
+        # Progress may not have been reported yet, but the stages say on closing how much of the prompt they have cached.
         self._closing.start(self._close_link(link, end, tokens or self._unshared_prompt))
 
     async def _close_link(self, link: LaneLink, end: TreeTokenId, tokens: Sequence[TokenId]) -> None:

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from dsd_client.peers.pipeline_choice import LATENCY_NOISE_SECONDS, is_loading
 from dsd_client.peers.pipeline_health import health_error_of
-from dsd_client.peers.stage import Stage, have_queues, names_of
+from dsd_client.peers.stage import Stage, names_of
 from dsd_client.session.lane_link import LaneLink
 from dsd_client.session.waiting import RequestWait
 from dsd_core.errors import DsdError, ErrorText, NoPeers, OutOfCapacity, PeerLost, TimedOut
@@ -32,7 +32,7 @@ def failure_of(wait: RequestWait, stages: Sequence[Stage], error: DsdError, link
     failure = Failure.WRONG if not is_silence(error) else Failure.BLOCKED if is_blocked else Failure.BROKEN
     lane, chosen_at = link.lane if link else 0, max(stage.described_at for stage in stages)
     return LaneFailed(
-        wait.witness, lane, names_of(stages), names_of(suspects), failure, error, chosen_at, have_queues(stages),
+        wait.witness, lane, names_of(stages), names_of(suspects), failure, error, chosen_at,
         was_open=bool(link and link.is_open), wake_seconds=max(stage.wake_seconds for stage in stages),
     )  # fmt: skip
 

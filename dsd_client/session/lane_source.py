@@ -12,7 +12,7 @@ from dsd_client.peers.contact import PeerName
 from dsd_client.peers.draft_head import usable_head
 from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.pipeline_choice import RouteConstraints
-from dsd_client.peers.stage import Names, Stage, have_queues, is_pipeline, names_of
+from dsd_client.peers.stage import Names, Stage, is_pipeline, names_of
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.transfer import prefill_seconds
 from dsd_client.session.first_session import run_first_session
@@ -57,13 +57,8 @@ from dsd_core.wire.hidden import DType
 
 log = logging.getLogger(__name__)
 
-KV_HEADROOM_TOKENS = 1024
-"""KV tokens reserved beyond the current context on stages whose sessions cannot grow.
-
-Most completions are shorter, and reserved capacity is unavailable to other requests.
-"""
 ANSWER_TOKENS = 256
-"""KV tokens reserved beyond the prompt on stages with a queue. A longer answer grows as KV cache is free."""
+"""KV tokens reserved beyond the prompt. A longer answer grows as KV cache is free."""
 MIN_COMPLETION_TOKENS = 4096
 """A completion goes to a slower pipeline, or waits for an absent one, rather than be cut shorter than this."""
 RESUMED_HEADROOM_SHARE = 0.25
@@ -123,7 +118,7 @@ class LaneSource:
         self._positions = min(positions, model.max_positions)
         self._prompt_tokens = prompt_tokens
         self.capacity = self._positions
-        """The session's KV capacity in tokens. On stages whose sessions cannot grow, it starts smaller and is reopened."""
+        """The session's KV capacity in tokens."""
         self.max_cached_tokens = self.capacity
         """The longest prefix that a new lane may take from the prefix cache."""
         self._has_shrunk = False
@@ -267,7 +262,7 @@ class LaneSource:
             action = search.step(routed, now())
         if isinstance(action, Fail):
             if isinstance(action.error, OutOfCapacity) and not is_full(action.error):
-                await self._checked_context_length()  # The refusal may have revealed a lower limit.
+                await self._checked_context_length()  # The probes may have shown a lower limit.
             raise unreachable(action.error)
         if isinstance(action, Open):
             return await self._open(search, action, request)
@@ -291,7 +286,7 @@ class LaneSource:
         def candidate(stages: tuple[Stage, ...]) -> Candidate:
             names, looks_full = names_of(stages), self._must_queue(stages, text)
             self._routed[names] = stages
-            return Candidate(names, have_queues(stages), looks_full, known.get(names, 0), prefill_seconds(stages, 1))
+            return Candidate(names, looks_full, known.get(names, 0), prefill_seconds(stages, 1))
 
         longer = (names for names, length in known.items() if length > known.get(names_of(best), 0))
         warm = map(self._swarm.stages.last_seen, sorted(longer, key=known.__getitem__, reverse=True))
@@ -357,7 +352,6 @@ class LaneSource:
                 return None
             if error.fault < Fault.PEER or isinstance(error, NotAdmitted):
                 raise
-            self._swarm.note_refusal(stages, self._capacity_on(stages, text), error)
             self._blame(failure_of(self.wait, stages, error, begun[-1] if begun else None))
             return None
         finally:
@@ -377,7 +371,7 @@ class LaneSource:
 
     def _must_queue(self, stages: Sequence[Stage], text: Sequence[TokenId]) -> bool:
         tokens = self._reserved_tokens(text)
-        return have_queues(stages) and any(self._swarm.load.of(stage, tokens).is_full for stage in stages)
+        return any(self._swarm.load.of(stage, tokens).is_full for stage in stages)
 
     async def remeasure(self, stages: Sequence[Stage]) -> list[Stage]:
         """Probe a lane's stages, which routing does not wait for. One that is silent, or has moved, keeps its description."""
@@ -420,7 +414,7 @@ class LaneSource:
             self.prefixes.left(link)
         if is_answering and link.is_open:
             self.queue.resumes = link.session_id
-        if is_full(error) and link.is_open and have_queues(link.stages):
+        if is_full(error) and link.is_open:
             return self._tell(Suspended(failed))
         if not isinstance(error, OutOfCapacity) and link.held[0] and not link.answered.is_set():
             self.prefixes.doubt(link)
@@ -428,8 +422,6 @@ class LaneSource:
             if not (link.is_open or is_waking or isinstance(error, TimedOut)):
                 return self._swarm.invalidate_pipelines()
             self.prefixes.failed_resumes += link.is_open and not self._may_be_outage(link, error)
-        if not link.is_open:
-            self._swarm.note_refusal(link.stages, link.capacity, error)
         self._blame(failed)
 
     def _may_be_outage(self, link: LaneLink, error: DsdError) -> bool:
@@ -473,7 +465,7 @@ class LaneSource:
         keeping = self.prefixes.begin(stages, beginning, is_expected=is_expected)
         head = usable_head(stages) if self._head_rule else None
         rule = self._head_rule if head and self._head_rule else self._rule
-        capacity = self._capacity_on(stages, text)
+        capacity = self._capacity_on(stages)
         link = LaneLink(
             lane, stages, rule, capacity, keeping=keeping, head=head, images=self.images,
             reserved_tokens=self._reserved_tokens(text), session_id=session_id, prompt_tokens=len(text),
@@ -484,17 +476,15 @@ class LaneSource:
         return link
 
     def _reserved_tokens(self, text: Sequence[TokenId]) -> int:
-        """Return the KV tokens that a lane for the context `text` reserves on stages with a queue."""
+        """Return the KV tokens that a lane for the context `text` reserves."""
         headroom = ANSWER_TOKENS + (int(RESUMED_HEADROOM_SHARE * len(text)) if self.has_opened else 0)
         return min(self._needed_tokens, len(text) + headroom)
 
-    def _capacity_on(self, stages: Sequence[Stage], text: Sequence[TokenId]) -> int:
+    def _capacity_on(self, stages: Sequence[Stage]) -> int:
         """Return a lane's KV tokens. A stage that has restarted since it was chosen may lack the slack for draft branches."""
-        grows = all(stage.description.sessions_grow for stage in stages)
         described = *stages, *self._swarm.stages.last_seen(names_of(stages))
-        limits = [stage.max_session_tokens for stage in described if stage.max_session_tokens is not None]
-        capacity = max(min(self._positions, self.capacity), min([self.capacity, *limits]))
-        return capacity if grows else min(capacity, len(text) + KV_HEADROOM_TOKENS)
+        limits = [stage.max_session_tokens for stage in described]
+        return max(min(self._positions, self.capacity), min([self.capacity, *limits]))
 
 
 def _taken(link: LaneLink) -> NoPeers:

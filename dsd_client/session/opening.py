@@ -13,7 +13,7 @@ from dsd_client.images.blind_drafter import BlindDrafter
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.images.prompt import tiles_of
 from dsd_client.peers.pipeline_choice import ANY, RouteConstraints
-from dsd_client.peers.stage import Stage, have_queues
+from dsd_client.peers.stage import Stage
 from dsd_client.peers.swarm import Swarm
 from dsd_client.prompt_length import PIECE_CHARACTERS
 from dsd_client.session.auditing import Auditor
@@ -179,10 +179,8 @@ class SessionOpener:
         context = await RequestWait(self.swarm, shape, self.timeout).outlast(partial(self.swarm.context_length, shape))
         large_enough = RouteConstraints(tokens=min(prompt_tokens + MIN_COMPLETION_TOKENS, context))
         stages = await self.pipeline(large_enough)
-        reservable = min(context, *(stage.max_session_tokens or context for stage in stages)) - prompt_tokens
-        if have_queues(stages):  # They reserve only what a completion uses.
-            return max(1, min(wanted, reservable))
-        return max(1, wanted if wanted <= reservable else reservable // 2)
+        reservable = min(context, *(stage.max_session_tokens for stage in stages)) - prompt_tokens
+        return max(1, min(wanted, reservable))
 
     async def tokens(self, prompt: str | Sequence[int]) -> Sequence[int]:
         """Return a raw prompt's packed token ids. A long text is tokenized in a thread, or it would stall other completions."""

@@ -181,8 +181,6 @@ class PrefixIndex:
 def _checkpointing(stages: Sequence[Stage], boundaries: Sequence[int]) -> Checkpointing | None:
     """Return where a pipeline can resume, or None if it can do so anywhere."""
     descriptions = [stage.description for stage in stages]
-    if any(each.prefers_chains and not each.HasField("rewind_tokens") for each in descriptions):
-        return Checkpointing()  # A hybrid of 0.8.0 ignores boundaries.
     rewinds = [each.rewind_tokens for each in descriptions if each.HasField("rewind_tokens")]
     return Checkpointing(min(rewinds), boundaries[0] if boundaries else 0) if rewinds else None
 

@@ -28,8 +28,6 @@ CACHE_LOOKUP_MIN_ROUND_TRIPS = 25
 
 def is_worth_asking(stages: Sequence[Stage], tokens: int) -> bool:
     """Return whether a prefix cache lookup, which costs a round trip, is cheap compared with prefilling `tokens`."""
-    if not all(stage.description.sessions_grow for stage in stages):
-        return False
     computing = [curve.seconds(tokens) for stage in stages if (curve := stage.costs)]
     sending = [tokens * row_seconds for row_seconds in slow_links(stages).values()]
     seconds = max([*computing, *sending], default=0.0)

@@ -50,7 +50,7 @@ class QueuedRequest:
         self, stages: Sequence[Stage], tokens: int, patience: float, on_position: Callable[[int], None], resumes: bytes = b""
     ) -> None:
         """`patience` is how long the queue may stand still, in seconds. `resumes` names an unfinished answer's session."""
-        self.session_id = new_session_id(time.time())
+        self.session_id = new_session_id()
         self.is_taken = False
         """Whether a session has been opened with `session_id`."""
         self._request = stage_pb2.QueueSessionRequest(

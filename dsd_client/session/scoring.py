@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from dsd_client.peers.pipeline_costs import pipeline_costs
-from dsd_client.peers.stage import have_queues
 from dsd_client.peers.swarm import Swarm
 from dsd_client.results import PromptScores, PromptToken
 from dsd_client.session.lane_link import LaneLink
@@ -93,7 +92,7 @@ class PromptScorer:
     async def _score_on(self, link: LaneLink, source: LaneSource) -> None:
         """Score the remaining tokens on one lane, unless it fails or is replaced. Closing it caches what it computed."""
         costs = pipeline_costs(link.stages, drafts_locally=False)
-        self._lanes.opened(LaneOpened(link.lane, *link.held, costs=costs, sends_keepalives=have_queues(link.stages)))
+        self._lanes.opened(LaneOpened(link.lane, *link.held, costs=costs, sends_keepalives=True))
         [lane] = self._lanes.all
         complete = asyncio.Event()
 

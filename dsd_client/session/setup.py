@@ -22,7 +22,7 @@ from dsd_core.errors import UsageError
 from dsd_core.wire.codec import JUDGED_TOP_COUNT, MAX_FRAME_ROWS
 
 FRAME_BYTES = 1 << 20
-"""The maximum size of the hidden states of a prompt's frame, in bytes. Older stages forward a frame as one message."""
+"""The maximum size of the hidden states of a prompt's frame, in bytes. It bounds a message on a LAN."""
 MIN_PREFILL_CHUNK, PIPELINED_PREFILL_CHUNK = 16, 128
 """The fewest rows of a prompt's frame, and the most on a pipeline of several stages, which then work concurrently."""
 BRANCH_SLACK = 256
@@ -143,6 +143,6 @@ def _lanes(given: ConversationOptions) -> int:
 
 
 def prefill_chunk_size(hidden_size: int, stages: int) -> int:
-    """Return the rows of a prompt's frames. They limit only older stages' passes: newer ones merge frames as they see fit."""
+    """Return the rows of a prompt's frames. They do not limit passes, since stages merge frames as they see fit."""
     most = MAX_FRAME_ROWS if stages == 1 else PIPELINED_PREFILL_CHUNK
     return max(MIN_PREFILL_CHUNK, min(most, FRAME_BYTES // (4 * hidden_size)))

@@ -8,7 +8,7 @@ import numpy as np
 from dsd_core.activations.formats import Activations, NumberType
 
 AUTO, EXACT = "auto", "exact"
-"""What a peer record says if the format follows the link, and for `--activations fp32`. "fp32" is earlier releases' default."""
+"""What a peer record says if the format follows the link, and for `--activations fp32`."""
 
 LADDER = (Activations.FP32, Activations.BF16, Activations.ROT8, Activations.ROT6, Activations.ROT5, Activations.ROT4)
 """The formats that are chosen without being asked for. `int8` is not, since `rot8` is smaller and more precise."""
@@ -46,7 +46,7 @@ def coarsest_format(bits_per_weight: int, hops: int) -> Activations:
     """Return the floor for a pipeline with `hops` slow links, whose error stays well below that of the weights' rounding.
 
     `python -m benchmarks rotated_error` measures both. Weights of 8 and 16 bits count as 7, since even computing in bf16
-    errs several times as much as `rot8`. Clients of earlier releases apply the same rule to the bits that a stage states.
+    errs several times as much as `rot8`.
     """
     if not bits_per_weight:
         return Activations.FP32

@@ -41,8 +41,6 @@ class Gossip:
     """In a response, the handles of the peers whose records the responder lacks."""
     suspected: Mapping[Handle, int] = field(default_factory=dict)
     """The unresponsive peers, each with the sequence number of its record when it became suspected."""
-    dials_relays: bool = True
-    """False if the sender is too old to dial through relays, and so suspects relayed peers that are alive."""
 
 
 # -- events ------------------------------------------------------------------------------------------------------------

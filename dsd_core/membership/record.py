@@ -17,7 +17,7 @@ from dsd_core.release import PROTOCOL_VERSION
 
 REQUEST_SHARE = 7 / 8
 """The share of a node's KV cells that one request may use in a public swarm, where a stranger could otherwise lock all others
-out. Up to 0.11.0, it held in any swarm."""
+out."""
 
 
 class Role(Enum):
@@ -33,7 +33,7 @@ class Reachability(StrEnum):
     """How peers outside its own network reach a peer."""
 
     UNKNOWN = ""
-    """Earlier releases do not say."""
+    """The record states none that this release knows."""
     UNTESTED = "untested"
     DIRECT = "direct"
     MAPPED = "mapped"
@@ -67,7 +67,7 @@ class ModelIdentity(Protocol):
 
 
 def is_same_model(one: ModelIdentity, other: ModelIdentity) -> bool:
-    """Compare the manifest hashes, and the fingerprints if both sides have one. Earlier releases have none."""
+    """Compare the manifest hashes, and the fingerprints if both sides have one."""
     is_fine_tune = one.fingerprint and other.fingerprint and one.fingerprint != other.fingerprint
     return one.manifest_hash == other.manifest_hash and not is_fine_tune
 
@@ -89,15 +89,15 @@ class Holding:
     max_positions: int
     """The model's maximum context length, in tokens."""
     fingerprint: str = ""
-    """Hex SHA-256 over samples of every kind of tensor; "" from earlier releases."""
+    """Hex SHA-256 over samples of every kind of tensor; "" if unknown."""
     revision: str = ""
-    """The hub commit that the model was loaded from; "" for local files and from earlier releases."""
+    """The hub commit that the model was loaded from; "" for local files."""
     drafter: str = ""
     """The hub model that the peer recommends as a drafter, if any."""
     drafter_is_inherited: bool = False
     """The recommendation was taken from other peers."""
     activations: str = ""
-    """The activation format, such as "int8"; "" from earlier releases, and until the peer knows its swarm's."""
+    """The activation format, such as "int8"; "" until the peer knows its swarm's."""
     settings: str = ""
     """The model's settings as they follow its name, such as "+yarn=4" (`dsd_core/model_settings.py`)."""
 
@@ -115,18 +115,13 @@ class Capacity:
     frame_seconds: float = 0.0
     """The fixed compute time per frame. Like `node_seconds`, it is 0 until measured."""
     node_seconds: float = 0.0
-    request_positions: int = 0
-    """The most tokens that one request may use; 0 if the peer does not say."""
-
-    @property
-    def context_tokens(self) -> int:
-        """The most tokens that one request may use, as stated, or else as releases up to 0.11.0 grant."""
-        return self.request_positions or int(REQUEST_SHARE * self.total_positions)
+    context_tokens: int = 0
+    """The most tokens that one request may use; 0 until the peer has loaded its layers."""
 
 
 @dataclass(frozen=True, slots=True)
 class MachineInfo:
-    """A peer's description of its machine and of what it is doing. Earlier releases send none."""
+    """A peer's description of its machine and of what it is doing."""
 
     name: str = ""
     """The machine's name, for display only; "" if it publishes none."""
@@ -149,7 +144,7 @@ class MachineInfo:
     voucher: bytes = field(default=b"", repr=False)
     """Set on such a second node. `network.access.voucher.first_node_of` verifies it."""
     resources: Resources | None = None
-    """The memory and speeds that the peer has for another model; None in a public swarm, on PyTorch, and up to 0.9.0."""
+    """The memory and speeds that the peer has for another model; None in a public swarm, and on PyTorch."""
     link_problem: str = ""
     """Why the peer's worker has no link to a neighbour's, and the remedy, in one line for display."""
 
@@ -160,7 +155,7 @@ class MachineInfo:
 
 @dataclass(frozen=True, slots=True)
 class PlacementInfo:
-    """The figures from which peers plan a split of the model with a node. Earlier releases send none."""
+    """The figures from which peers plan a split of the model with a node."""
 
     layer_seconds: float = 0.0
     """The compute time of one layer for one token; 0 if unknown."""
@@ -183,11 +178,11 @@ class PlacementInfo:
     is_leaving: bool = False
     """The node is about to stop, and serves only until others have taken over its layers."""
     profile: Profile | None = None
-    """The speed and the context that the spans within `reach` would have; None from earlier releases."""
+    """The speed and the context that the spans within `reach` would have; never None unless `reach` is empty."""
     is_provisional: bool = False
     """The node has not timed its loaded layers yet or, up to 0.5.0, only briefly."""
     traffic: Traffic | None = None
-    """What the node's links and its prefix cache cost; None from releases that plan without them."""
+    """What the node's links and its prefix cache cost; None until it has reported them."""
     is_estimated: bool = False
     """Too few requests have been timed on the node's span, so its speed may be far off."""
     draft_layers: float = 0.0
@@ -196,7 +191,7 @@ class PlacementInfo:
 
 @dataclass(frozen=True, slots=True)
 class SharingInfo:
-    """Whether a peer serves weights to its peers. Earlier releases do not."""
+    """Whether a peer serves weights to its peers."""
 
     is_on: bool = False
     is_hashing: bool = False

@@ -40,5 +40,5 @@ class Resources:
     """The memory of a draft model that the owner has named; 0 for the automatic one."""
     expert_cache_bytes: int = 0
     grants_all_cells: bool = False
-    """Whether one request may use all KV cells, as in a private swarm since 0.12.0."""
+    """Whether one request may use all KV cells, as in a private swarm."""
     lacks_snapshots: bool = False

@@ -1,6 +1,6 @@
 """Maps DSD errors to and from gRPC statuses: the message is the status text, and its class, code and parts are metadata.
 
-Peers of 0.5.0 and earlier, and gRPC itself, tell some cases apart only in that text. This module alone reads it.
+Only gRPC's own failures, and the address that a stage cannot reach, are read from that text, and only in this module.
 """
 
 import asyncio
@@ -14,8 +14,6 @@ import grpc.aio
 
 from dsd_core import errors
 from dsd_core.errors import Code, DsdError, ErrorText, Fault, NoPeers, OutOfCapacity, PeerLost, ProtocolError, Refused, TimedOut
-from dsd_core.network.access.control import FORGED
-from dsd_core.network.access.swarm_secret import PRIVATE
 
 ERROR_KEY = "dsd-error"
 CODE_KEY = "dsd-code"
@@ -37,22 +35,10 @@ _STATUSES: dict[type[DsdError], grpc.StatusCode] = {
 }
 
 LOADING = "this node is still loading its layers"
-"""The prefix of a loading node's refusal. Earlier releases send it too, so it must not change."""
-WAKING = f"{LOADING}, which it had unloaded while idle"
-ONLY_RELAYS = "this node only relays"
-"""The prefix of the refusal of a node without a model."""
+"""The cause in a refusal with `Code.LOADING`."""
 
-_CODE_BY_PREFIX = {
-    WAKING: Code.WAKING,
-    LOADING: Code.LOADING,
-    ONLY_RELAYS: Code.ONLY_RELAYS,
-    PRIVATE: Code.PRIVATE_SWARM,
-    FORGED: Code.FORGED_INVITATION,
-}
-"""The codes that a peer may send, by the words with which released peers send and recognise them."""
-_RELEASED_DOWNSTREAM = "stage at"
-"""The words that stand for `Code.DOWNSTREAM` in the error of a released peer, which sends no code."""
-_OVER_QUOTA = re.compile(r"you may hold (\d{1,19}) bytes [A-Za-z ]+ here, not ([1-9]\d{0,18});")
+_PEER_CODES = (Code.WAKING, Code.LOADING, Code.ONLY_RELAYS, Code.PRIVATE_SWARM, Code.FORGED_INVITATION)
+"""The codes that are believed from a peer. The others state what this process has found out itself."""
 _UNREACHED = re.compile(r"the (?:stage|peer) at (\S+) (?:cannot be reached|went away)")
 
 _BROKEN_WRITE = "Internal error from Core"
@@ -80,11 +66,8 @@ def error_of(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
     if kind is None:
         return _transport_error(failure, peer)
     details = failure.details() or "the peer gave no reason"
-    if CODE_KEY in metadata:
-        code = next((code for code in _CODE_BY_PREFIX.values() if code == metadata[CODE_KEY]), None)
-        remedy = sent.decode(errors="replace") if isinstance(sent := metadata.get(REMEDY_KEY), bytes) else ""
-    else:
-        code, remedy = _parts_from_released_peer(details)
+    code = next((code for code in _PEER_CODES if code == metadata.get(CODE_KEY)), None)
+    remedy = sent.decode(errors="replace") if isinstance(sent := metadata.get(REMEDY_KEY), bytes) else ""
     if details.endswith(ending := f"; {remedy}"):
         details = ErrorText(details.removesuffix(ending), remedy)
     if code in (Code.LOADING, Code.WAKING):
@@ -93,17 +76,6 @@ def error_of(failure: grpc.aio.AioRpcError, peer: str) -> DsdError:
     if isinstance(error, OutOfCapacity):
         error.retry_after = _seconds(metadata.get(RETRY_KEY))
     return error
-
-
-def _parts_from_released_peer(details: str) -> tuple[Code | None, str]:
-    """Return the code and the remedy of an error that came as text alone."""
-    return next((code for prefix, code in _CODE_BY_PREFIX.items() if details.startswith(prefix)), None), details.split("; ")[-1]
-
-
-def tokens_within_quota(error: DsdError, tokens: int) -> int:
-    """Return how many of a refused session's `tokens` the peer's quota allows, or 0. The first release tells it only so."""
-    quota = _OVER_QUOTA.match(str(error))
-    return tokens * int(quota[1]) // int(quota[2]) if quota else 0
 
 
 def unreached_address(error: DsdError) -> str | None:
@@ -116,7 +88,7 @@ def downstream_error(failure: grpc.aio.AioRpcError, stage: str) -> DsdError:
     """Convert the failure of a stream to the next `stage`, so that the error names the stage where it arose, and only that."""
     error, metadata = error_of(failure, stage), dict(failure.trailing_metadata() or ())
     is_worded_here = metadata.get(ERROR_KEY) not in _CLASSES or error.code in (Code.LOADING, Code.WAKING)
-    is_passed_on = metadata[CODE_KEY] == Code.DOWNSTREAM if CODE_KEY in metadata else _RELEASED_DOWNSTREAM in str(error)
+    is_passed_on = metadata.get(CODE_KEY) == Code.DOWNSTREAM
     if not (is_worded_here or is_passed_on):
         error.args = (ErrorText.of(error).after(stage),)
     return error

@@ -1,3 +1,1 @@
 """The wire format: generated stubs, and the codec between them and the core's types."""
-
-PENALTY_WINDOW_PROTOCOL = 8

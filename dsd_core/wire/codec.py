@@ -45,8 +45,6 @@ MAX_END_TOKENS = 64
 """Maximum end tokens per grammar. Models have only a handful."""
 SESSION_ID_BYTES = 16
 """Length of a session id in bytes. Peers refuse any other length."""
-SESSION_TIME_BYTES = 6
-"""Length in bytes of the timestamp (Unix milliseconds) at the start of a session id."""
 MAX_TAG_BYTES = 64
 """Maximum length of a caller tag in bytes, enough for any common HMAC."""
 

@@ -15,7 +15,6 @@ def request_to_wire(gossip: Gossip) -> peer_pb2.ExchangeRequest:
     message = peer_pb2.ExchangeRequest(
         suspected=_digest_to_wire(gossip.suspected), records=[_passed_to_wire(passed) for passed in gossip.records]
     )
-    message.dials_relays = gossip.dials_relays
     if gossip.held is not None:
         message.held.CopyFrom(_digest_to_wire(gossip.held.sequences))
         message.first, message.end = gossip.held.first, gossip.held.end
@@ -28,7 +27,6 @@ def request_from_wire(message: peer_pb2.ExchangeRequest) -> Gossip:
         held=_held(message) if message.HasField("held") else None,
         records=_records(message.records),
         suspected=_digest_from_wire(message.suspected, MAX_SUSPECTED + MAX_RECORDS),
-        dials_relays=message.dials_relays,
     )
 
 
@@ -37,7 +35,6 @@ def response_to_wire(gossip: Gossip) -> peer_pb2.ExchangeResponse:
         records=[_passed_to_wire(passed) for passed in gossip.records],
         wanted=b"".join(gossip.wanted),
         suspected=_digest_to_wire(gossip.suspected),
-        dials_relays=gossip.dials_relays,
     )
 
 
@@ -49,7 +46,6 @@ def response_from_wire(message: peer_pb2.ExchangeResponse) -> Gossip:
         records=_records(message.records),
         wanted=handles_from_wire(message.wanted),
         suspected=_digest_from_wire(message.suspected, MAX_SUSPECTED + MAX_RECORDS),
-        dials_relays=message.dials_relays,
     )
 
 

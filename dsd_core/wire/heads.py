@@ -12,8 +12,6 @@ from dsd_core.wire.v1 import stage_pb2
 
 MAX_TAPS = 8
 """Maximum tapped layers per session. EAGLE-3 reads three, and DFlash usually five."""
-EARLIER_MAX_TAPS = 3
-"""The same on a stage that passes taps, but states no `max_taps`."""
 TAP_DTYPE = DType.BFLOAT16
 """The type of tapped hidden states. Heads are trained in it, and rounding can affect only drafts."""
 BLOCK_KINDS = ("dflash", "dspark")
@@ -40,7 +38,7 @@ def tap_layers_from_wire(layers: Sequence[int], *, num_layers: int) -> tuple[int
 
 
 def tap_format(activations: Activations) -> Activations:
-    """Return the format of taps on a hop. Beside the formats that earlier releases know, they stay uncompressed."""
+    """Return the format of taps on a hop. Unless that has a rotated code, they are sent in TAP_DTYPE."""
     return activations if activations.rotated_bits else Activations.FP32
 
 

@@ -55,7 +55,7 @@ def images_from_wire(request: stage_pb2.OpenSessionRequest, support: ImageSuppor
     if len(request.images) > MAX_IMAGES:
         raise ProtocolError(f"a session has at most {MAX_IMAGES} images or tiles, not {len(request.images)}")
     images = tuple(Image(said.start, said.rows, said.columns, not said.non_causal) for said in request.images)
-    end, capacity = 0, max(request.capacity, request.most_capacity)
+    end, capacity = 0, request.max_tokens
     for image in images:
         if objection := support.objection(image):
             raise ProtocolError(objection)

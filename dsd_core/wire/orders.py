@@ -65,18 +65,19 @@ def switch_from_bytes(content: bytes) -> SwitchInfo | None:
     has_times = 0 <= said.layer_micros < math.inf and 0 <= said.head_micros < math.inf
     if not (has_times and said.first_layer <= said.end_layer <= len(said.reach) <= MAX_REACH_LAYERS):
         return None
+    profile = profile_from_bytes(said.profile)
     return SwitchInfo(
         sequence=said.sequence,
-        reach=said.reach,
+        reach=said.reach if profile else b"",
         layer_seconds=said.layer_micros / 1e6,
         head_seconds=said.head_micros / 1e6,
-        span=range(said.first_layer, said.end_layer),
+        span=range(said.first_layer, said.end_layer) if profile else range(0),
         is_ready=said.is_ready,
         loaded_bytes=min(said.loaded_bytes, said.bytes_to_load),
         bytes_to_load=said.bytes_to_load,
         error=one_line(said.error, MAX_ERROR_BYTES),
         exit_code=said.exit_code,
-        profile=profile_from_bytes(said.profile),
+        profile=profile,
     )
 
 

@@ -188,7 +188,7 @@ def _required_fields(record: PeerRecord) -> peer_pb2.PeerRecord:
             total_positions=capacity.total_positions,
             frame_micros=capacity.frame_seconds * 1e6,
             node_micros=capacity.node_seconds * 1e6,
-            request_positions=capacity.request_positions,
+            request_positions=capacity.context_tokens,
         ),
         measured_peers=b"".join(record.round_trips),
         round_trip_micros=[min(int(seconds * 1e6), 2**32 - 1) for seconds in record.round_trips.values()],
@@ -362,17 +362,18 @@ def _capacity(said: peer_pb2.Capacity) -> Capacity:
 
 
 def _placement(said: peer_pb2.PeerRecord) -> PlacementInfo:
-    """Decode the placement fields. If one is invalid, all are ignored, and the peer counts as one of an earlier release."""
+    """Decode the placement fields. If one is invalid, all are ignored. Without a profile, the peer keeps its span."""
     num_layers = said.holding.num_layers
     has_times = 0 <= said.layer_micros < math.inf and 0 <= said.head_micros < math.inf
     has_reach = len(said.reach) in (0, num_layers) and len(said.reach) <= MAX_REACH_LAYERS
     has_span = not said.next_end_layer or said.next_first_layer < said.next_end_layer <= num_layers
     if not (has_times and has_reach and has_span):
         return PlacementInfo()
+    profile = profile_from_bytes(said.profile)
     return PlacementInfo(
         layer_seconds=said.layer_micros / 1e6,
         head_seconds=said.head_micros / 1e6,
-        reach=said.reach,
+        reach=said.reach if profile else b"",
         next_span=range(said.next_first_layer, said.next_end_layer) or None,
         is_ready=said.is_ready,
         is_spare=said.is_spare,
@@ -380,7 +381,7 @@ def _placement(said: peer_pb2.PeerRecord) -> PlacementInfo:
         end_bytes=said.end_bytes,
         model_bytes=said.model_bytes,
         is_leaving=said.is_leaving,
-        profile=profile_from_bytes(said.profile),
+        profile=profile,
         is_provisional=said.is_speed_provisional,
         is_estimated=said.is_speed_estimated,
         traffic=traffic_from_bytes(said.traffic),

@@ -1,4 +1,4 @@
-"""Converts a peer's resources to and from bytes. Invalid ones count as absent, like those of an earlier release."""
+"""Converts a peer's resources to and from bytes. Invalid ones count as absent."""
 
 import re
 from dataclasses import asdict, fields

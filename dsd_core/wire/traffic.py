@@ -1,4 +1,4 @@
-"""Converts a peer's traffic figures to and from bytes. Invalid ones count as absent, like those of an earlier release."""
+"""Converts a peer's traffic figures to and from bytes. Invalid ones count as absent."""
 
 from google.protobuf.message import DecodeError
 

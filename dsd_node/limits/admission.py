@@ -10,7 +10,6 @@ order. Call `schedule` after every event, and `to_end` regularly.
 
 import math
 from collections import OrderedDict
-from contextlib import suppress
 from enum import Enum, auto
 from typing import Protocol
 
@@ -50,7 +49,8 @@ class Activity(Protocol):
 
 class SessionAdmission:
     def __init__(self, quotas: Quotas) -> None:
-        self._quotas, self._budget, self._old_peers = quotas, quotas.budget, quotas.budget.old_peers
+        self._quotas = quotas
+        self._budget = quotas.budget
         self.phase = AdmissionPhase.SERVING
         self.queue = KvQueue(quotas)
         self.opening: dict[bytes, int] = {}
@@ -85,16 +85,15 @@ class SessionAdmission:
         self.queue.waiting[session_id] = place
         return place
 
-    def open(self, session_id: bytes, asked: KvAllocation, now: float, *, is_owner: bool = False) -> None:
+    def open(self, session_id: bytes, asked: KvAllocation) -> None:
         """Reserve the KV cache of a session's place, or else any that nobody waits for, until `close`. Raises OutOfCapacity."""
         place = self.queue.get(session_id, asked.owner)
-        if not asked.is_elastic:
-            self._open_old(session_id, asked, now, is_owner=is_owner)
-        elif place is None or place.admitted_at is None:
+        if place is None or place.admitted_at is None:
             if place is None:
                 self._require_unused(session_id)
             if self.queue.waiting:
-                raise self._behind_queue("join the queue")
+                cause = f"{len(self.queue.waiting)} requests are waiting for KV cache here"
+                raise OutOfCapacity(cause, "join the queue", retry_after=RETRY_SECONDS)
             self._may_resume &= self._quotas.sessions > 0
             self._quotas.admit(session_id, asked)
         elif asked.wanted <= place.nbytes:
@@ -109,9 +108,8 @@ class SessionAdmission:
 
     def on_backend_full(self, session_id: bytes, now: float) -> None:
         """Note that the backend has refused an opening session, for lack of memory that others hold."""
-        if session_id not in self._old_peers:
-            self._refused_by_backend.add(session_id)
-            self._hold_place(session_id, now)
+        self._refused_by_backend.add(session_id)
+        self._hold_place(session_id, now)
 
     def start(self, session_id: bytes, activity: Activity) -> None:
         del self.opening[session_id]
@@ -131,7 +129,7 @@ class SessionAdmission:
         self._budget.stop_waiting(session_id)
         self._may_resume |= self._quotas.sessions > 1 or isinstance(reason, OutOfCapacity)
 
-    def close(self, session_id: bytes, now: float, *, has_computed: bool = False) -> None:
+    def close(self, session_id: bytes, now: float) -> None:
         """Free the KV cache of a session that has stopped, or has failed to open."""
         peer = self._budget.sessions[session_id].owner
         self.opening.pop(session_id, None)
@@ -141,7 +139,6 @@ class SessionAdmission:
             self._refused_by_backend.clear()
         if self._resumable.pop(session_id, None):
             self._resumable[session_id] = peer, now + RESUME_SECONDS
-        self._end_turn(session_id, peer, now, has_computed=has_computed)
 
     # -- decisions -----------------------------------------------------------------------------------------------------
 
@@ -173,15 +170,12 @@ class SessionAdmission:
         growing = self._budget.waiting
         has_stalled = not (has_long_job or self._is_computing(now) or self.opening or self._closing)
         if growing and (has_stalled or len(growing) == self._quotas.sessions):
-            if (latest := growing[-1]) not in self._old_peers:
-                self._hold_place(latest, now)
-                return {latest: OutOfCapacity("the session was suspended to free KV cache", "resume it", retry_after=0.0)}
-            # An admitted request may be waiting for an old peer's session at a later stage. Its client joins again.
-            if place := next(reversed(self.queue.admitted.values()), None):
-                self.queue.remove(place.session_id, place.peer)
+            latest = growing[-1]
+            self._hold_place(latest, now)
+            return {latest: OutOfCapacity("the session was suspended to free KV cache", "resume it", retry_after=0.0)}
 
         for place, _ in self.queue.heads():
-            asked = self._quotas.ask(place.peer, place.nbytes, place.nbytes).elastic()
+            asked = self._quotas.ask(place.peer, place.nbytes, place.nbytes)
             preempted = idle[:1] if self._refused_by_backend else self._quotas.in_the_way(idle, place.session_id, asked)
             if preempted:
                 break
@@ -236,10 +230,6 @@ class SessionAdmission:
         if session_id in self.queue.waiting or session_id in self._quotas:
             raise Refused("this session id is already in use", "generate another")
 
-    def _behind_queue(self, remedy: str) -> OutOfCapacity:
-        why = f"{len(self.queue.waiting)} requests are waiting for KV cache here"
-        return OutOfCapacity(why, remedy, retry_after=RETRY_SECONDS)
-
     def _hold_place(self, session_id: bytes, now: float) -> None:
         """Keep the front of the queue for a session that has to end for lack of KV cache, until its client resumes it."""
         asked, held_id = self._budget.sessions[session_id], HELD + session_id
@@ -247,34 +237,6 @@ class SessionAdmission:
         if held_id not in self._quotas:
             place = Place(held_id, asked.owner, asked.wanted, Rank.RESUMED, now + RETURN_SECONDS, has_begun=True)
             self.queue.waiting[held_id] = place
-
-    # -- old peers -----------------------------------------------------------------------------------------------------
-
-    def _open_old(self, session_id: bytes, asked: KvAllocation, now: float, *, is_owner: bool) -> None:
-        """Open a session in its client's turn, or if nobody waits. Otherwise the client gets or keeps its place."""
-        self._require_unused(session_id)
-        peer, place_id = asked.owner, self._old_peers.place_id(asked.owner)
-        place = self.queue.get(place_id, peer)
-        if place is not None and place.admitted_at is not None:
-            self.queue.remove(place_id, peer)
-            self._old_peers.begin_turn(session_id, place.nbytes, place.admitted_at)
-        elif self.queue.waiting:
-            refusal = self._behind_queue("try again later, or another node")
-            place = place or self.join(place_id, peer, asked.wanted, now, is_owner=is_owner)
-            place.lapses_at = now + RETURN_SECONDS
-            raise refusal
-        try:
-            self._quotas.admit(session_id, asked)
-        except OutOfCapacity:
-            self._end_turn(session_id, peer, now, has_computed=False)
-            raise
-
-    def _end_turn(self, session_id: bytes, peer: PeerId, now: float, *, has_computed: bool) -> None:
-        turn, place_id = self._old_peers.end_turn(session_id, now, has_computed=has_computed), self._old_peers.place_id(peer)
-        if turn and not self.queue.get(place_id, peer):
-            nbytes, admitted_at = turn
-            with suppress(OutOfCapacity):
-                self.queue.admit(Place(place_id, peer, nbytes, Rank.OTHER, now + RETURN_SECONDS), admitted_at)
 
 
 def preemption() -> PeerLost:

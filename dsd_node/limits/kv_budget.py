@@ -1,27 +1,26 @@
 """The KV cache budget: which sessions fit, and which may grow.
 
-An **elastic** session reserves only what it holds, which at first is its prompt and some headroom. It grows into free memory,
-and waits if there is none. Nothing is admitted while one waits. Any other session reserves its maximum; see `OldPeers`.
+A stage's session reserves only what it holds, which at first is its prompt and some headroom. It grows into free memory, and
+waits if there is none. Nothing is admitted while one waits. A drafter's session has a fixed size.
 
 Fairness quotas can delay a session, but cannot keep it from finishing:
 
     per-peer share    counts allocated bytes. A peer above its share may still open sessions, within a budget reduced to
                       `REQUEST_SHARE` unless it is alone. A fixed-size session must fit in the share, since it uses little
                       of its allocation.
-    unknown peers     must be safe among themselves within three quarters of the budget, which leaves the rest to known peers.
+    unknown peers     together hold at most three quarters of the budget, which leaves the rest to known peers.
     one session       has at most the planned context. In a public swarm, that leaves others a part of the KV cache.
 
 The prefix cache counts as free memory here.
 """
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum, auto
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import REQUEST_SHARE
-from dsd_node.limits.old_peers import OldPeers
 
 UNKNOWN_PEERS_SHARE = 0.75
 """The fraction of a resource that all unknown peers may hold together. Identities are free to create, so the rest is reserved
@@ -44,21 +43,17 @@ class Blocked(Enum):
 
 @dataclass(slots=True)
 class KvAllocation:
-    """A session's KV cache allocation and reservation, in bytes."""
+    """A session's KV cache allocation, in bytes."""
 
     owner: PeerId
     stranger: bool
     """Whether the owner was an unknown peer when the session was opened."""
     most: int
+    """The limit to which the session may grow. It is not reserved."""
     grows: bool
     wanted: int
     """The total bytes that the session has requested. This exceeds `held` while it waits to grow."""
     held: int = 0
-    is_elastic: bool = False
-    """Whether `most` is only a limit, and not reserved."""
-
-    def elastic(self) -> "KvAllocation":
-        return replace(self, is_elastic=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +66,7 @@ class Full:
 
 
 class KvBudget:
-    """A node's KV cache budget, with the allocation and reservation of each session."""
+    """A node's KV cache budget, with the allocation of each session."""
 
     def __init__(self, total: int, peer_share: float, request_bytes: int | None = None) -> None:
         self.total = total
@@ -79,7 +74,6 @@ class KvBudget:
         """The most that one session of a known peer may reserve; None for REQUEST_SHARE of the total."""
         self._peer_share = peer_share
         self.sessions: dict[bytes, KvAllocation] = {}
-        self.old_peers = OldPeers()
 
     @property
     def free(self) -> int:
@@ -87,8 +81,8 @@ class KvBudget:
 
     @property
     def waiting(self) -> list[bytes]:
-        """The ids of the sessions that are waiting to grow, oldest first. Elastic ones follow, in order of admission."""
-        return self.old_peers.oldest_first(each for each, holding in self.sessions.items() if holding.wanted > holding.held)
+        """The ids of the sessions that are waiting to grow, in order of admission."""
+        return [each for each, holding in self.sessions.items() if holding.wanted > holding.held]
 
     def holds(self, peer: PeerId) -> int:
         return sum(holding.held for holding in self.sessions.values() if holding.owner == peer)
@@ -116,18 +110,16 @@ class KvBudget:
 
     def open(self, session_id: bytes, asked: KvAllocation) -> Full | None:
         """Admit a session and return None, or return the reason for refusing it."""
-        if any(asked.is_elastic or waiting not in self.old_peers for waiting in self.waiting):
+        if self.waiting:
             return Full("running sessions are waiting for KV cache", by_share=False)
         full = self._obstacle(session_id, asked)
         if full is None:
             asked.held = asked.wanted
             self.sessions[session_id] = asked
-            if not asked.is_elastic:
-                self.old_peers.reservations[session_id] = asked.most
         return full
 
     def blocked(self, session_id: bytes, asked: KvAllocation) -> Blocked | None:
-        """Return who else has to wait if a new elastic session does, or None if it fits."""
+        """Return who else has to wait if a new session does, or None if it fits."""
         if self.waiting:
             return Blocked.EVERYONE
         if self._obstacle(session_id, asked) is None:
@@ -141,11 +133,11 @@ class KvBudget:
     def grow(self, session_id: bytes, nbytes: int) -> bool:
         """Try to grow a session's allocation to `nbytes` in total, and return whether that succeeded.
 
-        If not, the session waits until `close` reports that it has grown. Raises OutOfCapacity beyond its reservation.
+        If not, the session waits until `close` reports that it has grown. Raises OutOfCapacity beyond its limit.
         """
         holding = self.sessions[session_id]
         if nbytes > holding.most:
-            raise OutOfCapacity(f"the session reserved {holding.most} bytes, not {nbytes}", "open a larger one")
+            raise OutOfCapacity(f"the session may grow to {holding.most} bytes, not {nbytes}", "open a larger one")
         holding.wanted = max(nbytes, holding.held)
         return self._try_to_grow(session_id)
 
@@ -156,7 +148,6 @@ class KvBudget:
     def close(self, session_id: bytes) -> list[bytes]:
         """Free a session's allocation. Return the waiting sessions that have grown as a result, oldest first."""
         del self.sessions[session_id]
-        self.old_peers.reservations.pop(session_id, None)
         return [waiting for waiting in self.waiting if self._try_to_grow(waiting)]
 
     def to_preempt(self, quiet: Sequence[bytes], session_id: bytes, asked: KvAllocation | None = None) -> list[bytes]:
@@ -191,25 +182,16 @@ class KvBudget:
         if by_share and not asking.grows:
             return Full(f"you hold {own} bytes of KV cache here, and may hold {share}", by_share)
 
-        # What admission leaves free lets elastic sessions grow.
+        # What admission leaves free lets running sessions grow.
         is_alone = not others.keys() - {session_id}
-        part = REQUEST_SHARE if by_share and not (is_alone or (asking.is_elastic and asking.held)) else 1.0
-        is_exhausted = more + sum(holding.held for holding in others.values()) > self.total
-        if is_exhausted or self._needed(others, session_id, asking) > self.total * part:
+        part = REQUEST_SHARE if by_share and not (is_alone or asking.held) else 1.0
+        if more + sum(holding.held for holding in others.values()) > self.total * part:
             given = self.total - self.free
             return Full(f"the node has allocated {given} of {self.total} bytes of KV cache, and reserved the rest", by_share)
-        strangers = {other_id: holding for other_id, holding in others.items() if holding.stranger}
-        if asking.stranger and self._needed(strangers, session_id, asking) > self._capacity(stranger=True) * part:
-            held = sum(holding.held for holding in strangers.values())
-            return Full(f"unknown peers hold {held} of {self.total} bytes of KV cache; the rest is reserved", by_share)
+        by_strangers = sum(holding.held for holding in others.values() if holding.stranger)
+        if asking.stranger and more + by_strangers > self._capacity(stranger=True) * part:
+            return Full(f"unknown peers hold {by_strangers} of {self.total} bytes of KV cache; the rest is reserved", by_share)
         return None
-
-    def _needed(self, others: dict[bytes, KvAllocation], session_id: bytes, asking: KvAllocation) -> int:
-        """Return the budget in bytes that `others` need if the request is granted."""
-        held, more = {other_id: holding.held for other_id, holding in others.items()}, asking.wanted - asking.held
-        if asking.is_elastic:
-            return sum(held.values()) + more
-        return self.old_peers.safe_budget(held, session_id, more, asking.most)
 
     def _capacity(self, stranger: bool) -> float:
         return self.total * (UNKNOWN_PEERS_SHARE if stranger else 1.0)

@@ -75,12 +75,12 @@ class KvQueue:
             overtakes = place.rank is not Rank.OTHER and any(other.rank is Rank.OTHER for other in self.waiting.values())
             self._preferred_run = self._preferred_run + 1 if overtakes else 0
             self.remove(place.session_id, place.peer)
-            self.admit(place, now)
+            self._admit(place, now)
 
-    def admit(self, place: Place, at: float) -> None:
+    def _admit(self, place: Place, at: float) -> None:
         """Reserve KV cache for a place that is not in the queue. Raises OutOfCapacity."""
         most = self._quotas.max_reservation(place.peer)
-        self._quotas.admit(place.session_id, self._quotas.ask(place.peer, place.nbytes, most).elastic())
+        self._quotas.admit(place.session_id, self._quotas.ask(place.peer, place.nbytes, most))
         self.admitted[place.session_id], place.admitted_at = place, at
 
     def remove(self, session_id: bytes, peer: PeerId) -> None:

@@ -162,8 +162,8 @@ class Quotas:
         return self.budget.ask(owner, first, most, stranger=self.is_stranger(owner))
 
     def blocked(self, session_id: bytes, owner: PeerId, nbytes: int) -> Blocked | None:
-        """Return who else has to wait if a new elastic session of `nbytes` does, or None if it can be opened now."""
-        asked = self.ask(owner, nbytes, nbytes).elastic()
+        """Return who else has to wait if a new session of `nbytes` does, or None if it can be opened now."""
+        asked = self.ask(owner, nbytes, nbytes)
         return self._session_slots.blocked(owner, 1, stranger=asked.stranger) or self.budget.blocked(session_id, asked)
 
     def take_place(self, peer: PeerId) -> QuotaShare:
@@ -193,11 +193,6 @@ class Quotas:
         Earlier entries of `quiet` are preferred.
         """
         return next(filter(None, (self.budget.to_preempt(quiet, waiting) for waiting in self.budget.waiting)), [])
-
-    def to_preempt_for(
-        self, quiet: Sequence[bytes], session_id: bytes, owner: PeerId, first: int, most: int | None = None
-    ) -> list[bytes]:
-        return self.in_the_way(quiet, session_id, self.ask(owner, first, most))
 
     def in_the_way(self, quiet: Sequence[bytes], session_id: bytes, asked: KvAllocation) -> list[bytes]:
         """Return the idle sessions to preempt to admit a new session."""

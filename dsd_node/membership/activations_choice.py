@@ -39,11 +39,7 @@ class ActivationsChoice:
         return self._chosen
 
     def _most_common(self) -> str | None:
-        """Return the setting of most of the model's nodes.
-
-        Earlier releases say "fp32" by default. Adopting that would keep a swarm uncompressed after its nodes have been updated.
-        """
+        """Return the setting of most of the model's nodes."""
         holdings = (record.holding for record in self._records() if record.role is Role.TARGET)
-        said = (holding.activations for holding in holdings if is_same_model(holding, self._model))
-        votes = Counter(AUTO if setting == Activations.FP32 else setting for setting in said)
+        votes = Counter(holding.activations for holding in holdings if is_same_model(holding, self._model))
         return max((each for each in _SETTINGS if votes[each]), key=votes.__getitem__, default=None)

@@ -456,12 +456,7 @@ class Gossiper:
         news = tuple(passed for passed in news if self.access.admits_node(passed.signed.record))
         for passed in news:
             self._transport.links.learn(passed.signed.record)
-        suspected = {
-            handle: sequence
-            for handle, sequence in gossip.suspected.items()
-            if gossip.dials_relays or handle == handle_of(self._transport.peer_id) or not self._relays_of(handle)
-        }
-        return replace(gossip, records=news, suspected=suspected)
+        return replace(gossip, records=news)
 
     def _check_signatures(self, records: Iterable[SignedRecord]) -> None:
         for signed in records:

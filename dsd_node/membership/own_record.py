@@ -63,7 +63,7 @@ def joining_record(role: Role, addresses: tuple[Address, ...], plan: PlannedMode
 
 
 def relay_record(addresses: tuple[Address, ...]) -> OwnRecord:
-    """Build the record of a peer without a model. Earlier releases register with it too, and route nothing to it."""
+    """Build the record of a peer without a model."""
     return OwnRecord(addresses, Role.RELAY, State.SERVING, NO_HOLDING, Capacity(0, 0))
 
 
@@ -93,7 +93,7 @@ def _capacity(scheduler: Scheduler, quotas: Quotas) -> Capacity:
     return Capacity(
         free_positions=min(total, tokens_within(scheduler.span, quotas.free_bytes)),
         total_positions=total,
-        request_positions=context_length(scheduler.span, quotas.budget, stranger=False),
+        context_tokens=context_length(scheduler.span, quotas.budget, stranger=False),
         frame_seconds=single - per_row,
         node_seconds=per_row,
     )

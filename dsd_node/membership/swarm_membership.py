@@ -149,7 +149,7 @@ class SwarmMembership:
 
     def _as_seeds(self, records: Iterable[PeerRecord]) -> list[tuple[Address, PeerId]]:
         seeds = [(address, record.peer) for record in records for address in self.gossiper.addresses_of(record)]
-        # An earlier release advertises 127.0.0.1 if it has only IPv6.
+        # A member on this machine may have been reached over loopback, which is of no use to others.
         remote = {peer for address, peer in seeds if not address.is_loopback}
         return [(address, peer) for address, peer in seeds if not (address.is_loopback and peer in remote)]
 

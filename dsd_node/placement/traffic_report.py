@@ -9,7 +9,7 @@ from statistics import median
 
 from dsd_core.activations.choice import HOPS_PER_BIT, LAN_ROUND_TRIP, likely_bandwidth, link_row_bytes
 from dsd_core.membership.ids import PeerId, handle_of
-from dsd_core.membership.record import Role, State, is_same_model
+from dsd_core.membership.record import Role, is_same_model
 from dsd_core.membership.traffic import Traffic
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.links.paths import Paths, advertised_paths
@@ -17,7 +17,6 @@ from dsd_core.network.relaying.origins import Origin
 from dsd_core.network.transport import Secure
 from dsd_core.pipelines.memory.layout import PASS_ROWS
 from dsd_core.tasks import cancel_all, first_of
-from dsd_core.wire.activations import Activations
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.node_config import NodeConfig
 from dsd_node.placement.distant_links import DistantLink, DistantLinks
@@ -113,8 +112,7 @@ class TrafficReport:
         """Return the ways to the distant members, unless no node's layers depend on these links."""
         records = [link.record for link in self._links.nearest]
         is_planned = self._is_placed or any(record.placement.reach for record in records)
-        answering = (record for record in records if record.state is State.SERVING or record.placement.traffic)
-        return {record.peer: advertised_paths(record) for record in answering if is_planned}  # Older ones refuse while loading.
+        return {record.peer: advertised_paths(record) for record in records if is_planned}
 
     def _observe(self, shape: ModelShape, meter: BandwidthMeter) -> None:
         others = (record for record in self._choice.known_records if record.peer != self._choice.peer)
@@ -135,9 +133,8 @@ class TrafficReport:
 
         def row_seconds(link: DistantLink | None) -> float:
             bandwidth, settings = (link and link.bandwidth) or usual_bandwidth, [self._gossiper.activations() or ""]
-            if link:  # The more precise end decides, and the first releases, which name no format, compress nothing.
-                is_old = link.record.placement.traffic is None
-                settings.append(link.record.holding.activations or (Activations.FP32 if is_old else ""))
+            if link:  # The more precise end decides.
+                settings.append(link.record.holding.activations)
             figures = width, shape.quantisation, bandwidth, LAN_ROUND_TRIP, compute_seconds if measured else 0.0, hops
             nbytes = max(link_row_bytes(*figures, setting) for setting in settings)
             return max(MIN_ROW_SECONDS, nbytes / likely_bandwidth(bandwidth, LAN_ROUND_TRIP))

@@ -194,7 +194,7 @@ class RelayClient:
             with errors_of(f"the relay at {address}"):
                 await settled(channel, CONNECT_SECONDS)
                 asked_at = now()
-                messages = aiter(relay_stub(channel).Register(relay_pb2.RegisterRequest(swarm=self._swarm, punches=True)))
+                messages = aiter(relay_stub(channel).Register(relay_pb2.RegisterRequest(swarm=self._swarm)))
                 try:
                     async with asyncio.timeout(CONNECT_SECONDS):
                         first = await anext(messages, relay_pb2.RegisterResponse())

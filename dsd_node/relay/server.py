@@ -48,9 +48,8 @@ _REASONS: dict[type[Exception], str] = {
 class Registration:
     """A registered node, and the callers that are connected to it or waiting for it."""
 
-    def __init__(self, name: str, *, punches: bool) -> None:
+    def __init__(self, name: str) -> None:
         self.name = name
-        self.punches = punches
         self.announcements: asyncio.Queue[relay_pb2.RegisterResponse | None] = asyncio.Queue()
         """The callers that the node has yet to hear of; `Relay._dial_back` bounds it. None ends the registration."""
         self.callers: set[Connection] = set()
@@ -155,7 +154,7 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
         with self._nodes_per_host.hold(origin_of(context.peer()).quota_key):
             if key in self._nodes:  # The node may have changed networks, which its old connection has not noticed.
                 self._nodes[key].end()
-            registration = self._nodes[key] = Registration(name, punches=request.punches)
+            registration = self._nodes[key] = Registration(name)
             try:
                 await context.write(relay_pb2.RegisterResponse(port=self.public_port or self.port))
                 while (announcement := await registration.announcements.get()) is not None:
@@ -231,7 +230,7 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
     async def _introduce(self, caller: Connection, origin: Origin, key: bytes) -> None:
         """Tell a caller and a node each other's public address, or send the caller a refusal."""
         registration = self._nodes.get(key)
-        if registration is None or not registration.punches:
+        if registration is None:
             caller.transport.write(introduction_to_bytes(None))
             await _until_closed(caller)
             return

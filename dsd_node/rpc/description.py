@@ -11,7 +11,7 @@ from dsd_core.network.cpu_tag import cpu_tag, gpu_tags
 from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.activations import Activations, activations_to_wire
 from dsd_core.wire.costs import costs_to_wire
-from dsd_core.wire.heads import MAX_TAPS, head_info_to_wire
+from dsd_core.wire.heads import head_info_to_wire
 from dsd_core.wire.hidden import dtype_to_wire
 from dsd_core.wire.images import image_support_to_wire
 from dsd_core.wire.v1 import stage_pb2
@@ -38,20 +38,16 @@ def describe_span(source: Model, scheduler: Scheduler, cpu_salt: bytes) -> stage
         compute_dtype=stage_pb2.DATA_TYPE_UNSPECIFIED if computes_in is span.states else dtype_to_wire(computes_in),
         max_positions=shape.max_positions,
         llguidance=RELEASE,
-        sessions_grow=True,
         pass_rows=pass_rows,
         pass_micros=pass_micros,
         cpu_tag=cpu_tag(cpu_salt) if scheduler.uses_cpu else b"",
         gpu_tags=gpu_tags(cpu_salt, scheduler.device),
         state_width=span.hidden_size,
-        accepts_prunes=True,
         prefers_chains=isinstance(span, ReplayingSpan),
         rollback_rows=span.rollback_rows if isinstance(span, ReplayingSpan) else 0,
         rewind_tokens=span.rewind_tokens if isinstance(span, CheckpointingSpan) else None,
-        dials_relays=True,
         head=head_info_to_wire(head.info) if (head := head_of(span)) else None,
         passes_taps=passes_taps(span),
-        max_taps=MAX_TAPS,
         images=image_support_to_wire(image_support_of(span)),
     )
 

@@ -7,7 +7,7 @@ import grpc
 import grpc.aio
 
 from dsd_core.errors import Code, Refused
-from dsd_core.network.status import LOADING, ONLY_RELAYS
+from dsd_core.network.status import LOADING
 from dsd_core.wire.v1 import stage_pb2
 
 STAGE_SERVICE = "/dsd.v1.StageService/"
@@ -69,7 +69,7 @@ class NoModel(grpc.GenericRpcHandler):
         return grpc.stream_stream_rpc_method_handler(self._refuse) if needs_model else None
 
     async def _refuse(self, requests: Any, context: Any) -> None:
-        raise Refused(ONLY_RELAYS, "start nodes with a model that join it", code=Code.ONLY_RELAYS)
+        raise Refused("this node only relays", "start nodes with a model that join it", code=Code.ONLY_RELAYS)
 
 
 def _while_loading(method: str) -> "grpc.RpcMethodHandler[Any, Any]":
@@ -90,7 +90,7 @@ async def _refuse(requests: Any, context: Any) -> None:
 
 
 async def _refuse_as_paused(requests: Any, context: Any) -> None:
-    raise Refused(ONLY_RELAYS, "run `dsd resume` on it", "wait for its --hours", code=Code.ONLY_RELAYS)
+    raise Refused("this node only relays", "run `dsd resume` on it", "wait for its --hours", code=Code.ONLY_RELAYS)
 
 
 async def _refuse_as_drafter(requests: Any, context: Any) -> None:

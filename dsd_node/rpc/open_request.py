@@ -29,6 +29,8 @@ def session_options(
     request: stage_pb2.OpenSessionRequest, owner: PeerId, span: Span, num_layers: int, bandwidths: Mapping[PeerId, float]
 ) -> SessionOptions:
     """Read a new session's options. `bandwidths` has the measured bytes per second to other stages. Raises a DsdError."""
+    if not (request.end_layer and 0 < request.reserved_tokens <= request.max_tokens):
+        raise ProtocolError("a session states its layers, and reserves from 1 token up to its limit")
     require_layers(request, span.layers)
     if span.ends != request.HasField("sampling") or span.ends == bool(request.downstream and request.downstream_peer):
         raise ProtocolError("a session needs sampling parameters on the last stage, and a downstream stage on any other")
@@ -40,8 +42,7 @@ def session_options(
         upstream=peer_of(request.upstream_peer) if request.upstream_peer else owner,
         rule=rule_from_wire(request.sampling) if span.ends else None,
         idle_seconds=min(request.idle_seconds or MAX_IDLE_SECONDS, MAX_IDLE_SECONDS),
-        max_tokens=max(request.most_capacity, request.capacity) if request.most_capacity else None,
-        reports_prefill=request.reports_prefill,
+        max_tokens=request.max_tokens,
         taps=SessionTaps.of(request, span, num_layers),
         activations=activations,
         received_activations=activations_from_wire(request.received_activations or request.activations),
@@ -72,7 +73,7 @@ def _ring(request: stage_pb2.OpenSessionRequest, options: SessionOptions, span: 
 
 def require_layers(request: stage_pb2.OpenSessionRequest, layers: range) -> None:
     """Refuse a caller that chose this stage before it moved. The refusal is a loading node's, so the caller chooses again."""
-    if request.end_layer and (request.first_layer, request.end_layer) != (layers.start, layers.stop):
+    if (request.first_layer, request.end_layer) != (layers.start, layers.stop):
         raise Refused(
             f"{LOADING}, or has just moved to layers {layers.start}:{layers.stop}", "choose a pipeline again", code=Code.LOADING
         )

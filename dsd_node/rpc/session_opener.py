@@ -56,17 +56,16 @@ class SessionOpener:
         allocator, rule = self._kv_allocator, options.rule
         await self._await_cached_prefix(opening.wanted)
         await self._table.preempt_for(session_id, wanted := opening.wanted)
-        context, read = (None, on_disk) if (on_disk := self._on_disk(wanted)) else self._match(wanted)
-        tokens = allocator.admit(session_id, wanted, read, context)
+        on_disk = self._on_disk(wanted)
+        allocator.admit(session_id, wanted)
         self._table.admitted += 1
         with ExitStack() as finish, ExitStack() as undo:
             undo.callback(self._give_up, session_id)
-            if options.knows_keepalives:
-                finish.callback(asyncio.create_task(opening.keep_alive(self._scheduler)).cancel)
+            finish.callback(asyncio.create_task(opening.keep_alive(self._scheduler)).cancel)
             if on_disk:
                 await self._dial(session_id, opening, next_stage, undo)  # Later stages get keepalives during the load.
                 await allocator.load_from_disk(wanted, lambda: self._match(wanted)[1])
-            claim = opening.claim = allocator.claim(session_id, opening.wanted, self._open_prompts(wanted), tokens=tokens)
+            claim = opening.claim = allocator.claim(session_id, opening.wanted, self._open_prompts(wanted))
             undo.callback(allocator.cancel, claim)
             await self._dial(session_id, opening, next_stage, undo)
             matcher = await self.grammars.matcher(rule.grammar) if rule and rule.grammar else None
@@ -86,7 +85,7 @@ class SessionOpener:
             metrics=self._metrics,
             caller=wanted.caller,
             cached_tokens=claim.tokens,
-            grow=partial(allocator.grow, claim, kv_cache) if wanted.max_tokens else None,
+            grow=partial(allocator.grow, claim, kv_cache),
             links=self._links,
         )
         self._table.add(session_id, session)

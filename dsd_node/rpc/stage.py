@@ -117,7 +117,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         description = self.describe(caller := self._transport.caller(context), request.cpu_salt)
         if request.HasField("lookup"):
             prefix = prefix_from_wire(request.lookup.beginning)
-            wanted = KvRequest(caller, 0, None, self._caller_of(caller, request.lookup), prefix)
+            wanted = KvRequest(caller, 0, 0, self._caller_of(caller, request.lookup), prefix)
             await self._opener.unlock_disk(wanted)
             description.cached_tokens = self._opener.cached_tokens(wanted)
         return description
@@ -127,13 +127,12 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         peers, bandwidths = bandwidths_to_wire(self.links.bandwidths)
         service = stage_pb2.DescribeResponse(
             draining=self.sessions.state is State.DRAINING,
-            most_capacity=tokens_within(self._scheduler.span, self._quotas.max_reservation(caller)),
+            max_session_tokens=tokens_within(self._scheduler.span, self._quotas.max_reservation(caller)),
             downstream_peers=peers,
             downstream_bandwidths=bandwidths,
             shares_prefixes=self._kv_allocator.kept.seconds > 0,
             has_disk_cache=self._kv_allocator.disk is not None,
             platform=self._platform,
-            has_queue=True,
             load=self.sessions.load(),
             late_inputs=self.worker_links.report(),
         )
@@ -163,7 +162,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         options = replace(options, is_owners=self._is_owners(context))
         if request.weights_id not in (b"", weights_id_to_wire(self._source.weights_id)):
             raise Refused(f"{LOADING}, or has just restarted with other weights", "choose a pipeline again", code=Code.LOADING)
-        self._require_positions(options.max_tokens or request.capacity)
+        self._require_positions(options.max_tokens)
         opening = Opening(self._kv_request(options, request))
         await self._opener.unlock_disk(opening.wanted)  # A promise of the cached tokens depends on it.
         opener = partial(self._open, session_id, options, opening, next_stage_of(request))
@@ -247,7 +246,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         try:
             while not (await asyncio.wait([opening], timeout=KEEPALIVE_SECONDS))[0]:
                 options = self._promised.options_of(session_id)
-                if options and options.owner == caller and options.knows_keepalives and not self._scheduler.has_stalled:
+                if options and options.owner == caller and not self._scheduler.has_stalled:
                     yield stage_pb2.StreamVerdictsResponse(waiting=True)
         finally:
             await cancel_all([opening])
@@ -324,13 +323,11 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
     def _kv_request(self, options: SessionOptions, request: stage_pb2.OpenSessionRequest) -> KvRequest:
         return KvRequest(
             options.owner,
-            request.capacity,
+            request.reserved_tokens,
             options.max_tokens,
             self._caller_of(options.owner, request),
             prefix_from_wire(request.beginning),
             request.beginning.is_expected,
-            min(request.reserved_tokens, options.max_tokens or 0),
-            options.is_owners,
         )
 
     def _require_positions(self, capacity: int) -> None:

@@ -1,7 +1,7 @@
 """Measures the bandwidth from this stage to the stages that may follow it.
 
 A long link is filled with padding over the connections that its frames would use, and frames that fill it keep that figure
-current. A LAN, or a link to an older stage, has one connection and no acknowledgements, so padded Describe calls are timed.
+current. A LAN has one connection and no acknowledgements, so padded Describe calls are timed.
 """
 
 import asyncio

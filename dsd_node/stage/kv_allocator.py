@@ -10,7 +10,6 @@ to the disk, if the node has a prefix cache there.
 import asyncio
 import logging
 import math
-import sys
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
@@ -57,20 +56,16 @@ class KvRequest:
     """A new session's request for KV cache."""
 
     owner: PeerId
-    initial_tokens: int
-    """The KV capacity to allocate immediately, in tokens."""
-    max_tokens: int | None
-    """The KV capacity that the session may grow to, in tokens; None for a fixed size."""
+    reserved_tokens: int
+    """The KV capacity that the session is admitted with, in tokens."""
+    max_tokens: int
+    """The KV capacity that the session may grow to, in tokens."""
     caller: Caller | None = None
     """The caller whose prefix cache entries the session uses; None disables prefix caching for it."""
     prefix: PrefixHashes = PrefixHashes()  # noqa: RUF009  # frozen
     """The prefix hashes of the prompt, to look up in the prefix cache."""
     is_expected: bool = False
     """Whether opening must fail unless the whole prefix is cached."""
-    reserved_tokens: int = 0
-    """The KV capacity that an elastic session reserves, in tokens. With 0, all of `max_tokens` is reserved."""
-    is_owners: bool = False
-    """Whether it comes from the node's own machine or LAN."""
 
 
 @dataclass(slots=True)
@@ -79,8 +74,6 @@ class KvClaim:
 
     session_id: bytes
     wanted: KvRequest
-    first: int
-    """The initial KV capacity, in tokens."""
     context: CachedPrefix | None
     """The cached prefix that the session starts from, or None on a cache miss."""
     cached_tokens: int
@@ -91,8 +84,6 @@ class KvClaim:
     """Whether the request was cancelled while taking over the cached prefix, which may have lost its unmatched rest."""
     numbering: int = 0
     """The number of times that the cached prefix's tree tokens had been renumbered when the claim was made."""
-    admitted_tokens: int = 0
-    """The KV capacity that the session was admitted with. It grows that far without waiting."""
 
     @property
     def tokens(self) -> NDArray[np.int64]:
@@ -102,11 +93,12 @@ class KvClaim:
     @property
     def max_new_tokens(self) -> int:
         """An upper bound on the tokens that the session adds to its cached prefix."""
-        return (self.wanted.max_tokens or self.first) - self.cached_tokens
+        return self.wanted.max_tokens - self.cached_tokens
 
     @property
     def allocation(self) -> Allocation:
-        return Allocation(self.first, self.context.kv_cache if self.context else None, self.cached_tokens, self.takes_context)
+        source = self.context.kv_cache if self.context else None
+        return Allocation(self.wanted.reserved_tokens, source, self.cached_tokens, self.takes_context)
 
 
 class _NeedsSwap(Exception):
@@ -169,16 +161,11 @@ class KvAllocator:
             blocks.update(text.blocks[bisect_left(text.blocks, True, key=lambda block: block not in blocks) :])
         return BLOCK * len(blocks) + locked_tokens
 
-    def admit(self, session_id: bytes, wanted: KvRequest, read: int, context: CachedPrefix | None) -> int:
-        """Reserve KV capacity for a session that expects `read` cached tokens, and return it in tokens.
-
-        `context` holds them, unless they are on the disk. Raises OutOfCapacity if the session does not fit, or others wait.
-        """
-        tokens = wanted.reserved_tokens or self._initial_tokens(wanted, read, context)
-        asked = self._ask(wanted, tokens)
-        with self.waits.event() as now:
-            self.admission.open(session_id, asked, now, is_owner=wanted.is_owners)
-        return tokens
+    def admit(self, session_id: bytes, wanted: KvRequest) -> None:
+        """Reserve KV capacity for a session. Raises OutOfCapacity if the session does not fit, or others wait."""
+        asked = self._ask(wanted)
+        with self.waits.event():
+            self.admission.open(session_id, asked)
 
     async def load_from_disk(self, wanted: KvRequest, in_memory: Callable[[], int]) -> None:
         """Bring the disk's best match into the prefix cache, unless `in_memory` returns about as many tokens."""
@@ -190,16 +177,13 @@ class KvAllocator:
         await self._wait_for_evictions(needed)
         await self.disk.load(wanted.caller, wanted.prefix, in_memory, lambda new: self._replaced.extend(self.kept.insert(new)))
 
-    def claim(
-        self, session_id: bytes, wanted: KvRequest, open_prompts: Sequence[CachedPrefix] = (), *, tokens: int = sys.maxsize
-    ) -> KvClaim:
-        """Look up the prefix cache for a session admitted with `tokens`. Raises PeerLost if a required prefix is gone."""
+    def claim(self, session_id: bytes, wanted: KvRequest, open_prompts: Sequence[CachedPrefix] = ()) -> KvClaim:
+        """Look up the prefix cache for an admitted session. Raises PeerLost if a required prefix is gone."""
         context, read = self.kept.match(wanted.caller, wanted.prefix, open_prompts) if wanted.caller else (None, 0)
-        if read > tokens:
+        if read > wanted.reserved_tokens:
             context, read = None, 0
         if wanted.is_expected and read < len(wanted.prefix):
             raise _prefix_evicted()
-        first = min(tokens, wanted.reserved_tokens or self._initial_tokens(wanted, read, context))
         self.admission.opening[session_id] = 0
         takes_context = context is not None and context in self.kept and self._may_take(context, read)
         if context is not None and context in self.kept and not takes_context:
@@ -207,7 +191,7 @@ class KvAllocator:
         if takes_context and context is not None:
             self.kept.take(context, read)
         numbering = self._renumberings.get(context.kv_cache, 0) if context else 0
-        return KvClaim(session_id, wanted, first, context, read, takes_context, numbering=numbering, admitted_tokens=tokens)
+        return KvClaim(session_id, wanted, context, read, takes_context, numbering=numbering)
 
     def _note_renumbering(self, kv_cache: SessionKvCache) -> None:
         """Invalidate the planned copies. A takeover calls it on the compute thread, so that earlier copies still succeed."""
@@ -233,8 +217,7 @@ class KvAllocator:
         """Return the idle sessions in `quiet` that must be preempted to admit a new session."""
         if self.admission.queue.waiting or session_id in self._quotas:
             return []
-        asked = self._ask(wanted, wanted.reserved_tokens or self._initial_tokens(wanted, 0))
-        return self._quotas.in_the_way(quiet, session_id, asked)
+        return self._quotas.in_the_way(quiet, session_id, self._ask(wanted))
 
     async def open(self, claim: KvClaim) -> SessionKvCache:
         """Allocate the claimed KV cache, starting from its cached prefix if any. After a DsdError, cancel the claim."""
@@ -297,14 +280,14 @@ class KvAllocator:
 
     async def _open_empty(self, claim: KvClaim) -> SessionKvCache:
         if self._swapping is None:
-            return await self._scheduler.reserve(claim.first)
-        return await self._allocate(claim.allocation, partial(self._scheduler.span.reserve, claim.first))
+            return await self._scheduler.reserve(claim.wanted.reserved_tokens)
+        return await self._allocate(claim.allocation, partial(self._scheduler.span.reserve, claim.wanted.reserved_tokens))
 
     async def _take_over(self, claim: KvClaim, context: CachedPrefix) -> SessionKvCache:
         def resume() -> SessionKvCache:
             if claim.cached_tokens < len(context.text):  # The session gives the ids of the discarded tokens to its own.
                 self._note_renumbering(context.kv_cache)
-            self._scheduler.span.resume(context.kv_cache, claim.cached_tokens, claim.first)
+            self._scheduler.span.resume(context.kv_cache, claim.cached_tokens, claim.wanted.reserved_tokens)
             return context.kv_cache
 
         try:
@@ -364,7 +347,7 @@ class KvAllocator:
         if context is None or context.kv_cache.closed or self._renumberings.get(context.kv_cache, 0) != claim.numbering:
             raise _prefix_evicted()
         line = context.line[: claim.cached_tokens]
-        copied = span.copy(context.kv_cache, line, claim.first)
+        copied = span.copy(context.kv_cache, line, claim.wanted.reserved_tokens)
         if head := head_of(span):
             head.copy(context.kv_cache, copied, len(line))
         return copied
@@ -388,10 +371,7 @@ class KvAllocator:
 
     async def grow(self, claim: KvClaim, kv_cache: SessionKvCache, needed: int) -> None:
         """Grow a session's KV cache to `needed` tokens plus headroom, waiting for other sessions to finish if necessary."""
-        assert claim.wanted.max_tokens is not None, "only sessions that grow ask for it"
         nodes, span = min(claim.wanted.max_tokens, needed + GROWTH_TOKENS), self._scheduler.span
-        if claim.wanted.reserved_tokens and needed <= claim.admitted_tokens:
-            nodes = min(nodes, claim.admitted_tokens)
         allocation = self.admission.grow(claim.session_id, nbytes := span.kv_bytes(nodes))
         await self.waits.until(lambda: allocation.held >= nbytes)
         await self._make_room(claim.wanted)
@@ -403,7 +383,7 @@ class KvAllocator:
         try:
             await self._allocate(Allocation(nodes, kv_cache, kv_cache.capacity, replaces_source=True), grow)
         except OutOfCapacity as full:
-            if claim.wanted.reserved_tokens and len(self._sessions) > 1:  # Its client resumes it once another has ended.
+            if len(self._sessions) > 1:  # Its client resumes it once another has ended.
                 full.retry_after = RETRY_SECONDS
             raise
 
@@ -414,7 +394,7 @@ class KvAllocator:
         if not kept:
             await self._scheduler.release(session.kv_cache)
         with self.waits.event() as now:
-            self.admission.close(session_id, now, has_computed=session.has_computed)
+            self.admission.close(session_id, now)
         await self._evict_to_fit(session.options.owner, caller=session.caller)
         return kept
 
@@ -496,21 +476,10 @@ class KvAllocator:
         await self._free([old for old in dropped if old not in extended])
         return len(line)
 
-    def _initial_tokens(self, wanted: KvRequest, read: int, context: CachedPrefix | None = None) -> int:
-        """Return a session's initial KV capacity in tokens: enough for its cached prefix and its first frame.
-
-        Enlarging a long cached prefix may move it in memory, so that is deferred until the capacity is needed.
-        """
-        if wanted.max_tokens is None:
-            return wanted.initial_tokens
-        held, needed = context.kv_cache.capacity if context else 0, read + GROWTH_TOKENS
-        return min(wanted.max_tokens, max(wanted.initial_tokens, min(held, needed) if held >= read + BLOCK else needed))
-
-    def _ask(self, wanted: KvRequest, tokens: int) -> KvAllocation:
-        """Describe in bytes a session that starts with `tokens`. Raises OutOfCapacity if it could never fit."""
+    def _ask(self, wanted: KvRequest) -> KvAllocation:
+        """Describe a new session in bytes. Raises OutOfCapacity if it could never fit."""
         kv_bytes = self._scheduler.span.kv_bytes
-        asked = self._quotas.ask(wanted.owner, kv_bytes(tokens), kv_bytes(wanted.max_tokens) if wanted.max_tokens else None)
-        return asked.elastic() if wanted.reserved_tokens else asked
+        return self._quotas.ask(wanted.owner, kv_bytes(wanted.reserved_tokens), kv_bytes(wanted.max_tokens))
 
     async def _make_room(self, wanted: KvRequest, spared: CachedPrefix | None = None) -> None:
         await self._evict_to_fit(wanted.owner, spared, wanted.caller)

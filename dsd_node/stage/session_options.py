@@ -32,9 +32,8 @@ class SessionOptions:
     rule: ChoiceRule | None
     """How tokens are sampled; None on any stage but the last."""
     idle_seconds: float
-    max_tokens: int | None = None
-    """The KV capacity that the session may grow to; None for a fixed size."""
-    reports_prefill: bool = False
+    max_tokens: int
+    """The KV capacity that the session may grow to."""
     taps: SessionTaps = NO_TAPS
     activations: Activations = Activations.FP32
     """The format of the hidden states that the stage sends."""
@@ -50,8 +49,3 @@ class SessionOptions:
     """The length of the first prompt, or 0 if the client has not stated it."""
     ring: Ring | None = None
     """Set if frames may travel ahead of their inputs."""
-
-    @property
-    def knows_keepalives(self) -> bool:
-        """Whether every peer of the lane understands `waiting` frames. Sessions grow only where they do."""
-        return self.max_tokens is not None

@@ -44,7 +44,7 @@ class SessionTaps:
         width = span.hidden_size * bisect_left(self.layers, span.layers.start)
         if taps is None or not width:
             return frame, taps
-        if not message.HasField("taps"):  # an older stage has dropped them
+        if not message.HasField("taps"):  # Only drafts depend on them, so the frame is computed all the same.
             return frame, None
         states = await decode_hidden(message.taps, tap_format(received), len(frame.nodes), width, TAP_DTYPE)
         return frame, Taps(self.layers, states)

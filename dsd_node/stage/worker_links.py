@@ -16,9 +16,6 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Any
 
-import grpc
-import grpc.aio
-
 from dsd_core.address import Address, link_port
 from dsd_core.errors import AddressInUse, DsdError, NoPeers, ProtocolError, Refused, StorageFull, TimedOut
 from dsd_core.membership.ids import PeerId, public_bytes_of
@@ -28,7 +25,7 @@ from dsd_core.network.links.scopes import is_on_lan
 from dsd_core.network.relaying.origins import Origin
 from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.rpc.stubs import stage_stub
-from dsd_core.network.status import error_of, errors_of
+from dsd_core.network.status import errors_of
 from dsd_core.network.tls.leaf import MAX_CERTIFICATE_BYTES
 from dsd_core.network.tls.link_keys import LinkKey, new_link_key
 from dsd_core.network.transport import Transport
@@ -175,7 +172,7 @@ class WorkerLinks:
         await _end_of(neighbour.listening)  # If a firewall stops that call, this one may get through.
         await worker.prepare()  # The other worker listens only for a few seconds.
         shared = await self._channels.shortest(paths, peer)
-        with errors_of(shared.address.host, _call_error), shared as channel:
+        with errors_of(f"the node at {shared.address.host}"), shared as channel:
             host = await _lan_host(shared.address)
             key = await asyncio.to_thread(new_link_key)
             if self.link_to(peer) is not None and host not in self._networks.faster_hosts(peer, neighbour.host):
@@ -296,12 +293,6 @@ def _is_running(task: asyncio.Task[None] | None) -> bool:
 async def _end_of(attempt: asyncio.Task[None] | None) -> None:
     if attempt is not None:
         await asyncio.wait([attempt])
-
-
-def _call_error(failure: grpc.aio.AioRpcError, host: str) -> DsdError:
-    if failure.code() is grpc.StatusCode.UNIMPLEMENTED:
-        return ProtocolError(f"the node at {host} runs an older release", "run `dsd upgrade` there")
-    return error_of(failure, f"the node at {host}")
 
 
 def _keys(own: LinkKey, certificate: str) -> LinkKeys:

@@ -83,7 +83,7 @@ class Uplink:
         if link and not stage.sessions and (link.is_refused or _is_fast_lan(link.schedule.window)):
             self._closing.start(link.close())
             stage.striped = None
-        # A refusal is not remembered, since an older stage gives the same one as a stage that is loading.
+        # A refusal is not remembered, since the stage may only be loading.
         is_due = stage.near_at is None or time.perf_counter() - stage.near_at > RECHECK_SECONDS
         if stage.striped is None and is_due and not stage.is_checking:
             stage.check = self._checks.start(self._check(shared, stage))
@@ -133,7 +133,7 @@ class Uplink:
     async def _check(self, shared: SharedChannel, stage: NextStage) -> None:
         try:
             round_trip, is_slow = await _time_link(shared)
-        except DsdError as error:  # An older stage refuses the call.
+        except DsdError as error:
             log.debug("frames to %s go on one connection: %s", shared.address, error)
             return
         stage.near_at = time.perf_counter() if round_trip < LAN_ROUND_TRIP and not is_slow else None

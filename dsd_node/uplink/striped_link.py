@@ -48,7 +48,7 @@ class StripedLink:
         """`shared` is the first connection, and `dial` makes all the others. For `other_window`, see `Schedule`."""
         self.schedule = Schedule(CONNECTIONS, round_trip, is_slow=is_slow)
         self.is_refused = False
-        """Whether the other side has refused the streams since its last acknowledgement. It may now run an older release."""
+        """Whether the other side has refused the streams since its last acknowledgement."""
         self._shared = shared
         self._dial = dial
         self._other_window = other_window

@@ -11,7 +11,7 @@ from testbed.emulation.virtual_time import RIGHT, Acceptance
 
 
 class Crowd:
-    """One cold client in its default mode for each text. Stages of earlier releases are not `reporting` who waits."""
+    """One cold client in its default mode for each text. Without `reporting`, as a control, stages hide who waits."""
 
     def __init__(self, texts: Sequence[Acceptance], delay: float, machines: Machines, *, reporting: bool = True) -> None:
         self.reporting = reporting

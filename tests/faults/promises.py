@@ -20,13 +20,14 @@ REFUSAL_SECONDS = 0.1
 """The time in which a full node refuses an `open_request`."""
 
 
-def open_request(positions: int) -> stage_pb2.OpenSessionRequest:
+def open_request(positions: int, stage: stage_pb2.DescribeResponse) -> stage_pb2.OpenSessionRequest:
     """Return the request of a caller that skips the queue."""
     return stage_pb2.OpenSessionRequest(
         session_id=secrets.token_bytes(SESSION_ID_BYTES),
-        capacity=positions,
-        most_capacity=positions,
-        reserved_tokens=positions,  # Without it, the caller counts as an old client, whose retries earn it a turn.
+        first_layer=stage.first_layer,
+        end_layer=stage.end_layer,
+        max_tokens=positions,
+        reserved_tokens=positions,
         sampling=rule_to_wire(ChoiceRule(SamplingParams(), 0, 0)),
         idle_seconds=60,
     )

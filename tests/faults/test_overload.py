@@ -23,6 +23,7 @@ from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import error_of
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import stage_pb2
+from dsd_core.wire.versions import describe_request
 from tests.faults.promises import REFUSAL_SECONDS, open_request
 from tests.faulty_swarm import PROMPT
 from tests.scale import count
@@ -116,8 +117,9 @@ async def knocking(node: LocalNode, knocks: Knocks) -> AsyncIterator[None]:
 
     async def knock(channel: grpc.aio.Channel) -> None:
         stage = stage_stub(channel)
+        description = await stage.Describe(describe_request(), timeout=10.0)
         while True:
-            request = open_request(POSITIONS)
+            request = open_request(POSITIONS, description)
             since = time.monotonic()
             try:
                 await stage.OpenSession(request, timeout=10.0)

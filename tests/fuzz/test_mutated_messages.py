@@ -92,11 +92,12 @@ def read_terms(message: stage_pb2.OpenSessionRequest) -> tuple[bytes, ChoiceRule
     return session_id_from_wire(message.session_id), rule_from_wire(message.sampling)
 
 
+SESSION: dict[str, Any] = {"end_layer": LAYERS, "reserved_tokens": 32, "max_tokens": 64}
 READERS: list[tuple[Message, Callable[[Any], object]]] = [
     (frame_to_wire(FRAME, ComputeTime(0.1, 0.1)), read_frame),
     (frame_to_wire(FRAME, ComputeTime(), hidden_to_wire(HIDDEN)), read_frame),
     (
-        stage_pb2.OpenSessionRequest(session_id=bytes(16), capacity=64, sampling=rule_to_wire(RULE), upstream_peer=PEER),
+        stage_pb2.OpenSessionRequest(session_id=bytes(16), sampling=rule_to_wire(RULE), **SESSION, upstream_peer=PEER),
         read_terms,
     ),
     (verdicts_to_wire([VERDICT, VERDICT], ComputeTime()), lambda message: verdicts_from_wire(message, vocab_size=VOCAB)),
@@ -150,7 +151,7 @@ def test_mutated_messages_are_parsed_or_refused_without_leaking_memory() -> None
 
 STAGE_MESSAGES: dict[str, Message] = {
     "Describe": stage_pb2.DescribeRequest(protocol_version=PROTOCOL_VERSION, oldest_protocol_version=1),
-    "OpenSession": stage_pb2.OpenSessionRequest(session_id=bytes(16), capacity=64, sampling=rule_to_wire(RULE)),
+    "OpenSession": stage_pb2.OpenSessionRequest(session_id=bytes(16), sampling=rule_to_wire(RULE), **SESSION),
     "CloseSession": stage_pb2.CloseSessionRequest(session_id=bytes(16)),
     "StreamFrames": stage_pb2.StreamFramesRequest(session_id=bytes(16), frame=frame_to_wire(FRAME, ComputeTime())),
     "StreamVerdicts": stage_pb2.StreamVerdictsRequest(session_id=bytes(range(16))),

@@ -101,9 +101,15 @@ async def failure_of(call: Any) -> DsdError:
     raise AssertionError("the call did not fail")
 
 
-async def refusal(node: InProcessNode, **request: Any) -> DsdError | None:
+def session_fields(node: InProcessNode, capacity: int) -> dict[str, Any]:
+    """The fields that every OpenSession needs, for a session that reserves all of its `capacity`."""
+    layers = node.engine.span.layers
+    return {"first_layer": layers.start, "end_layer": layers.stop, "reserved_tokens": capacity, "max_tokens": capacity}
+
+
+async def refusal(node: InProcessNode, capacity: int = 8, **request: Any) -> DsdError | None:
     """What a node says to OpenSession: None if it agrees."""
-    sound: dict[str, Any] = {"session_id": secrets.token_bytes(16), "capacity": 8, "sampling": rule_to_wire(GREEDY)}
+    sound = {"session_id": secrets.token_bytes(16), "sampling": rule_to_wire(GREEDY)} | session_fields(node, capacity)
     async with dial(node) as channel:
         try:
             await stage_stub(channel).OpenSession(stage_pb2.OpenSessionRequest(**sound | request), timeout=SECONDS)
@@ -130,13 +136,12 @@ async def open_raw(
         for index, (stub, downstream) in enumerate(zip(session.stubs, downstreams, strict=True)):
             request = stage_pb2.OpenSessionRequest(
                 session_id=session.session_id,
-                capacity=capacity,
                 upstream_peer=keys[index],
                 downstream=downstream,
                 downstream_peer=keys[index + 2],
                 sampling=None if downstream else rule_to_wire(rule),
                 idle_seconds=idle_seconds,
-                **fields,
+                **session_fields(nodes[index], capacity) | fields,
             )
             await stub.OpenSession(request, timeout=SECONDS)
         session.frames = session.stubs[0].StreamFrames()

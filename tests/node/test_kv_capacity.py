@@ -8,7 +8,6 @@ import pytest
 
 from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity
-from dsd_core.membership.record import REQUEST_SHARE, Capacity
 from dsd_node.commands.start import serve
 from dsd_node.kv_capacity import GIB, cache_tokens, context_length, require_usable_kv_cache, warn_of_short_context
 from dsd_node.limits.kv_budget import KvBudget
@@ -69,12 +68,10 @@ def test_a_context_that_suffices_for_agents_is_no_cause_for_a_warning_unless_mor
 
 
 @pytest.mark.parametrize(("is_private", "context"), [(True, 32_000), (False, 28_000)])
-def test_snapshots_add_no_advertised_token_so_an_older_client_is_told_no_more_than_it_gets(is_private, context):
+def test_snapshots_add_no_advertised_token(is_private, context):
     budget = KvBudget(SPAN.kv_bytes(32_000 + 17_000), 0.25, SPAN.kv_bytes(context))
     total = cache_tokens(SPAN, budget, is_private=is_private)
     assert (total, context_length(SPAN, budget, stranger=False)) == (32_000, context)
-    assert Capacity(0, total).context_tokens == REQUEST_SHARE * total <= context
-    assert Capacity(0, total, request_positions=context).context_tokens == context
 
 
 def test_a_lack_of_free_memory_is_not_blamed_on_the_memory_option():

@@ -70,11 +70,11 @@ async def test_an_unloaded_public_node_gives_each_caller_the_context_that_it_had
         await client.generate([1, 2], max_new_tokens=4)
         await asyncio.sleep(3)
         known, strangers = await client.context_length(), await desk.describe()
-        assert strangers.most_capacity < known < model.max_positions
+        assert strangers.max_session_tokens < known < model.max_positions
         await world.until(lambda: desk.state == "unloaded")
         await asyncio.sleep(3)
         unloaded = await desk.describe()
-        assert (await client.context_length(), unloaded.most_capacity) == (known, strangers.most_capacity)
+        assert (await client.context_length(), unloaded.max_session_tokens) == (known, strangers.max_session_tokens)
         assert unloaded.load == strangers.load
         prompt = [7] * (known - 100)
         assert list((await client.generate(prompt, max_new_tokens=4)).token_ids) == model.answer(prompt, 4)

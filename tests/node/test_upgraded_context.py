@@ -97,7 +97,7 @@ def test_nothing_is_announced_without_an_upgrade(load, caplog):
 
 def test_only_the_serving_stages_of_other_layers_limit_the_pipeline(tmp_path):
     plan = plan_of(qwen3_8b(tmp_path), GAMING_PC)
-    stage = replace(holder(plan, range(18, 36)), capacity=Capacity(0, 8000))
+    stage = replace(holder(plan, range(18, 36)), capacity=Capacity(0, 8000, context_tokens=7000))
     spare, loading = replace(stage, placement=PlacementInfo(is_spare=True)), replace(stage, state=State.JOINING)
     assert contexts_of_other_stages(plan, range(18), [stage, spare, loading, holder(plan, range(18))]) == [7000]
 

@@ -29,7 +29,7 @@ MODELS = (
 SIZING = Sizing(context_length=400, sessions=1)
 MEMORIES = (900 * MIB, 900 * MIB, 1100 * MIB, 1700 * MIB)
 """Any two of these hold a model, and the last does so alone."""
-HEADROOM = {"ANSWER_TOKENS": 16, "INITIAL_KV_TOKENS": 24, "GROWTH_TOKENS": 16}
+HEADROOM = {"ANSWER_TOKENS": 16, "GROWTH_TOKENS": 16}
 """The steps in which sessions reserve KV cache, scaled down like the cache."""
 NAMES = ("desk", "attic", "cellar", "garage")
 INTRUDER = "Intruder"

@@ -102,7 +102,7 @@ class Invariants:
             if time.monotonic() - max(self._busy_at, self._unready_at[machine]) > CLEANUP_SECONDS:
                 with suppress(DsdError):  # It is moving.
                     said = await machine.describe()
-                    is_free = not (said.load.sessions or said.load.waiting) and said.load.free_tokens >= said.most_capacity
+                    is_free = not (said.load.sessions or said.load.waiting) and said.load.free_tokens >= said.max_session_tokens
                     self._require(is_free, f"without any request {machine} reports {' '.join(str(said.load).split())}")
                     self._home.counts["checks of an idle node's books"] += 1
 

@@ -32,7 +32,7 @@ async def large_node_with_a_small_replica(world):
         machine.start(MODEL, layers="0:4", sizing=Sizing(context_length=200, sessions=1))
         await world.until(lambda machine=machine: machine.served)
     await world.until_served()
-    assert 203 <= (await small.describe()).most_capacity < 203 + BRANCH_SLACK
+    assert 203 <= (await small.describe()).max_session_tokens < 203 + BRANCH_SLACK
     return large
 
 

@@ -100,13 +100,13 @@ async def test_a_node_serves_again_soon_after_a_partition_heals(world, position)
 @simulated
 async def test_a_full_node_refuses_at_once_a_caller_that_skips_the_queue(world):
     await start_replicas(world, spans=1, names=["a"])
-    refused_after = []
+    refused_after, description = [], await world.machines["a"].describe()
     async with await world.channel_to(world.machines["a"]) as channel:
         for _ in range(20):
             asked_at = time.monotonic()
             try:
                 with errors_of("the node"):
-                    await stage_stub(channel).OpenSession(open_request(positions=2000), timeout=10.0)
+                    await stage_stub(channel).OpenSession(open_request(2000, description), timeout=10.0)
             except OutOfCapacity:
                 refused_after.append(time.monotonic() - asked_at)
     assert 0 < len(refused_after) < 20, "the first callers fill the node"

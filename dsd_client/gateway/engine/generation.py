@@ -30,15 +30,11 @@ from dsd_client.results import Chunk, PromptScores, Result
 from dsd_client.session.queueing import position_text
 from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import DsdError, OutOfCapacity
-from dsd_core.pipelines.failover.search import NODES_ARE_FULL
 
 MAX_QUEUED_EVENTS = 64
 """Capacity of a request's event queue. A slow reader applies backpressure to the sessions."""
 KEEP_ALIVE_SECONDS = 9.0
 """Seconds without a write after which a keep-alive is sent, so that no stream is silent for more than 10 s."""
-UNOPENED_SECONDS = 75.0
-"""The same before the first event, while full stages without a queue refuse the request. A keep-alive would cost their
-refusal its HTTP status, so this outlasts the default timeout."""
 PROGRESS_SECONDS = 1.0
 """The shortest interval between two reports of prefill progress."""
 MIN_SHARED_PREFILL = 16
@@ -129,8 +125,6 @@ class CompletionGroup:
         self._has_output: set[int] = set()
         self._one_finished = asyncio.Event()
         self._reported_at: float | None = None
-        self._is_opened = False
-        self._is_refused = False
         self._is_encoding = self._has_explained_encoding = False
         self._slow_encoding = ""
         """Why the CPU has encoded the request's images, if it has."""
@@ -189,15 +183,13 @@ class CompletionGroup:
         now = asyncio.get_running_loop().time
         event: CompletionEvent | Exception | None = None
         while event is None:
-            patience = UNOPENED_SECONDS if self._is_refused and not self._is_opened else KEEP_ALIVE_SECONDS
-            if (left := self._silent_since + patience - now()) <= 0:
+            if (left := self._silent_since + KEEP_ALIVE_SECONDS - now()) <= 0:
                 self.note_write()
                 event = self._keep_alive()
                 break
             with suppress(TimeoutError):
-                async with asyncio.timeout(min(left, KEEP_ALIVE_SECONDS)):
+                async with asyncio.timeout(left):
                     event = await self._events.get()
-        self._is_opened = True
         return event
 
     def _keep_alive(self) -> IdleEvent | Stalled:
@@ -224,10 +216,8 @@ class CompletionGroup:
             self._events.put_nowait(Stalled(None))
 
     def _report_wait(self, index: int, reason: str | None) -> None:
-        was_refused, self._is_refused = self._is_refused, reason == NODES_ARE_FULL
-        self._turns[index].on_wait(None if self._is_refused else reason)
-        is_refusal = self._is_refused or (was_refused and reason is None)
-        if (self.has_started or not is_refusal) and not self._events.full():  # An event would cost a refusal its HTTP status.
+        self._turns[index].on_wait(reason)
+        if not self._events.full():
             self._events.put_nowait(Stalled(reason))
 
     def _report_position(self, index: int, position: int | None) -> None:

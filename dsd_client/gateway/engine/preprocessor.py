@@ -5,7 +5,7 @@ import logging
 import secrets
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 
@@ -27,8 +27,7 @@ from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.protocol.inference import MAX_BATCH, Chat, InferenceRequest, Infill, RawPrompts
 from dsd_client.prompt_length import Encode, refuse_oversized
 from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.errors import DsdError, ErrorText, PromptTooLong, UsageError
-from dsd_core.wire import PENALTY_WINDOW_PROTOCOL
+from dsd_core.errors import ErrorText, PromptTooLong, UsageError
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +52,7 @@ class Preprocessor:
     async def prepare(self, request: InferenceRequest, caller: str) -> GenerationRequest:
         """Validate and tokenise a request. Raises InvalidRequest, which names the field at fault, or PromptTooLong."""
         context = await self._client.context_length()
-        request = await self._with_default_window(request)
+        request = self._with_default_window(request)
         match request.prompt:
             case Chat() as chat:
                 job = partial(self._chat, request, chat, caller, context)
@@ -104,16 +103,11 @@ class Preprocessor:
             return await self._queues.oversized.run(whole)
         return await self._queues.long.run(whole)
 
-    async def _with_default_window(self, request: InferenceRequest) -> InferenceRequest:
-        """Apply the API's window for penalties, unless every usable last stage is too old for one."""
+    def _with_default_window(self, request: InferenceRequest) -> InferenceRequest:
+        """Apply the API's window for penalties, unless the request names one."""
         window = request.default_penalty_window
         if not window or "penalty_window" in request.sampling or not self._sampling(request).counts_tokens:
             return request
-        with suppress(DsdError):  # The request itself reports an outage, or waits for its end.
-            if await self._client.is_too_old_for(PENALTY_WINDOW_PROTOCOL):
-                warning = f"a penalty covers the whole context, not its last {window} tokens; update DSD on the last stage"
-                log.warning("%s", warning)
-                return replace(request, warnings=(*request.warnings, warning))
         return replace(request, sampling={**request.sampling, "penalty_window": window})
 
     async def _chat(

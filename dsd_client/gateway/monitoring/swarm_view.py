@@ -16,10 +16,10 @@ from dsd_client.peers.peer_list import MAX_PROBED_PEERS
 from dsd_client.peers.peer_view import REFUSED, PeerView, Survey, coverage, listing
 from dsd_core.errors import DsdError, NotCovered, cause_of
 from dsd_core.membership.departures import Departure
-from dsd_core.membership.record import ModelIdentity, is_same_model
+from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
 from dsd_core.pipelines.needs import held_models, second_models
 from dsd_core.pipelines.partition.shortfall import missing_memory
-from dsd_core.reporting.missing_machines import describe_departure, gone_from
+from dsd_core.reporting.missing_machines import describe_departure, describe_set_aside, gone_from
 from dsd_core.reporting.other_models import other_models
 from dsd_core.reporting.swarm_wait import SwarmWait, wait_for
 from dsd_core.tasks import first_of
@@ -93,6 +93,7 @@ class SwarmView(TypedDict):
     outage: str | None
     outage_cause: str | None
     departed: list[Departed]
+    set_aside: list[str]
     drafts: Drafts | None
 
 
@@ -107,6 +108,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
     wait = wait_for(other, router.listing.records, router.listing.departed) if other else gateway.waiting
     drafts, outage, download, departed = None, None, None, list[Departure]()
     reasoning: Reasoning | None = None
+    set_aside: Sequence[PeerRecord] = router.listing.set_aside
     shown: ModelIdentity | None = other or router.listing.default()
     if wait:
         model, context_length, takes_images = (wanted if other else wait.model) or "", 0, False
@@ -121,6 +123,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
             if found.problem:
                 outage = replace(await client.listing(), departed=tuple(found.departed)).outage(client.target.shape)
         model, peers, missing, shown = served.name, found.peers, found.missing_memory_bytes, client.target.shape
+        set_aside = found.set_aside
         departed, download = gone_from(client.target.shape, found.departed), projector_download(client)
         drafts = drafts_of(client, gateway.metrics.recent, has_head=any(peer.in_route and peer.draft_head for peer in peers))
     order = router.listing.order
@@ -155,6 +158,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
             }
             for each in departed
         ],
+        "set_aside": [text for record in set_aside if (text := describe_set_aside([record]))],
         "drafts": drafts,
     }
 
@@ -193,7 +197,8 @@ async def _survey_of_outage(client: Client) -> Survey:
             records = [record for record in found.records[:MAX_PROBED_PEERS] if record.peer not in absent]
             missing = await asyncio.to_thread(missing_memory, records, shape)
             peers = listing(map(PeerView.advertised, records))
-            return Survey(peers, NotCovered(outage), missing_memory_bytes=missing, departed=found.departed)
+            problem = NotCovered(outage)
+            return Survey(peers, problem, missing_memory_bytes=missing, departed=found.departed, set_aside=found.set_aside)
 
 
 def _advertised(wait: SwarmWait) -> tuple[list[PeerView], int | None]:

@@ -81,7 +81,7 @@ class InferenceRequest:
     fills_context: bool = False
     """Whether old turns, and an infill's text far from the cursor, are cut only once they nearly fill the context."""
     default_penalty_window: int = 0
-    """The API's `penalty_window` if `sampling` has none. It is left out rather than refuse a swarm that is too old for it."""
+    """The API's `penalty_window` if `sampling` has none."""
     acceptance: str | None = None
     """The rule for accepting drafts, or None for the gateway's."""
     field_names: Mapping[str, str] = field(default_factory=dict)

@@ -19,7 +19,8 @@ export function drawSwarm(swarm, machine) {
   drawLoad(swarm.load);
   update(byId("peers"), swarm.peers.map(peerItem));
   update(byId("also"), swarm.also.map(otherModelItem));
-  update(byId("departed"), swarm.departed.map(({ message }) => create("li", "hint", create("bdi", "", message))));
+  const unused = [...swarm.set_aside, ...swarm.departed.map(({ message }) => message)];
+  update(byId("departed"), unused.map((message) => create("li", "hint", create("bdi", "", message))));
   byId("drafts").textContent = draftsText(swarm.drafts, machine?.drafter);
   update(byId("relays"), relayItems(swarm.peers));
   drawProjector(swarm.projector_download);

@@ -83,7 +83,7 @@ class AccessControl:
         return self._anchor is not None
 
     def metadata_for(self, server: PeerId) -> Metadata:
-        """Return what to send with each call to `server`. Earlier releases read only the proof of the secret."""
+        """Return what to send with each call to `server`."""
         shared = ((PROOF_KEY, proof(self.secret, self._peer, server)),) if self.secret else ()
         return (*shared, (CREDENTIAL_KEY, self.credential)) if self.credential else shared
 

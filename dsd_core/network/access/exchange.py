@@ -15,7 +15,7 @@ CALL_SECONDS = 5.0
 async def exchange_revocations(channel: grpc.aio.Channel, access: AccessControl, *, offers: bool = True) -> int:
     """Give both ends the later list, and return the peer's sequence number. Without `offers`, ask before sending this one.
 
-    Raises DsdError, also for a peer of 0.4.0 or earlier.
+    Raises DsdError.
     """
     if access.is_founder or not offers:
         # A founder may have been restored, so it reads even an earlier list before it replaces that.

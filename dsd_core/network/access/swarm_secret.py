@@ -18,7 +18,6 @@ SECRET_BYTES = 32
 """Bytes of a private swarm's secret. Join tokens depend on it."""
 PROOF_KEY = "dsd-swarm-proof"
 PRIVATE = "this swarm is private"
-"""The prefix of the refusal of a caller without the secret. Earlier releases send it too, so it must not change."""
 _SWARM_ID_BYTES = 16
 """Length in bytes of the public swarm id that is derived from the secret."""
 

@@ -47,6 +47,6 @@ class WriteWatchdog:
                 self._blocked_since = self._now()
 
     async def check_progress(self) -> stage_pb2.CheckProgressResponse:
-        with suppress(DsdError), errors_of("a stage"):  # An older stage lacks the call.
+        with suppress(DsdError), errors_of("a stage"):
             return await stage_stub(self._channel).CheckProgress(self._request, timeout=self._seconds)
         return stage_pb2.CheckProgressResponse()

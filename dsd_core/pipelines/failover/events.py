@@ -20,7 +20,6 @@ class Candidate(NamedTuple):
     """A pipeline, with the request's tokens that it has cached and its prefill time per token."""
 
     route: Route
-    has_queue: bool = True
     looks_full: bool = False
     cached_tokens: int = 0
     row_seconds: float = 0.0

@@ -97,7 +97,6 @@ class LaneFailed(NamedTuple):
     failure: Failure
     error: DsdError
     chosen_at: float
-    has_queue: bool = True
     has_advanced: bool = False
     """The lane had delivered tokens, and has ended."""
     is_admitted: bool = False

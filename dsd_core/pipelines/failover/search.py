@@ -75,7 +75,6 @@ from dsd_core.pipelines.routes.routing import contains
 
 RESTORE_TIME_SHARE = 0.25
 """The time to restore a cached prefix, at worst from the disk, as a share of its prefill time."""
-NODES_ARE_FULL = "the nodes are full, and too old to keep a queue"
 
 
 class State(Enum):
@@ -182,7 +181,7 @@ class PipelineSearch:
 
     @property
     def tried(self) -> frozenset[Route]:
-        """The stages, hops and pipelines that have failed in this sweep. A full one has not, since it may have a queue."""
+        """The stages, hops and pipelines that have failed in this sweep. A full one has not, since it has a queue."""
         return frozenset(route for route, error in self._sweep.tried.items() if not is_full(error))
 
     def avoided(self, now: float) -> Counter[Route]:
@@ -239,8 +238,7 @@ class PipelineSearch:
         error = self._objection(best.route)
         fallback, self._fallback = self._fallback, ()
         if fallback:
-            is_better = best.has_queue and not error
-            return self._open(best.route if is_better else fallback, race, is_full=True)
+            return self._open(fallback if error else best.route, race, is_full=True)
         if error is None:
             return self._open(best.route, race, is_full=best.looks_full)
         queues = self._sweep.take_queues() if self._wanted.may_queue else []
@@ -412,10 +410,10 @@ class PipelineSearch:
     def _note_failure(self, failed: LaneFailed, now: float) -> None:
         error = failed.error
         self._budget.note_failure(error)
-        if not is_full(error):
-            self._health.step(failed, now)
-        elif failed.has_queue:
+        if is_full(error):
             self._sweep.note_queue(failed.route)
+        else:
+            self._health.step(failed, now)
         if failed.failure is Failure.BROKEN and not (failed.has_advanced or isinstance(error, Refused)):
             self._budget.note_crash(failed.lane)
         if is_waking(error) and failed.route not in self._wakes:
@@ -460,7 +458,7 @@ class PipelineSearch:
         retry_after = failure.error.retry_after if isinstance(failure.error, OutOfCapacity) else None
         if best and retry_after is not None and retry_after <= self._budget.deadline - now:
             self._appointment = self._appointment._replace(route=best.route)
-            return Wait(retry_after, reason=None if best.has_queue else NODES_ARE_FULL)
+            return Wait(retry_after)
         return self._waits.for_grace(failure, best, backoff, now)
 
     def gap(self, shortfall: Shortfall, now: float) -> tuple[float, str | None]:

@@ -23,9 +23,6 @@ ROWS_PER_ROUND = 12
 """The rows that a link carries per decode round: a frame of 4, and a prompt of 512 tokens spread over 64 rounds."""
 USUAL_ACCEPTANCE = 0.7
 """The share of a small sibling's first drafts that are right. SmolLM2's has 0.57 in chat, and 0.98 in code."""
-FULL_PENALTY_SECONDS = 10.0
-"""The penalty in seconds for a stage without free KV capacity. Such a stage remains a last resort, because one of its sessions
-may end before ours opens."""
 MAX_MIGRATION_RATIO = 0.75
 """A session migrates only to a pipeline whose latency is below this fraction of its current latency."""
 MIN_MIGRATION_GAIN_SECONDS = 0.005
@@ -40,7 +37,6 @@ class Offer:
     span: range
     seconds: float = 0.0
     """The stage's compute time per frame, in seconds."""
-    is_full: bool = False
     is_taken: bool = False
     """The stage already serves this request. A pipeline has as few taken stages as its strikes allow."""
 
@@ -92,7 +88,7 @@ class _Route(Generic[Peer]):
         peers = (*self.peers, peer)
         struck = sum(weight for strike, weight in strikes.items() if peers[-len(strike) :] == strike)
         doubted = sum((peer in strike) + (len(peers) > 1 and contains(strike, peers[-2:])) for strike in strikes)
-        seconds += self.seconds + _stage_cost(offer)
+        seconds += self.seconds + offer.seconds
         return _Route(seconds, peers, self.struck + struck, self.doubted + doubted, self.taken + offer.is_taken)
 
 
@@ -130,7 +126,7 @@ def fastest_pipeline(
 
 def traversal_seconds(peers: Sequence[Peer], offers: Mapping[Peer, Offer], links: Links[Peer]) -> float:
     """Return the predicted seconds for a frame to travel from the client through a pipeline and back."""
-    return sum(_hop_seconds(peers, links)) + sum(_stage_cost(offers[peer]) for peer in peers)
+    return sum(_hop_seconds(peers, links)) + sum(offers[peer].seconds for peer in peers)
 
 
 def _hop_seconds(peers: Sequence[Peer], links: Links[Peer]) -> list[float]:
@@ -141,7 +137,3 @@ def _hop_seconds(peers: Sequence[Peer], links: Links[Peer]) -> list[float]:
 def is_worth_migrating(seconds: float, than: float) -> bool:
     """Return whether a latency of `seconds` justifies migrating a session whose current latency is `than`."""
     return seconds < MAX_MIGRATION_RATIO * than and than - seconds >= MIN_MIGRATION_GAIN_SECONDS
-
-
-def _stage_cost(offer: Offer) -> float:
-    return offer.seconds + (FULL_PENALTY_SECONDS if offer.is_full else 0.0)

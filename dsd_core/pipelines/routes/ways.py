@@ -35,11 +35,6 @@ def stage_seconds(record: PeerRecord) -> float:
     return seconds * (1 - USUAL_ACCEPTANCE * (1 - len(record.holding.span) / record.holding.num_layers))
 
 
-def has_kv_capacity(record: PeerRecord) -> bool:
-    """Return whether the peer's record advertises any free KV capacity."""
-    return record.capacity.free_positions > 0
-
-
 def may_be_moving(record: PeerRecord) -> bool:
     """Return whether a peer that says that it is loading may be moving to other layers, together with its neighbours.
 

@@ -59,7 +59,7 @@ class _RoleEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeW
     ROLE_TARGET: _Role.ValueType  # 1
     ROLE_DRAFTER: _Role.ValueType  # 2
     ROLE_RELAY: _Role.ValueType  # 3
-    """The peer only bootstraps and relays, and its `holding` is ignored. Older peers skip such records."""
+    """The peer only bootstraps and relays, and its `holding` is ignored."""
 
 class Role(_Role, metaclass=_RoleEnumTypeWrapper): ...
 
@@ -67,7 +67,7 @@ ROLE_UNSPECIFIED: Role.ValueType  # 0
 ROLE_TARGET: Role.ValueType  # 1
 ROLE_DRAFTER: Role.ValueType  # 2
 ROLE_RELAY: Role.ValueType  # 3
-"""The peer only bootstraps and relays, and its `holding` is ignored. Older peers skip such records."""
+"""The peer only bootstraps and relays, and its `holding` is ignored."""
 global___Role = Role
 
 class _State:
@@ -172,7 +172,7 @@ class PeerRecord(google.protobuf.message.Message):
     relay_round_trip_micros: builtins.int
     """The round-trip time between the peer and its first relay."""
     name: builtins.bytes
-    """Older peers forward the fields from 30 on unread, so no value of them may make a record invalid: a reader would blame
+    """Peers of another protocol forward the fields from 30 on unread, so no value of them may make a record invalid: a reader would blame
     the forwarder. They are therefore scalars and bytes, which always parse, and readers clean or ignore bad values.
 
     The machine's name in UTF-8, for display only.
@@ -192,7 +192,7 @@ class PeerRecord(google.protobuf.message.Message):
     """The sessions that the peer has opened since it started, and the rows that it has computed, drafts included."""
     computed_tokens: builtins.int
     release: builtins.bytes
-    """The release of DSD in ASCII, such as "0.6.0", for display only. Absent up to 0.5.0."""
+    """The release of DSD in ASCII, such as "0.6.0", for display only."""
     layer_micros: builtins.float
     """For planning a split of the model with this peer. First, one token's compute time in a layer and in the LM head."""
     head_micros: builtins.float
@@ -410,7 +410,7 @@ class Resources(google.protobuf.message.Message):
     named_drafter_bytes: builtins.int
     expert_cache_bytes: builtins.int
     grants_all_cells: builtins.bool
-    """One request may use all KV cells, and not only 7/8 as up to 0.11.0."""
+    """One request may use all KV cells, as in a private swarm, and not only 7/8."""
     lacks_snapshots: builtins.bool
     """Its llama.cpp cannot roll recurrent states back, or it is deterministic."""
     @property
@@ -844,7 +844,7 @@ class Capacity(google.protobuf.message.Message):
     """A frame of n rows takes frame_micros + n * node_micros. Both are zero until measured."""
     node_micros: builtins.float
     request_positions: builtins.int
-    """The most tokens that one request of a known client may use. Up to 0.11.0 it is absent, and about 7/8 of `total_positions`."""
+    """The most tokens that one request of a known client may use."""
     def __init__(
         self,
         *,
@@ -913,12 +913,9 @@ class ExchangeRequest(google.protobuf.message.Message):
     END_FIELD_NUMBER: builtins.int
     SUSPECTED_FIELD_NUMBER: builtins.int
     RECORDS_FIELD_NUMBER: builtins.int
-    DIALS_RELAYS_FIELD_NUMBER: builtins.int
     first: builtins.bytes
     """The range [first, end) of 10-byte key prefixes. An empty `end` means no upper bound."""
     end: builtins.bytes
-    dials_relays: builtins.bool
-    """The sender can dial through relays. If absent, its suspicions of relayed peers mean nothing."""
     @property
     def held(self) -> global___Digest:
         """The sender's recently updated records, and all of its records in the key range below."""
@@ -939,10 +936,9 @@ class ExchangeRequest(google.protobuf.message.Message):
         end: builtins.bytes = ...,
         suspected: global___Digest | None = ...,
         records: collections.abc.Iterable[global___SignedRecord] | None = ...,
-        dials_relays: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["held", b"held", "suspected", b"suspected"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["dials_relays", b"dials_relays", "end", b"end", "first", b"first", "held", b"held", "records", b"records", "suspected", b"suspected"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["end", b"end", "first", b"first", "held", b"held", "records", b"records", "suspected", b"suspected"]) -> None: ...
 
 global___ExchangeRequest = ExchangeRequest
 
@@ -953,12 +949,9 @@ class ExchangeResponse(google.protobuf.message.Message):
     RECORDS_FIELD_NUMBER: builtins.int
     WANTED_FIELD_NUMBER: builtins.int
     SUSPECTED_FIELD_NUMBER: builtins.int
-    DIALS_RELAYS_FIELD_NUMBER: builtins.int
     REVOCATIONS_SEQUENCE_FIELD_NUMBER: builtins.int
     wanted: builtins.bytes
     """Key prefixes of the records that this peer lacks. The caller sends them in another exchange."""
-    dials_relays: builtins.bool
-    """See ExchangeRequest."""
     revocations_sequence: builtins.int
     """The sequence number of this peer's revocations. A caller with another one calls ExchangeRevocations."""
     @property
@@ -973,11 +966,10 @@ class ExchangeResponse(google.protobuf.message.Message):
         records: collections.abc.Iterable[global___SignedRecord] | None = ...,
         wanted: builtins.bytes = ...,
         suspected: global___Digest | None = ...,
-        dials_relays: builtins.bool = ...,
         revocations_sequence: builtins.int | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_revocations_sequence", b"_revocations_sequence", "revocations_sequence", b"revocations_sequence", "suspected", b"suspected"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_revocations_sequence", b"_revocations_sequence", "dials_relays", b"dials_relays", "records", b"records", "revocations_sequence", b"revocations_sequence", "suspected", b"suspected", "wanted", b"wanted"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_revocations_sequence", b"_revocations_sequence", "records", b"records", "revocations_sequence", b"revocations_sequence", "suspected", b"suspected", "wanted", b"wanted"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_revocations_sequence", b"_revocations_sequence"]) -> typing.Literal["revocations_sequence"] | None: ...
 
 global___ExchangeResponse = ExchangeResponse
@@ -1026,7 +1018,7 @@ class ListPeersRequest(google.protobuf.message.Message):
     """Selects the peers of one model; empty selects all."""
     limit: builtins.int
     """Asks for a sample of about this many records if more than 32 match: whole pipelines, chosen by the caller's key. See
-    dsd_core/pipelines/partition/sample.py. Older peers ignore this field and the following ones.
+    dsd_core/pipelines/partition/sample.py.
     """
     wanted: builtins.bytes
     """At most 64 peers that the sample must include: the first 10 bytes of each key, concatenated."""
@@ -1034,7 +1026,7 @@ class ListPeersRequest(google.protobuf.message.Message):
     """Selects the peers of one role."""
     landmarks: builtins.bytes
     """At most four members that the caller has measured to be near it, in the form of `wanted`. They ask for `nearby` in place of
-    half of the sample. Peers up to 0.9.0 ignore them. See dsd_core/pipelines/routes/nearby.py.
+    half of the sample. See dsd_core/pipelines/routes/nearby.py.
     """
     def __init__(
         self,

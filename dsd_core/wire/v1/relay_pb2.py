@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x64sd_core/wire/v1/relay.proto\x12\x06\x64sd.v1\"1\n\x0fRegisterRequest\x12\r\n\x05swarm\x18\x01 \x01(\x0c\x12\x0f\n\x07punches\x18\x02 \x01(\x08\"^\n\x10RegisterResponse\x12\x0c\n\x04port\x18\x01 \x01(\r\x12\x0e\n\x06ticket\x18\x02 \x01(\x0c\x12\x13\n\x0b\x63\x61ller_host\x18\x03 \x01(\t\x12\x17\n\x0fis_introduction\x18\x04 \x01(\x08\x32O\n\x0cRelayService\x12?\n\x08Register\x12\x17.dsd.v1.RegisterRequest\x1a\x18.dsd.v1.RegisterResponse0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x64sd_core/wire/v1/relay.proto\x12\x06\x64sd.v1\"&\n\x0fRegisterRequest\x12\r\n\x05swarm\x18\x01 \x01(\x0cJ\x04\x08\x02\x10\x03\"^\n\x10RegisterResponse\x12\x0c\n\x04port\x18\x01 \x01(\r\x12\x0e\n\x06ticket\x18\x02 \x01(\x0c\x12\x13\n\x0b\x63\x61ller_host\x18\x03 \x01(\t\x12\x17\n\x0fis_introduction\x18\x04 \x01(\x08\x32O\n\x0cRelayService\x12?\n\x08Register\x12\x17.dsd.v1.RegisterRequest\x1a\x18.dsd.v1.RegisterResponse0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,9 +32,9 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'dsd_core.wire.v1.relay_pb2'
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_REGISTERREQUEST']._serialized_start=40
-  _globals['_REGISTERREQUEST']._serialized_end=89
-  _globals['_REGISTERRESPONSE']._serialized_start=91
-  _globals['_REGISTERRESPONSE']._serialized_end=185
-  _globals['_RELAYSERVICE']._serialized_start=187
-  _globals['_RELAYSERVICE']._serialized_end=266
+  _globals['_REGISTERREQUEST']._serialized_end=78
+  _globals['_REGISTERRESPONSE']._serialized_start=80
+  _globals['_REGISTERRESPONSE']._serialized_end=174
+  _globals['_RELAYSERVICE']._serialized_start=176
+  _globals['_RELAYSERVICE']._serialized_end=255
 # @@protoc_insertion_point(module_scope)

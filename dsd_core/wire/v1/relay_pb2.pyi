@@ -15,18 +15,14 @@ class RegisterRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     SWARM_FIELD_NUMBER: builtins.int
-    PUNCHES_FIELD_NUMBER: builtins.int
     swarm: builtins.bytes
     """The swarm id; empty for the public swarm."""
-    punches: builtins.bool
-    """The node punches holes, so it may be sent tickets with `is_introduction`."""
     def __init__(
         self,
         *,
         swarm: builtins.bytes = ...,
-        punches: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["punches", b"punches", "swarm", b"swarm"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["swarm", b"swarm"]) -> None: ...
 
 global___RegisterRequest = RegisterRequest
 

@@ -56,7 +56,7 @@ class _ActivationsEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._En
     ACTIVATIONS_INT8: _Activations.ValueType  # 2
     """Rows are padded with zeros to blocks of 32 values. A block is a bfloat16 scale followed by 32 signed bytes."""
     ACTIVATIONS_ROT4: _Activations.ValueType  # 4
-    """The rotated codes of that many bits per value, which dsd_core/activations/rotated.py specifies. They need protocol 7."""
+    """The rotated codes of that many bits per value, which dsd_core/activations/rotated.py specifies."""
     ACTIVATIONS_ROT5: _Activations.ValueType  # 5
     ACTIVATIONS_ROT6: _Activations.ValueType  # 6
     ACTIVATIONS_ROT8: _Activations.ValueType  # 8
@@ -70,7 +70,7 @@ ACTIVATIONS_BF16: Activations.ValueType  # 1
 ACTIVATIONS_INT8: Activations.ValueType  # 2
 """Rows are padded with zeros to blocks of 32 values. A block is a bfloat16 scale followed by 32 signed bytes."""
 ACTIVATIONS_ROT4: Activations.ValueType  # 4
-"""The rotated codes of that many bits per value, which dsd_core/activations/rotated.py specifies. They need protocol 7."""
+"""The rotated codes of that many bits per value, which dsd_core/activations/rotated.py specifies."""
 ACTIVATIONS_ROT5: Activations.ValueType  # 5
 ACTIVATIONS_ROT6: Activations.ValueType  # 6
 ACTIVATIONS_ROT8: Activations.ValueType  # 8
@@ -154,7 +154,7 @@ class DescribeRequest(google.protobuf.message.Message):
     awaits_stage: builtins.bool
     """A request of the caller waits for another stage to wake. This counts as a use, so that the stage does not unload meanwhile."""
     padding: builtins.bytes
-    """Ignored. An upstream stage times padded calls to measure the link's bandwidth, which works with every release."""
+    """Ignored. An upstream stage times padded calls to measure the link's bandwidth."""
     @property
     def lookup(self) -> global___OpenSessionRequest:
         """Asks for `cached_tokens`, and opens nothing. Only `beginning`, `caller_tag`, `activations`, `keep` and `disk_key` are read."""
@@ -192,17 +192,14 @@ class DescribeResponse(google.protobuf.message.Message):
     MAX_POSITIONS_FIELD_NUMBER: builtins.int
     DRAINING_FIELD_NUMBER: builtins.int
     LLGUIDANCE_FIELD_NUMBER: builtins.int
-    SESSIONS_GROW_FIELD_NUMBER: builtins.int
-    MOST_CAPACITY_FIELD_NUMBER: builtins.int
+    MAX_SESSION_TOKENS_FIELD_NUMBER: builtins.int
     PASS_ROWS_FIELD_NUMBER: builtins.int
     PASS_MICROS_FIELD_NUMBER: builtins.int
     CPU_TAG_FIELD_NUMBER: builtins.int
     GPU_TAGS_FIELD_NUMBER: builtins.int
-    ACCEPTS_PRUNES_FIELD_NUMBER: builtins.int
     SHARES_PREFIXES_FIELD_NUMBER: builtins.int
     HAS_DISK_CACHE_FIELD_NUMBER: builtins.int
     WEIGHTS_ID_FIELD_NUMBER: builtins.int
-    DIALS_RELAYS_FIELD_NUMBER: builtins.int
     ACTIVATIONS_FIELD_NUMBER: builtins.int
     FOLLOWS_LINK_FIELD_NUMBER: builtins.int
     WEIGHT_BITS_FIELD_NUMBER: builtins.int
@@ -215,10 +212,8 @@ class DescribeResponse(google.protobuf.message.Message):
     REWIND_TOKENS_FIELD_NUMBER: builtins.int
     HEAD_FIELD_NUMBER: builtins.int
     PASSES_TAPS_FIELD_NUMBER: builtins.int
-    MAX_TAPS_FIELD_NUMBER: builtins.int
     IMAGES_FIELD_NUMBER: builtins.int
     PLATFORM_FIELD_NUMBER: builtins.int
-    HAS_QUEUE_FIELD_NUMBER: builtins.int
     LOAD_FIELD_NUMBER: builtins.int
     CACHED_TOKENS_FIELD_NUMBER: builtins.int
     WAKE_MILLIS_FIELD_NUMBER: builtins.int
@@ -249,18 +244,10 @@ class DescribeResponse(google.protobuf.message.Message):
     """The stage's llguidance version. Versions may allow different tokens, so a session with a grammar stays on
     one. If absent, the stage does not support constrained decoding.
     """
-    sessions_grow: builtins.bool
-    """The stage allocates KV cache on demand, and forwards `waiting` frames. If absent, a session is limited to
-    the capacity that it opens with.
-    """
-    most_capacity: builtins.int
-    """The largest `most_capacity`, in tokens, that this caller could reserve even on an idle stage. It lets the
-    caller avoid refusals. If absent, the limit is unknown.
-    """
+    max_session_tokens: builtins.int
+    """The largest `max_tokens` that this caller could open a session with, even on an idle stage."""
     cpu_tag: builtins.bytes
     """16 bytes of an HMAC of `cpu_salt`, equal for processes that compute on the same cores. Absent on a GPU."""
-    accepts_prunes: builtins.bool
-    """The stage implements StreamPrunes."""
     shares_prefixes: builtins.bool
     """The prefix cache is on, and includes the prompts of sessions that are still open."""
     has_disk_cache: builtins.bool
@@ -269,8 +256,6 @@ class DescribeResponse(google.protobuf.message.Message):
     """16 bytes that change with any byte of the stage's weights. A later stage's KV cache depends on these weights too, so the
     client derives its `caller_tag` there from this id.
     """
-    dials_relays: builtins.bool
-    """The stage reads `downstream_relays`. If absent, it cannot precede a relayed stage."""
     activations: global___Activations.ValueType
     """The stage's fixed format. Unless all stages follow the link, a pipeline uses the most precise one among them."""
     follows_link: builtins.bool
@@ -291,12 +276,8 @@ class DescribeResponse(google.protobuf.message.Message):
     """
     passes_taps: builtins.bool
     """The stage forwards `Frame.head_depth` and tapped hidden states."""
-    max_taps: builtins.int
-    """The most layers that a session may tap there. 0 stands for 3."""
-    has_queue: builtins.bool
-    """The stage implements QueueSession and `reserved_tokens`. A client uses them only if every stage of the pipeline does."""
     cached_tokens: builtins.int
-    """The tokens that a session like `lookup` would find in memory or on the disk. Older stages do not say."""
+    """The tokens that a session like `lookup` would find in memory or on the disk."""
     wake_millis: builtins.int
     """The stage has unloaded its span while idle, and its last load took this long. Absent while it is loaded."""
     @property
@@ -331,7 +312,7 @@ class DescribeResponse(google.protobuf.message.Message):
     def load(self) -> global___Load: ...
     @property
     def late_inputs(self) -> global___LateInputsReport:
-        """For display only. Stages up to 0.11.0 send none."""
+        """For display only."""
 
     def __init__(
         self,
@@ -350,17 +331,14 @@ class DescribeResponse(google.protobuf.message.Message):
         max_positions: builtins.int = ...,
         draining: builtins.bool = ...,
         llguidance: builtins.str = ...,
-        sessions_grow: builtins.bool = ...,
-        most_capacity: builtins.int = ...,
+        max_session_tokens: builtins.int = ...,
         pass_rows: collections.abc.Iterable[builtins.int] | None = ...,
         pass_micros: collections.abc.Iterable[builtins.int] | None = ...,
         cpu_tag: builtins.bytes = ...,
         gpu_tags: collections.abc.Iterable[builtins.bytes] | None = ...,
-        accepts_prunes: builtins.bool = ...,
         shares_prefixes: builtins.bool = ...,
         has_disk_cache: builtins.bool = ...,
         weights_id: builtins.bytes = ...,
-        dials_relays: builtins.bool = ...,
         activations: global___Activations.ValueType = ...,
         follows_link: builtins.bool = ...,
         weight_bits: builtins.int = ...,
@@ -373,20 +351,15 @@ class DescribeResponse(google.protobuf.message.Message):
         rewind_tokens: builtins.int | None = ...,
         head: global___DraftHead | None = ...,
         passes_taps: builtins.bool = ...,
-        max_taps: builtins.int = ...,
         images: global___ImageSupport | None = ...,
         platform: global___Platform | None = ...,
-        has_queue: builtins.bool = ...,
         load: global___Load | None = ...,
-        cached_tokens: builtins.int | None = ...,
+        cached_tokens: builtins.int = ...,
         wake_millis: builtins.int = ...,
         late_inputs: global___LateInputsReport | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "_rewind_tokens", b"_rewind_tokens", "cached_tokens", b"cached_tokens", "head", b"head", "images", b"images", "late_inputs", b"late_inputs", "load", b"load", "platform", b"platform", "rewind_tokens", b"rewind_tokens"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_cached_tokens", b"_cached_tokens", "_rewind_tokens", b"_rewind_tokens", "accepts_prunes", b"accepts_prunes", "activations", b"activations", "cached_tokens", b"cached_tokens", "compute_dtype", b"compute_dtype", "cpu_tag", b"cpu_tag", "dials_relays", b"dials_relays", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "has_queue", b"has_queue", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "late_inputs", b"late_inputs", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_taps", b"max_taps", "model", b"model", "most_capacity", b"most_capacity", "num_layers", b"num_layers", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "rewind_tokens", b"rewind_tokens", "rollback_rows", b"rollback_rows", "sessions_grow", b"sessions_grow", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "wake_millis", b"wake_millis", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_cached_tokens", b"_cached_tokens"]) -> typing.Literal["cached_tokens"] | None: ...
-    @typing.overload
+    def HasField(self, field_name: typing.Literal["_rewind_tokens", b"_rewind_tokens", "head", b"head", "images", b"images", "late_inputs", b"late_inputs", "load", b"load", "platform", b"platform", "rewind_tokens", b"rewind_tokens"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_rewind_tokens", b"_rewind_tokens", "activations", b"activations", "cached_tokens", b"cached_tokens", "compute_dtype", b"compute_dtype", "cpu_tag", b"cpu_tag", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "late_inputs", b"late_inputs", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_session_tokens", b"max_session_tokens", "model", b"model", "num_layers", b"num_layers", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "rewind_tokens", b"rewind_tokens", "rollback_rows", b"rollback_rows", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "wake_millis", b"wake_millis", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_rewind_tokens", b"_rewind_tokens"]) -> typing.Literal["rewind_tokens"] | None: ...
 
 global___DescribeResponse = DescribeResponse
@@ -645,13 +618,12 @@ class OpenSessionRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     SESSION_ID_FIELD_NUMBER: builtins.int
-    CAPACITY_FIELD_NUMBER: builtins.int
     DOWNSTREAM_FIELD_NUMBER: builtins.int
     SAMPLING_FIELD_NUMBER: builtins.int
     IDLE_SECONDS_FIELD_NUMBER: builtins.int
     UPSTREAM_PEER_FIELD_NUMBER: builtins.int
     DOWNSTREAM_PEER_FIELD_NUMBER: builtins.int
-    MOST_CAPACITY_FIELD_NUMBER: builtins.int
+    MAX_TOKENS_FIELD_NUMBER: builtins.int
     RESERVED_TOKENS_FIELD_NUMBER: builtins.int
     CALLER_TAG_FIELD_NUMBER: builtins.int
     KEEP_FIELD_NUMBER: builtins.int
@@ -661,7 +633,6 @@ class OpenSessionRequest(google.protobuf.message.Message):
     IS_TOOL_STEP_FIELD_NUMBER: builtins.int
     BOUNDARIES_FIELD_NUMBER: builtins.int
     PROMPT_TOKENS_FIELD_NUMBER: builtins.int
-    REPORTS_PREFILL_FIELD_NUMBER: builtins.int
     DOWNSTREAM_ADDRESSES_FIELD_NUMBER: builtins.int
     DOWNSTREAM_RELAYS_FIELD_NUMBER: builtins.int
     ACTIVATIONS_FIELD_NUMBER: builtins.int
@@ -674,11 +645,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
     IMAGES_FIELD_NUMBER: builtins.int
     RING_FIELD_NUMBER: builtins.int
     session_id: builtins.bytes
-    """16 unique bytes: six of Unix time in milliseconds (big-endian), then random ones. When KV cache is short,
-    sessions without `reserved_tokens` grow in id order.
-    """
-    capacity: builtins.int
-    """KV cache tokens to allocate immediately, including headroom for drafts."""
+    """16 random bytes."""
     downstream: builtins.str
     """Address of the stage that gets the hidden states; empty at the last stage."""
     idle_seconds: builtins.int
@@ -687,14 +654,10 @@ class OpenSessionRequest(google.protobuf.message.Message):
     """Public key of the peer that frames are taken from, 32 bytes; empty at the first stage, where that is the caller."""
     downstream_peer: builtins.bytes
     """Public key of the peer at `downstream`; empty at the last stage."""
-    most_capacity: builtins.int
-    """Older stages ignore the following fields: they have neither growing sessions nor a prefix cache.
-
-    The KV cache tokens that the session may grow to, reserved now and allocated on demand. If absent, the
-    session does not grow.
-    """
+    max_tokens: builtins.int
+    """The KV cache tokens that the session may grow to. They are a limit, and not reserved."""
     reserved_tokens: builtins.int
-    """If present, only this many tokens are reserved, and `most_capacity` is merely a limit. Beyond them the session grows as
+    """The tokens that are reserved now, from 1 to `max_tokens`. Beyond them the session grows as
     KV cache is free, and the stage may suspend it: it ends with OutOfCapacity, and its prefix is cached.
     """
     caller_tag: builtins.bytes
@@ -711,19 +674,15 @@ class OpenSessionRequest(google.protobuf.message.Message):
     """The prompt ends with a tool's result. A stage with recurrent layers keeps its checkpoint at the question before it."""
     prompt_tokens: builtins.int
     """The length of the first prompt, if it is known. All stages then space their checkpoints alike."""
-    reports_prefill: builtins.bool
-    """Asks the last stage to send `prefilled`."""
     activations: global___Activations.ValueType
-    """The format of the hidden states on every hop. It needs protocol 3 on every stage, and is part of the prefix cache key."""
+    """The format of the hidden states on every hop. It is part of the prefix cache key."""
     received_activations: global___Activations.ValueType
-    """Need protocol 7 on every stage. If present, they replace `activations` on the hops to and from this stage, but not
-    in the cache key.
-    """
+    """If present, they replace `activations` on the hops to and from this stage, but not in the cache key."""
     sent_activations: global___Activations.ValueType
     head_depth: builtins.int
-    """The depth for frames without a `head_depth`, which older stages drop. With 0 the last stage never uses its head."""
+    """The depth for frames without a `head_depth`. With 0 the last stage never uses its head."""
     first_layer: builtins.int
-    """The layers that the caller takes the stage to serve. A stage that has moved to others refuses. Older clients send none."""
+    """The layers that the caller takes the stage to serve. A stage that has moved to others refuses."""
     end_layer: builtins.int
     @property
     def sampling(self) -> global___Sampling:
@@ -751,7 +710,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
 
     @property
     def images(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Image]:
-        """All images of the prompt in order, including those in a cached prefix. They need protocol 6 on every stage."""
+        """All images of the prompt in order, including those in a cached prefix."""
 
     @property
     def ring(self) -> global___Ring:
@@ -761,13 +720,12 @@ class OpenSessionRequest(google.protobuf.message.Message):
         self,
         *,
         session_id: builtins.bytes = ...,
-        capacity: builtins.int = ...,
         downstream: builtins.str = ...,
         sampling: global___Sampling | None = ...,
         idle_seconds: builtins.int = ...,
         upstream_peer: builtins.bytes = ...,
         downstream_peer: builtins.bytes = ...,
-        most_capacity: builtins.int = ...,
+        max_tokens: builtins.int = ...,
         reserved_tokens: builtins.int = ...,
         caller_tag: builtins.bytes = ...,
         keep: builtins.bool = ...,
@@ -777,7 +735,6 @@ class OpenSessionRequest(google.protobuf.message.Message):
         is_tool_step: builtins.bool = ...,
         boundaries: collections.abc.Iterable[builtins.int] | None = ...,
         prompt_tokens: builtins.int = ...,
-        reports_prefill: builtins.bool = ...,
         downstream_addresses: collections.abc.Iterable[builtins.str] | None = ...,
         downstream_relays: collections.abc.Iterable[builtins.str] | None = ...,
         activations: global___Activations.ValueType = ...,
@@ -791,7 +748,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
         ring: global___Ring | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["beginning", b"beginning", "ring", b"ring", "sampling", b"sampling"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "boundaries", b"boundaries", "caller_tag", b"caller_tag", "capacity", b"capacity", "disk_key", b"disk_key", "downstream", b"downstream", "downstream_addresses", b"downstream_addresses", "downstream_peer", b"downstream_peer", "downstream_relays", b"downstream_relays", "end_layer", b"end_layer", "first_layer", b"first_layer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "images", b"images", "is_tool_step", b"is_tool_step", "keep", b"keep", "most_capacity", b"most_capacity", "prompt_tokens", b"prompt_tokens", "received_activations", b"received_activations", "reports_prefill", b"reports_prefill", "reserved_tokens", b"reserved_tokens", "ring", b"ring", "sampling", b"sampling", "sent_activations", b"sent_activations", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer", "weights_id", b"weights_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "boundaries", b"boundaries", "caller_tag", b"caller_tag", "disk_key", b"disk_key", "downstream", b"downstream", "downstream_addresses", b"downstream_addresses", "downstream_peer", b"downstream_peer", "downstream_relays", b"downstream_relays", "end_layer", b"end_layer", "first_layer", b"first_layer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "images", b"images", "is_tool_step", b"is_tool_step", "keep", b"keep", "max_tokens", b"max_tokens", "prompt_tokens", b"prompt_tokens", "received_activations", b"received_activations", "reserved_tokens", b"reserved_tokens", "ring", b"ring", "sampling", b"sampling", "sent_activations", b"sent_activations", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer", "weights_id", b"weights_id"]) -> None: ...
 
 global___OpenSessionRequest = OpenSessionRequest
 
@@ -960,10 +917,7 @@ class Sampling(google.protobuf.message.Message):
     top_count: builtins.int
     """Top tokens to report with each verdict, at most 20. With 0, the entropy is omitted too."""
     answer_at: builtins.int
-    """The following fields need protocol 2. An older stage ignores them, and refuses a `top_count` above 8.
-
-    The prompt length in tokens. The grammar and the next two penalties apply from this position on.
-    """
+    """The prompt length in tokens. The grammar and the next two penalties apply from this position on."""
     frequency_penalty: builtins.float
     """Subtracted from a token's logit per occurrence in the completion (frequency), or once if it occurs
     (presence).
@@ -972,7 +926,7 @@ class Sampling(google.protobuf.message.Message):
     min_p: builtins.float
     """Excludes tokens whose probability is below this fraction of the top token's."""
     penalty_window: builtins.int
-    """Needs protocol 8. If positive, all three penalties cover this many latest tokens, including those of the prompt."""
+    """If positive, all three penalties cover this many latest tokens, including those of the prompt."""
     @property
     def biased_tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """Logit bias, as columns of equal length in increasing token order."""
@@ -985,7 +939,7 @@ class Sampling(google.protobuf.message.Message):
 
     @property
     def scored_tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """Needs protocol 4. The tokens of a prompt: the verdict for each position reports the log-probability of that token."""
+        """The tokens of a prompt: the verdict for each position reports the log-probability of that token."""
 
     def __init__(
         self,
@@ -1024,7 +978,7 @@ class Grammar(google.protobuf.message.Message):
     text: builtins.str
     """JSON in the format of llguidance's LLMatcher. Each JSON schema is a separate subgrammar."""
     tags_as_text: builtins.bool
-    """Needs protocol 5. Whether added tokens such as <html>, which no template or format uses, match as text."""
+    """Whether added tokens such as <html>, which no template or format uses, match as text."""
     @property
     def end_tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """Tokens that end the completion. They are allowed where the grammar is satisfied."""
@@ -1442,7 +1396,7 @@ class Frame(google.protobuf.message.Message):
     @property
     def image_rows(self) -> global___Tensor:
         """To the first stage only: the embeddings of the frame's image rows, [image rows, ImageSupport.width], of any type.
-        With protocol 7 they may be in a rotated code.
+        They may be in a rotated code.
         """
 
     @property

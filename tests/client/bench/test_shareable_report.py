@@ -288,7 +288,7 @@ def test_another_address_of_the_same_node_is_no_change_of_pipeline(measure):
     assert "another pipeline" not in render(facts(), run)
 
 
-def test_what_an_older_stage_does_not_tell_is_unknown():
+def test_what_a_stage_does_not_tell_is_unknown():
     report = render(facts(), TimedRun([], MODES, 8, SamplingParams()))
     assert "| stage 1 |" + " unknown |" * 6 + "\n" in report
     assert "| stage 1 | unknown | unknown |\n" in report

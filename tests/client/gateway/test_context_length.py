@@ -14,7 +14,6 @@ from dsd_client.client import Client
 from dsd_client.peers.stage import Stage
 from dsd_core.errors import OutOfCapacity, PromptTooLong
 from dsd_node.limits.quotas import Limits
-from dsd_node.rpc.stage import StageService
 from tests.client.gateway.conftest import served
 from tests.client.gateway.model_lists import chat_models
 from tests.client.gateway.scripted import AT_ONCE, scripted_model
@@ -203,28 +202,6 @@ async def test_the_context_follows_the_largest_pipeline(new_swarm, coder, monkey
 
 def _slowed(offer, stage, slow):
     return type(offer)(offer.span, seconds=5.0 * (stage.peer == slow.peer))
-
-
-@pytest.mark.faults("sessions")
-async def test_a_stage_of_the_first_release_reveals_its_limit_by_refusing(new_swarm, coder, monkeypatch):
-    describe = StageService.Describe
-
-    async def without_limit(*given):
-        description = await describe(*given)
-        description.ClearField("sessions_grow")
-        description.ClearField("most_capacity")
-        return description
-
-    monkeypatch.setattr(StageService, "Describe", without_limit)
-    node = await start(new_swarm, coder, 0)
-    async with gateway_of(new_swarm, coder) as http:
-        assert (await complete(http, 1)).status_code == 503
-        node.service._quotas.grant(node.engine.span.kv_bytes(SMALL))
-        error = (await complete(http, LARGE)).json()["error"]
-        assert f"maximum context length is {SMALL} tokens, but the prompt has {LARGE}" in error["message"]
-        assert await advertised(http) == SMALL
-    async with gateway_of(new_swarm, coder) as http:
-        assert (await complete(http, SMALL - 1, 500)).json()["usage"]["total_tokens"] == SMALL
 
 
 async def test_the_chat_command_answers_what_fits_and_never_advises_resending(new_swarm, coder, tmp_path, monkeypatch):

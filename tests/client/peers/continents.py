@@ -69,6 +69,7 @@ class Member(PeerService, stage_pb2_grpc.StageServiceServicer):
     async def Describe(self, request, context):
         return stage_pb2.DescribeResponse(
             protocol_version=PROTOCOL_VERSION,
+            max_session_tokens=MODEL.max_positions,
             manifest_hash=bytes.fromhex(MODEL.manifest_hash),
             first_layer=self.layer,
             end_layer=self.layer + 1,

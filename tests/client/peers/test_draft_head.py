@@ -15,29 +15,26 @@ from dsd_core.wire.v1 import stage_pb2
 MTP, EAGLE3 = HeadInfo("mtp"), HeadInfo("eagle3", (2, 4, 7))
 
 
-def pipeline(head, older=None):
-    """Return three stages, of which the one numbered `older` is of an earlier release."""
+def pipeline(head, without_taps=None):
+    """Return three stages, of which the one numbered `without_taps` is of an earlier release."""
     stages = []
     for number, (first, end) in enumerate(((0, 3), (3, 6), (6, 8))):
         said = stage_pb2.DescribeResponse(
             first_layer=first, end_layer=end, num_layers=8, hidden_size=1000, dtype=stage_pb2.DATA_TYPE_FLOAT32,
-            passes_taps=number != older, head=head_info_to_wire(head) if head and end == 8 else None,
+            passes_taps=number != without_taps, head=head_info_to_wire(head) if head and end == 8 else None,
         )  # fmt: skip
         stages.append(Stage(Address("127.0.0.1", 1 + number), Identity.ephemeral().peer_id, None, said, 0.0))
     return stages
 
 
-def test_only_a_head_that_needs_taps_needs_current_stages():
-    assert [usable_head(pipeline(EAGLE3, older)) for older in (None, 0, 1)] == [EAGLE3, None, None]
-    assert [usable_head(pipeline(MTP, older)) for older in (None, 0, 1)] == [MTP] * 3
+def test_only_a_head_that_needs_taps_needs_stages_that_pass_them():
+    assert [usable_head(pipeline(EAGLE3, without_taps)) for without_taps in (None, 0, 1)] == [EAGLE3, None, None]
+    assert [usable_head(pipeline(MTP, without_taps)) for without_taps in (None, 0, 1)] == [MTP] * 3
 
 
-def test_more_than_three_taps_need_stages_that_state_a_higher_limit():
+def test_a_head_with_five_taps_is_usable_and_drafts_blocks():
     dflash = HeadInfo("dflash", (1, 2, 4, 5, 7))
     stages = pipeline(dflash)
-    for stage in stages[:-1]:
-        assert usable_head(stages) is None
-        stage.description.max_taps = 8
     assert usable_head(stages) == dflash
     plain = pipeline_costs(stages, drafts_locally=False)
     assert [with_head_costs(plain, stages, head).head_drafts_blocks for head in (dflash, EAGLE3)] == [True, False]

@@ -23,7 +23,7 @@ def replica(slowness=1.0, **load):
     """A whole 70B model on one GPU."""
     found = stage(range(4), record(Identity.ephemeral(), Capacity(10, 10, 0.052 * slowness, 0.0024 * slowness)))
     costs = {"pass_rows": [1, 32], "pass_micros": [int(54_000 * slowness), int(128_000 * slowness)]}
-    said = {"num_layers": 4, "dtype": stage_pb2.DATA_TYPE_FLOAT32, "has_queue": True}
+    said = {"num_layers": 4, "dtype": stage_pb2.DATA_TYPE_FLOAT32, "max_session_tokens": 9000}
     found.description.MergeFrom(stage_pb2.DescribeResponse(load={"free_tokens": 9000} | load, **said, **costs))
     return found
 

@@ -143,6 +143,7 @@ async def test_a_long_conversation_stays_where_it_is_cached(target: TinyModel, n
 def stage(layers: range, record: PeerRecord | None, round_trip: float = 0.01) -> Stage:
     dtype = dtype_to_wire(DType.FLOAT32)
     said = stage_pb2.DescribeResponse(first_layer=layers.start, end_layer=layers.stop, num_layers=LAYERS, dtype=dtype)
+    said.max_session_tokens = 4096
     address = Address("127.0.0.1", next(ports))
     return Stage(address, record.peer if record else CALLER.peer_id, NO_CHANNEL, said, round_trip, record)
 
@@ -155,12 +156,10 @@ def record(identity: Identity, capacity: Capacity = QUICK, **far: float) -> Peer
     return record_of(identity, capacity=capacity, round_trips={handle_of(PEERS[name].peer_id): far[name] for name in far})
 
 
-def test_routing_avoids_slow_and_full_stages() -> None:
+def test_routing_avoids_slow_stages() -> None:
     slow = stage(range(LAYERS), record(PEERS["a"], Capacity(10, 10, 0.2, 0.05)))
-    full = stage(range(LAYERS), record(PEERS["b"], Capacity(0, 10)))
     quick = stage(range(LAYERS), record(PEERS["c"]), round_trip=0.1)
-    assert taken(slow, full, quick) == [quick]
-    assert taken(full, slow) == [slow]
+    assert taken(slow, quick) == [quick]
 
 
 def test_routing_avoids_a_stage_that_is_fast_only_for_single_rows() -> None:

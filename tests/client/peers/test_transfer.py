@@ -211,5 +211,5 @@ def test_a_short_prompt_is_looked_up_in_the_caches_if_its_transfer_would_be_slow
     last = wide_stage(range(2, 4))
     stages = [wide_stage(range(2), uplink={last: bandwidth}), last]
     for each in stages:
-        each.description.sessions_grow = True
+        each.description.max_session_tokens = 4096
     assert is_worth_asking(stages, 300) is is_asked

@@ -179,7 +179,7 @@ async def test_a_warm_pipeline_that_is_back_serves_although_it_looks_slower_and_
 @simulated
 async def test_a_request_that_waits_only_for_its_own_stalled_session_is_told_of_no_queue(world):
     async with club_of(world, has_spare=True, usual=Computer(600 * MIB, layer_seconds=0.05, row_share=0.002)) as club:
-        assert (await club.a.describe()).most_capacity < 2 * len(LONG)
+        assert (await club.a.describe()).max_session_tokens < 2 * len(LONG)
         await club.disturbed(club.cut(club.b, 10))
     assert (club.spare.computed_rows > 0, club.positions) == (True, [])
 
@@ -551,7 +551,7 @@ async def large_and_small(world):
         machine.start(MODEL, layers="0:4", sizing=Sizing(context_length=200, sessions=1))
         await world.until(lambda machine=machine: machine.served)
     await world.until_served()
-    assert (await small.describe()).most_capacity < len(LONG)
+    assert (await small.describe()).max_session_tokens < len(LONG)
     return large, small
 
 
@@ -633,7 +633,7 @@ async def stranded(world, **options):
         machine.start(MODEL, private=False, layers="0:4", sizing=Sizing(context_length=200, sessions=1))
         await world.until(lambda machine=machine: machine.served)
     await world.until_served()
-    prompt = LONG[: (await small.describe()).most_capacity + 10]
+    prompt = LONG[: (await small.describe()).max_session_tokens + 10]
     async with world.client(audit=None, **options) as client:
         await client.generate(prompt, max_new_tokens=2)
         assert small.computed_rows == 0

@@ -171,15 +171,15 @@ async def test_probing_a_known_peer_is_retried_when_the_connection_breaks(
     node = await new_swarm.start(target, range(LAYERS))
     breaks = 0
 
-    def versions_once_it_broke(*versions: int) -> Any:
+    def check_once_it_broke(protocol: int) -> None:
         nonlocal breaks
         if breaks:
             breaks -= 1
             link.reset()
-        return versions_from_wire(*versions)
+        check(protocol)
 
-    versions_from_wire = service.versions_from_wire
-    monkeypatch.setattr(service, "versions_from_wire", versions_once_it_broke)
+    check = service.require_current_caller
+    monkeypatch.setattr(service, "require_current_caller", check_once_it_broke)
     async with Link(Address.parse(node.address)) as link:
         swarm = Swarm(Seeds.parse([str(link.address)]), Secure.from_data_dir(None))
         (stage,) = await swarm.pipeline(target.source.shape)

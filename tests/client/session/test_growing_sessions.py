@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 
 from dsd_client.client import Client
-from dsd_client.session import lane_failures, lane_link, lane_source
+from dsd_client.session import lane_source
 from dsd_core.errors import OutOfCapacity
 from dsd_node.rpc import stage
 from dsd_node.stage import kv_allocator, session
@@ -23,7 +23,6 @@ ROOM = 400
 
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lane_link, "INITIAL_KV_TOKENS", 24)
     monkeypatch.setattr(lane_source, "ANSWER_TOKENS", 24)
     monkeypatch.setattr(kv_allocator, "GROWTH_TOKENS", 16)
     monkeypatch.setattr(session, "KEEPALIVE_SECONDS", 0.01)
@@ -54,11 +53,8 @@ async def test_the_kv_cache_grows_with_the_output_instead_of_being_reserved_up_f
 
 @pytest.mark.faults("load")
 async def test_oversubscribed_sessions_wait_for_memory_and_all_complete(
-    small: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
+    small: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
-    """Clients of 0.4.0 and earlier reserve their whole limit, and retry."""
-    for module in (lane_failures, lane_link, lane_source):
-        monkeypatch.setattr(module, "have_queues", lambda stages: False)
     waited = 0
     say = session.ServedSession._send_keepalive
 
@@ -88,7 +84,7 @@ async def test_a_request_without_a_token_limit_asks_for_the_capacity_that_fits(
     """The first attempt must succeed, both from Python and over HTTP."""
     long = save(build_model("qwen3", len(target.tokenizer), max_position_embeddings=40_000), target.tokenizer, tmp_path)
     asked, wanted = [], stage.StageService._kv_request
-    monkeypatch.setattr(stage.StageService, "_kv_request", lambda *args: asked.append(args[2].most_capacity) or wanted(*args))
+    monkeypatch.setattr(stage.StageService, "_kv_request", lambda *args: asked.append(args[2].max_tokens) or wanted(*args))
     hello: Any = [{"role": "user", "content": "hello"}]
     async with swarm_of(long, 1) as swarm:
         swarm.nodes[0].service._quotas.grant(swarm.nodes[0].engine.span.kv_bytes(room))
@@ -97,11 +93,6 @@ async def test_a_request_without_a_token_limit_asks_for_the_capacity_that_fits(
             form: Any = {"type": "json_schema", "json_schema": {"name": "a", "schema": {"const": "a"}}}
             await openai.chat.completions.create(model=gateway.model, messages=hello, response_format=form)
     assert [least <= positions <= most for positions in asked] == [True, True], asked
-
-
-def test_session_ids_sort_by_creation_time() -> None:
-    ids = [lane_link.new_session_id(float(second)) for second in range(9)]
-    assert ids == sorted(ids)
 
 
 @simulated
@@ -130,24 +121,3 @@ async def test_an_idle_conversation_is_preempted_and_resumes_correctly(
             await client.generate([token, *prompt], max_new_tokens=220, speculation="off")
         _ = [chunk async for chunk in talk.ask([*text, *prompt[:3]], max_new_tokens=20)]
         target.greedy([*text, *prompt[:3]], 20).assert_same(talk.result.token_ids)
-
-
-@pytest.mark.faults("sessions")
-async def test_a_session_that_cannot_grow_is_replaced_by_a_larger_one(
-    target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Stages of the first release have fixed-size sessions."""
-    monkeypatch.setattr(lane_source, "KV_HEADROOM_TOKENS", 80)
-    describe = stage.StageService.Describe
-
-    async def as_before(*given: Any) -> Any:
-        description = await describe(*given)
-        description.ClearField("sessions_grow")
-        return description
-
-    monkeypatch.setattr(stage.StageService, "Describe", as_before)
-    async with swarm_of(target, 2) as swarm, Client(swarm.addresses, str(target), "ngram") as client:
-        for speculation in ("off", "streaming"):
-            answer = await client.generate(prompt, max_new_tokens=200, speculation=speculation)
-            target.greedy(prompt, 200).assert_same(answer.token_ids)
-            assert answer.stats.reroutes >= 1

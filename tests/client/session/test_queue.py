@@ -9,8 +9,7 @@ import httpx
 import pytest
 
 from dsd_client.client import Client
-from dsd_client.gateway.engine import generation
-from dsd_client.session import lane_failures, lane_link, lane_source, queueing
+from dsd_client.session import lane_source, queueing
 from dsd_core.errors import OutOfCapacity
 from dsd_core.tasks import cancel_all
 from dsd_node.limits.admission import SessionAdmission
@@ -28,7 +27,6 @@ PLAIN = {"speculation": "off", "max_new_tokens": 2}
 
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch):
-    monkeypatch.setattr(lane_link, "INITIAL_KV_TOKENS", 24)
     monkeypatch.setattr(lane_source, "ANSWER_TOKENS", 16)
     monkeypatch.setattr(kv_allocator, "GROWTH_TOKENS", 16)
     monkeypatch.setattr(session, "KEEPALIVE_SECONDS", 0.02)
@@ -117,7 +115,7 @@ async def test_a_lone_request_makes_no_call_to_a_queue(target, monkeypatch):
 async def test_a_cancelled_request_frees_its_place_and_what_earlier_stages_have_reserved(target):
     async with tight(target) as swarm, client_of(swarm, target) as client:
         first, last = (node.service._quotas for node in swarm.nodes)
-        last.admit(b"another route", last.ask("peer", last.total_bytes // 2, last.total_bytes // 2).elastic())
+        last.admit(b"another route", last.ask("peer", last.total_bytes // 2, last.total_bytes // 2))
         request = asyncio.create_task(client.generate(LONG, **PLAIN))
         await eventually(lambda: waiting(swarm) == 1)
         assert first.sessions == 1
@@ -140,22 +138,6 @@ async def test_a_request_that_is_cancelled_as_it_is_admitted_leaves_no_session(t
             await eventually(lambda: waiting(swarm) == 1)
         await asyncio.wait([request])
         assert (request.cancelled(), swarm.nodes[0].service._quotas.sessions) == (True, 0)
-
-
-@simulated
-async def test_a_queued_request_does_not_block_a_session_that_cannot_be_suspended(target):
-    async with tight(target) as swarm, client_of(swarm, target) as client:
-        first, last = (node.service._quotas for node in swarm.nodes)
-        size = swarm.nodes[0].engine.span.kv_bytes
-        first.open_session(b"of 0.4.0", "peer", size(20), size(150))
-        last.open_session(b"of 0.4.0", "peer", last.total_bytes * 3 // 4, last.total_bytes * 3 // 4)
-        request = asyncio.create_task(client.generate(LONG, **PLAIN))
-        await eventually(lambda: len(swarm.nodes[1].service._admission.queue.waiting) == 1)
-        assert not first.budget.grow(b"of 0.4.0", size(150))
-        await eventually(lambda: not first.budget.waiting, 5)
-        for quotas in (first, last):
-            quotas.close_session(b"of 0.4.0")
-        target.greedy(LONG, 2).assert_same((await request).token_ids)
 
 
 @simulated
@@ -234,23 +216,6 @@ async def test_a_stream_shows_its_position_at_a_node(target, path, fields, shown
         assert await anext(True async for line in response.aiter_lines() if shown in line)
 
 
-@pytest.mark.faults("load")
-async def test_a_stream_that_older_nodes_refuse_has_its_status(target, monkeypatch):
-    monkeypatch.setattr(generation, "KEEP_ALIVE_SECONDS", 1.0)  # after the first refusal, and before the timeout
-    for module in (lane_failures, lane_link, lane_source):
-        monkeypatch.setattr(module, "have_queues", lambda stages: False)
-    async with (
-        tight(target, 1) as swarm,
-        client_of(swarm, target, timeout=3) as client,
-        served(client) as gateway,
-        httpx.AsyncClient(base_url=gateway.url, timeout=20) as http,
-    ):
-        quotas = swarm.nodes[0].service._quotas
-        quotas.open_session(b"\xff", "peer", quotas.total_bytes * 3 // 4, quotas.total_bytes * 3 // 4)
-        response = await http.post("/v1/completions", json={"prompt": LONG, "max_tokens": 2, "stream": True})
-    assert (response.status_code, "Retry-After" in response.headers) == (429, True)
-
-
 @simulated
 async def test_the_disk_is_read_once_and_only_after_admission(target, tmp_path, monkeypatch):
     loads, load = [], kv_allocator.KvAllocator.load_from_disk
@@ -276,7 +241,7 @@ async def test_a_queued_request_moves_to_a_replica_that_has_room_first(target, m
         replica.service._quotas.is_private = True
         replica.service._quotas.grant(replica.engine.span.kv_bytes(ROOM))
         for quotas in (node.service._quotas for node in swarm.nodes):
-            quotas.admit(b"other", quotas.ask("peer", quotas.total_bytes // 2, quotas.total_bytes // 2).elastic())
+            quotas.admit(b"other", quotas.ask("peer", quotas.total_bytes // 2, quotas.total_bytes // 2))
         async with client_of(swarm, target) as client:
             request = asyncio.create_task(client.generate(LONG, **PLAIN))
             await eventually(lambda: waiting(swarm) == 1)

@@ -113,7 +113,7 @@ def test_an_impossible_outlier_is_refused(head):
 
 
 @pytest.mark.parametrize("bits", BITS)
-def test_the_wire_format_of_protocol_7_is_frozen(bits):
+def test_the_wire_format_is_frozen(bits):
     with np.load(FROZEN) as frozen:
         values, data, decoded = frozen["values"], frozen[f"coded{bits}"].tobytes(), frozen[f"decoded{bits}"]
     assert rotated.encode(values, bits) == data

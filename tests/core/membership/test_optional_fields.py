@@ -58,7 +58,7 @@ def test_arbitrary_bytes_in_an_optional_field_do_not_invalidate_a_record(value: 
 
 
 def test_machine_and_placement_arrive_as_signed() -> None:
-    signed = signed_by(ALICE, machine=DESK, placement=PLACEMENT)
+    signed = signed_by(ALICE, machine=DESK, placement=replace(PLACEMENT, profile=PROFILE))
     assert signed_from_wire(signed_to_wire(signed, 0.0)) == signed
 
 
@@ -108,7 +108,7 @@ def test_a_damaged_profile_is_ignored_or_gives_usable_costs(at: int, inserted: b
     said, content = record_to_wire(record_of(ALICE, placement=PLACEMENT)), profile_to_bytes(PROFILE)
     said.profile = content[:at] + inserted + content[at + removed :]
     placement = record_from_wire(said).placement
-    assert replace(placement, profile=None) == PLACEMENT
+    assert replace(placement, profile=None) == (PLACEMENT if placement.profile else replace(PLACEMENT, reach=b""))
     units, contexts = span_tables(placement.profile, 4)
     assert (units > 0).all()
     assert (contexts >= 0).all()

@@ -98,20 +98,13 @@ async def test_code_and_remedy_travel_apart_from_the_words(server: tuple[Failing
     assert (found.code, found.cause, found.remedy) == (code, cause, "run `é; b`")
 
 
-def test_the_error_of_a_released_peer_is_read_from_its_words() -> None:
-    metadata = grpc.aio.Metadata((ERROR_KEY, "Refused"))
-    failure = grpc.aio.AioRpcError(grpc.StatusCode.FAILED_PRECONDITION, metadata, metadata, "this swarm is private; join it")
-    found = error_of(failure, "the peer")
-    assert (found.code, found.cause, found.remedy) == (Code.PRIVATE_SWARM, "this swarm is private", "join it")
-
-
 @pytest.mark.parametrize(
     ("code", "sent", "passed_on"),
     [
         ("peer_lost", "no stage at all", "B: no stage at all"),
         (Code.DOWNSTREAM, "C left", "C left"),
         (None, "it broke", "B: it broke"),
-        (None, "the stage at C left", "the stage at C left"),
+        (None, "the stage at C left", "B: the stage at C left"),
     ],
 )
 def test_a_downstream_error_names_only_the_stage_where_it_arose(code: str | None, sent: str, passed_on: str) -> None:

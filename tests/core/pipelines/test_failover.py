@@ -205,12 +205,12 @@ def test_a_queue_that_stands_still_is_left_even_for_another_queue():
         assert request.step(Routed(Candidate(request.best(), looks_full=True))) == action
 
 
-def test_a_full_stage_without_a_queue_is_asked_first_after_its_hint():
+def test_a_full_stage_is_asked_first_after_its_hint_by_a_request_that_may_not_queue():
     request = Request(layers=1)
     del request.offers["a2"]
-    request.fail(("a",), error=FULL, failure=Failure.WRONG, has_queue=False)
-    assert request.attempt(Wanted(), has_queue=False).seconds == 3.0
-    assert request.step(Wanted()) == Open(("a",))
+    request.fail(("a",), error=FULL, failure=Failure.WRONG)
+    assert request.attempt(Wanted(may_queue=False)).seconds == 3.0
+    assert request.step(Wanted(may_queue=False)) == Open(("a",))
 
 
 @pytest.mark.parametrize(

@@ -66,12 +66,6 @@ def test_a_distant_fast_stage_beats_a_near_slow_one() -> None:
     assert fastest_pipeline({"slow": slow, "quick": quick}, 8, Links({"slow": 0.01, "quick": 0.3})) == ("quick",)
 
 
-def test_a_full_stage_serves_only_where_there_is_no_other() -> None:
-    full = {"full": Offer(range(8), is_full=True)}
-    assert fastest_pipeline(full, 8, Links()) == ("full",)
-    assert fastest_pipeline({**full, "slow": Offer(range(8), seconds=3.0)}, 8, Links()) == ("slow",)
-
-
 def test_a_link_measured_as_fast_is_preferred_to_an_unmeasured_one() -> None:
     assert fastest_pipeline(offers(unknown=range(8), known=range(8)), 8, Links({"known": DEFAULT_RTT_SECONDS / 2})) == (
         "known",

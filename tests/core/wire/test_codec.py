@@ -194,7 +194,7 @@ def test_an_announcement_beyond_the_limits_is_refused(fields: dict[str, Any]) ->
 
 
 @pytest.mark.parametrize("upstream", [stage_pb2.Frame(compute_micros=5), stage_pb2.Frame(compute_micros=5, lateness=9)])
-def test_an_older_or_newer_upstream_stage_rules_late_inputs_out(upstream: stage_pb2.Frame) -> None:
+def test_an_upstream_stage_with_an_unknown_report_rules_late_inputs_out(upstream: stage_pb2.Frame) -> None:
     assert time_from_wire(upstream).plus(0.01, lateness=Lateness.POSSIBLE).lateness is Lateness.IMPOSSIBLE
 
 

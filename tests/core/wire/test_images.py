@@ -23,7 +23,7 @@ PLAIN, GRID = ImageSupport(8, max_non_causal_rows=16), ImageSupport(32, has_grid
 
 
 def request(*images):
-    return stage_pb2.OpenSessionRequest(capacity=64, most_capacity=4096, images=images_to_wire(images))
+    return stage_pb2.OpenSessionRequest(max_tokens=4096, images=images_to_wire(images))
 
 
 def test_images_and_support_survive_the_wire():

@@ -15,7 +15,7 @@ RESOURCES = Resources(GPUS, 26 << 30, 4096, 4, spill_budget=0, kv_cache_type="q8
 RESOURCES = replace(RESOURCES, expert_cache_bytes=4 << 30)
 
 
-def test_a_record_carries_its_resources_and_one_of_an_earlier_release_has_none():
+def test_a_record_carries_its_resources_if_it_has_any():
     for resources in (RESOURCES, replace(RESOURCES, gpus=(), host_budget=None, spill_budget=None), None):
         record = record_of(Identity.ephemeral(), machine=MachineInfo(resources=resources))
         assert record_from_wire(record_to_wire(record)).machine.resources == resources

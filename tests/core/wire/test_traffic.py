@@ -12,14 +12,14 @@ from tests.core.pipelines.test_splits import record
 TRAFFIC = Traffic({Handle(b"a" * 10): 0.00215, Handle(b"b" * 10): 0.0004}, 0.001, 64.0, has_user=True)
 
 
-def test_a_record_carries_its_traffic_and_one_of_an_earlier_release_has_none():
+def test_a_record_carries_its_traffic_if_it_has_any():
     plain = record(range(5), memory=700)
     said = replace(plain, placement=replace(plain.placement, traffic=TRAFFIC))
     assert record_from_wire(record_to_wire(said)).placement.traffic == TRAFFIC
     assert record_from_wire(record_to_wire(plain)).placement.traffic is None
 
 
-def test_a_node_without_any_traffic_still_differs_from_an_earlier_release():
+def test_a_node_without_any_traffic_still_differs_from_one_that_reports_none():
     assert traffic_from_bytes(traffic_to_bytes(Traffic())) is not None
 
 

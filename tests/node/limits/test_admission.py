@@ -10,7 +10,6 @@ from dsd_core.errors import OutOfCapacity, PeerLost, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.relaying.origins import Origin
 from dsd_node.limits.admission import LEASE_SECONDS, QUIET_SECONDS, RETURN_SECONDS, SessionAdmission
-from dsd_node.limits.old_peers import RETRY_TURN_SECONDS
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.stage.kv_waits import KvWaits
 
@@ -28,16 +27,16 @@ class Stage:
         self.queue, self.places, self.now = self.scheduler.queue, {}, 0.0
         self.running = self.open("running")
 
-    def open(self, name, nbytes=LARGE, *, peer=None, is_elastic=True):
+    def open(self, name, nbytes=LARGE, *, peer=None):
         asked = self.quotas.ask(peer or name, nbytes, LARGE)
-        self.scheduler.open(name.encode(), asked.elastic() if is_elastic else asked, self.now)
+        self.scheduler.open(name.encode(), asked)
         activity = SimpleNamespace(frames_here=0, last_frame_at=self.now, progress_at=self.now, computed_at=self.now)
         self.scheduler.start(name.encode(), activity)
         return activity
 
-    def close(self, name, *, has_computed=True):
+    def close(self, name):
         self.scheduler.stop(name.encode(), PeerLost("closed"))
-        self.scheduler.close(name.encode(), self.now, has_computed=has_computed)
+        self.scheduler.close(name.encode(), self.now)
         self.scheduler.schedule(self.now)
 
     def join(self, name, nbytes=LARGE, *, peer=None, **options):
@@ -155,23 +154,6 @@ def test_a_silent_caller_loses_its_place_and_its_admission():
     assert stage.join("alive") == 2
     stage.scheduler.schedule(LEASE_SECONDS)
     assert (list(stage.queue.admitted), stage.quotas.sessions) == ([b"alive"], 1)
-
-
-@pytest.mark.parametrize(("has_computed", "now", "position"), [(True, 0, 0), (False, 0, 1), (False, RETRY_TURN_SECONDS, 0)])
-def test_a_client_that_only_retries_gets_its_turn_and_keeps_an_unused_one_for_a_while(has_computed, now, position):
-    stage = Stage()
-    stage.join("before")
-    with pytest.raises(OutOfCapacity, match="try again later"):
-        stage.open("try 1", peer="old", is_elastic=False)
-    assert stage.join("after") == 3
-    stage.close("running")
-    stage.leave("before")
-    stage.open("try 2", peer="old", is_elastic=False)
-    assert stage.queue.position(stage.places["after"]) == 1
-    stage.now = now
-    stage.places["after"].lapses_at += now
-    stage.close("try 2", has_computed=has_computed)
-    assert stage.queue.position(stage.places["after"]) == position
 
 
 def test_a_stopped_session_does_not_get_the_memory_that_it_waited_for():

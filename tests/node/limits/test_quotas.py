@@ -130,7 +130,7 @@ def test_a_session_waiting_to_grow_resumes_when_another_closes() -> None:
     quotas = Quotas(LIMITS)
     quotas.open_session(b"a", ALICE, 100, 5000)
     quotas.open_session(b"b", BOB, 100, 5000)
-    assert quotas.budget.grow(b"b", 1000)
+    assert quotas.budget.grow(b"a", 4000)
     assert not quotas.budget.grow(b"b", 5000)
     assert quotas.to_preempt([b"a"]) == [b"a"]
     quotas.close_session(b"a")

@@ -1,4 +1,4 @@
-"""Seeded crowds of new, old, idle and vanishing clients on one session scheduler."""
+"""Seeded crowds of busy, idle and vanishing clients on one session scheduler."""
 
 import itertools
 import random
@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from dsd_core.errors import OutOfCapacity, PeerLost
-from dsd_node.limits import admission, kv_budget, kv_queue, old_peers
+from dsd_node.limits import admission, kv_budget, kv_queue
 from dsd_node.limits.admission import LEASE_SECONDS, AdmissionPhase, SessionAdmission
 from dsd_node.limits.quotas import Limits, Quotas
 from tests.scale import count
@@ -58,25 +58,24 @@ class Crowd:
     def end(self, session_id, reason):
         del self.running[session_id]
         self.scheduler.stop(session_id, reason)
-        self.scheduler.close(session_id, self.now, has_computed=True)
+        self.scheduler.close(session_id, self.now)
 
     def client(self, name):
         chance, session_id = self.chance, b""
-        peer, is_old = chance.choice("abcd"), chance.random() < 0.2
+        peer = chance.choice("abcd")
         size, most = chance.randrange(10, 200), chance.randrange(300, 650)
         yield from [None] * chance.randrange(30)
         while size < most:
-            session_id = yield from (self.retry(peer, size, most) if is_old else self.queue(peer, size, most, session_id))
+            session_id = yield from self.queue(peer, size, most, session_id)
             if session_id is None:
                 return
             yield
-            if self.running and not is_old and chance.random() < 0.05:
+            if self.running and chance.random() < 0.05:
                 self.scheduler.on_backend_full(session_id, self.now)
                 self.scheduler.close(session_id, self.now)
                 continue
             self.unfinished.add(name)
             size = yield from self.answer(session_id, size, most)
-            assert size == most or not is_old, "an old peer's session was suspended"
         self.unfinished.remove(name)
         self.quotas.mark_known(peer)
         if chance.random() < 0.6:  # The others stay open.
@@ -89,22 +88,9 @@ class Crowd:
             place = place or self.scheduler.join(session_id, peer, size, self.now, is_owner=is_owner, resumes=resumes)
             place.lapses_at = self.now + LEASE_SECONDS
             if place.admitted_at is not None and self.chance.random() < 0.7:  # Otherwise it waits at a later stage.
-                self.scheduler.open(session_id, self.quotas.ask(peer, size, most).elastic(), self.now)
+                self.scheduler.open(session_id, self.quotas.ask(peer, size, most))
                 return session_id
             yield
-        return None
-
-    def retry(self, peer, size, most):
-        while self.scheduler.admits(has_begun=False):
-            asked, session_id = self.quotas.ask(peer, size, most), next(self.ids)
-            idle = [] if self.scheduler.queue.waiting else self.scheduler.idle_sessions(self.now)
-            for other in self.quotas.to_preempt_for(idle, session_id, peer, size, most):
-                self.end(other, PeerLost("preempted"))
-            try:
-                self.scheduler.open(session_id, asked, self.now)
-                return session_id
-            except OutOfCapacity:
-                yield from (None, None)
         return None
 
     def answer(self, session_id, size, most):
@@ -133,7 +119,7 @@ def test_every_answer_that_has_begun_ends_and_all_kv_cache_comes_back(seeds):
     assert seen.keys() == set(itertools.product(["suspended", "preempted"], [AdmissionPhase.SERVING, AdmissionPhase.DRAINING]))
 
 
-@pytest.mark.parametrize("module", [admission, kv_queue, kv_budget, old_peers])
+@pytest.mark.parametrize("module", [admission, kv_queue, kv_budget])
 def test_admission_imports_no_clock_and_no_event_loop(module):
     imports = impurities(Path(module.__file__).read_text("utf-8"))
     assert [name for name in imports if not name.startswith("dsd_node.limits.")] == []

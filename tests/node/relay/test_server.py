@@ -62,10 +62,10 @@ class Running:
         channel = await self.stack.enter_async_context(CALLER.channel(self.path, node))
         return channel.unary_unary(ECHO)
 
-    async def register(self, transport, swarm=b"", *, punches=False):
+    async def register(self, transport, swarm=b""):
         """Register without ever dialling back, and return the stream of tickets."""
         channel = await self.stack.enter_async_context(transport.channel(self.address, self.peer))
-        tickets = aiter(relay_stub(channel).Register(RegisterRequest(swarm=swarm, punches=punches)))
+        tickets = aiter(relay_stub(channel).Register(RegisterRequest(swarm=swarm)))
         with errors_of("the relay"):
             await anext(tickets)
         return tickets
@@ -305,7 +305,7 @@ async def introduced(reader):
 
 async def test_an_introduction_tells_each_end_the_others_address_and_forwards_nothing():
     async with running() as relay:
-        tickets = await relay.register(node := stranger(), punches=True)
+        tickets = await relay.register(node := stranger())
         caller = await relay.connect(introduction_request(node), "127.0.0.2")
         announced = await anext(tickets)
         assert announced.is_introduction
@@ -318,15 +318,11 @@ async def test_an_introduction_tells_each_end_the_others_address_and_forwards_no
             await assert_closed(reader)
 
 
-async def test_an_unknown_node_an_older_one_and_a_neighbour_are_not_introduced():
+async def test_an_unknown_node_and_a_neighbour_are_not_introduced():
     async with running() as relay:
-        older_tickets = await relay.register(older := stranger())
-        for node in (stranger(), older):
-            assert await introduced((await relay.connect(introduction_request(node)))[0]) is None
-        await relay.connect(openssl_hello(relayed_name(older.peer_id)))
-        assert not (await anext(older_tickets)).is_introduction
+        assert await introduced((await relay.connect(introduction_request(stranger())))[0]) is None
 
-        tickets = await relay.register(neighbour := stranger(), punches=True)
+        tickets = await relay.register(neighbour := stranger())
         caller, _ = await relay.connect(introduction_request(neighbour))
         called, _ = await relay.connect(DIAL_BACK_PREFIX + (await anext(tickets)).ticket)
         assert [await introduced(caller), await introduced(called)] == [None, None]

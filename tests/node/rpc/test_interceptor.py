@@ -242,24 +242,24 @@ async def failure_of_stream(stream: Any) -> DsdError:
 
 
 @simulated
-async def test_a_peer_cannot_take_more_than_its_share_of_memory(new_swarm: InProcessSwarm, target: TinyModel) -> None:
+async def test_a_greedy_stranger_leaves_a_known_peer_its_share_of_memory(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     probe = await new_swarm.start(target, range(LAYERS))
     pool = probe.engine.span.kv_bytes(800)
     node = await new_swarm.start(target, range(LAYERS), Limits(kv_bytes=pool))
     async with dial(node, Secure.from_data_dir(None)) as greedy:
-        answers = [await _open(greedy, 20) for _ in range(100)]
+        answers = [await _open(greedy, 100) for _ in range(20)]
         taken = node.engine.reserved_bytes
         assert answers.count(None) == 5
-        assert taken <= pool // 8
+        assert taken <= pool * 3 // 4
         assert all(answer.retry_after for answer in answers if isinstance(answer, OutOfCapacity))
     async with open_raw([node], capacity=60) as session:
         await session.greedy([5, 6, 7], 2)
         async with dial(node) as honest:
             await session.frames.done_writing()
             await session.frames
-            # Known by now: it gets a quarter, and no more.
-            answers = [await _open(honest, 20) for _ in range(100)]
-    assert answers.count(None) == 10
+            # Known by now: it gets its quarter, but not the rest.
+            answers = [await _open(honest, 100) for _ in range(20)]
+    assert answers.count(None) == 2
     assert node.engine.reserved_bytes - taken <= pool // 4
 
 
@@ -277,7 +277,8 @@ async def test_oversized_sessions_are_refused_without_a_retry_hint_or_a_leak(
 
 async def _open(channel: grpc.aio.Channel, capacity: int) -> DsdError | None:
     session_id = secrets.token_bytes(16)
-    request = stage_pb2.OpenSessionRequest(session_id=session_id, capacity=capacity, sampling=rule_to_wire(GREEDY))
+    request = stage_pb2.OpenSessionRequest(session_id=session_id, end_layer=LAYERS, sampling=rule_to_wire(GREEDY))
+    request.reserved_tokens = request.max_tokens = capacity
     try:
         await stage_stub(channel).OpenSession(request, timeout=SECONDS)
     except grpc.aio.AioRpcError as failure:

@@ -14,7 +14,7 @@ from dsd_core.wire.codec import rule_to_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.stage.session import session_ended
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel, dial
-from tests.node.conftest import GREEDY, SECONDS, failure_of, open_raw
+from tests.node.conftest import GREEDY, SECONDS, failure_of, open_raw, session_fields
 
 PROMPT = [5, 6, 7]
 
@@ -63,7 +63,7 @@ async def test_a_later_stage_accepts_frames_only_from_the_named_upstream(new_swa
         await owner.OpenSession(
             stage_pb2.OpenSessionRequest(
                 session_id=session_id,
-                capacity=8,
+                **session_fields(node, 8),
                 upstream_peer=public_bytes_of(upstream.peer_id),
                 sampling=rule_to_wire(GREEDY),
             ),

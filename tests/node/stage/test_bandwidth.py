@@ -128,6 +128,6 @@ def test_the_operators_format_wins_with_a_warning(caplog):
     assert "the swarm uses --activations int8" in caplog.text
 
 
-@pytest.mark.parametrize(("said", "adopted"), [("fp32", "auto"), ("auto", "auto"), ("exact", "exact"), ("rot5", "rot5")])
-def test_an_explicit_fp32_is_adopted_but_not_the_default_of_earlier_releases(said, adopted):
-    assert ActivationsChoice(None, HOLDING, lambda: records(said), joins=True).current() == adopted
+@pytest.mark.parametrize("said", ["auto", "exact", "rot5"])
+def test_a_joining_node_adopts_the_setting_of_its_swarm(said):
+    assert ActivationsChoice(None, HOLDING, lambda: records(said), joins=True).current() == said

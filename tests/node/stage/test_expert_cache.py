@@ -86,7 +86,7 @@ async def test_a_session_that_opens_while_plain_passes_are_timed_keeps_the_cache
     assert (reply.expert_cache.nbytes, reply.expert_cache.is_current, cache.collections) == (STATS.nbytes, False, 0)
 
 
-def test_the_stats_cross_the_wire_and_an_older_or_lying_stage_has_none():
+def test_the_stats_cross_the_wire_and_a_silent_or_lying_stage_has_none():
     assert expert_cache_from_wire(profile_to_wire(GraphCounts(), None, STATS)) == STATS
     assert expert_cache_from_wire(stage_pb2.ProfileResponse(passes=3)) is None
     assert expert_cache_from_wire(profile_to_wire(GraphCounts(), None, replace(STATS, cpu_share=float("nan")))) is None

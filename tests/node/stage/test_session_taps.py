@@ -43,7 +43,7 @@ async def test_a_request_for_another_head_is_ignored():
     assert await read(span(0, 8, EAGLE3), taps=(2, 4, 6)) is await read(span(0, 8, MTP)) is await read(span(0, 8)) is None
 
 
-async def test_behind_an_older_stage_only_mtp_drafts():
+async def test_behind_a_stage_that_drops_taps_only_mtp_drafts():
     assert await read(span(3, 8, MTP), taps=()) == (3, Taps((LAYERS,)))
     assert await read(span(3, 8, EAGLE3)) is None
 

@@ -27,7 +27,7 @@ from dsd_node.stage import session as served_session
 from dsd_node.stage.downstream import Downstream
 from testbed.simulation.world import simulated
 from tests.conftest import LAYERS, POSITIONS, InProcessNode, InProcessSwarm, TinyModel, dial, eventually
-from tests.node.conftest import RawSession, close_session, failure_of, open_raw, refusal
+from tests.node.conftest import RawSession, close_session, failure_of, open_raw, refusal, session_fields
 
 PROMPT = [5, 6, 7, 8]
 NOWHERE: dict[str, Any] = {"downstream": "127.0.0.1:1", "downstream_peer": public_bytes_of(Identity.ephemeral().peer_id)}
@@ -69,7 +69,7 @@ async def test_a_session_reserves_exactly_the_kv_bytes_of_its_capacity(new_swarm
     node = await new_swarm.start(target, range(1, 3))
     async with dial(node) as channel:
         stub = stage_stub(channel)
-        request = stage_pb2.OpenSessionRequest(session_id=bytes(16), capacity=100, **NOWHERE)
+        request = stage_pb2.OpenSessionRequest(session_id=bytes(16), **session_fields(node, 100), **NOWHERE)
         opened = await stub.OpenSession(request)
         # Keys and values of two layers, two heads of eight floats each.
         assert opened.reserved_bytes == node.engine.span.kv_bytes(100) == 100 * 2 * 2 * 2 * 8 * 4
@@ -297,7 +297,7 @@ async def test_the_heap_is_trimmed_once_after_the_last_session_closes(
 
 @pytest.mark.parametrize("capacity", [0, POSITIONS + 1, 2**32 - 1])
 async def test_a_capacity_of_zero_or_beyond_the_context_length_is_refused(one_stage: InProcessSwarm, capacity: int) -> None:
-    assert type(await refusal(one_stage.nodes[0], capacity=capacity)) is Refused
+    assert type(await refusal(one_stage.nodes[0], capacity=capacity)) is (Refused if capacity else ProtocolError)
     assert one_stage.sessions == 0
 
 

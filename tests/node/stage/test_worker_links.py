@@ -42,11 +42,11 @@ async def start(monkeypatch):
     monkeypatch.setattr(control, "CHECK_SECONDS", 0.01)
     monkeypatch.setattr(worker_links, "CHECK_SECONDS", 0.01)
 
-    async def start(*, is_older=False):
+    async def start(*, lacks_call=False):
         transport, worker, service = Secure.from_data_dir(None, SECRET), Worker(), Service()
         cleanup.callback(worker.hang_up)
         server = grpc.aio.server(interceptors=[Admission(transport, Quotas(Limits(1 << 20)), BannedPeers(None))])
-        if not is_older:
+        if not lacks_call:
             stage_pb2_grpc.add_StageServiceServicer_to_server(service, server)
         address = Address("127.0.0.1", transport.listen(server, Address("127.0.0.1", 0)))
         await server.start()
@@ -139,12 +139,12 @@ async def test_a_new_request_keeps_a_working_link_and_calls_nobody(start):
 
 
 async def test_a_stage_reports_its_links_and_their_failures_only_in_a_private_swarm(start):
-    one, other, older = await start(), await start(), await start(is_older=True)
+    one, other, refusing = await start(), await start(), await start(lacks_call=True)
     want(one, other)
-    want(one, older)
+    want(one, refusing)
     await settled(one, other)
     linked, failed = one.links.report().links
-    assert (linked.is_up, linked.failure, failed.is_up, "older release" in failed.failure) == (True, "", False, True)
+    assert (linked.is_up, linked.failure, failed.is_up, "does not speak" in failed.failure) == (True, "", False, True)
     start.members.clear()
     assert one.links.report() == stage_pb2.LateInputsReport(is_public=True)
 
@@ -193,15 +193,15 @@ async def test_a_revoked_member_loses_its_link_and_gets_no_other(start, revoked)
     assert (outcast.links.link_to(member.id), member.links.link_to(outcast.id)) == (None, None)
 
 
-async def test_an_older_peer_is_named_and_asked_again_only_for_the_next_request(start, monkeypatch):
+async def test_a_peer_that_refuses_is_named_and_asked_again_only_for_the_next_request(start, monkeypatch):
     monkeypatch.setattr(worker_links, "MIN_RETRY_SECONDS", 60.0)
-    one, older = await start(), await start(is_older=True)
-    want(one, older)
+    one, refusing = await start(), await start(lacks_call=True)
+    want(one, refusing)
     await settled(one)
-    assert "127.0.0.1 runs an older release" in one.links.problem
-    want(one, older)
+    assert "the node at 127.0.0.1 does not speak this protocol" in one.links.problem
+    want(one, refusing)
     assert not one.links._tasks
-    one.links.review(older.paths, older.id)
+    one.links.review(refusing.paths, refusing.id)
     assert one.links._tasks
 
 

@@ -13,9 +13,10 @@ from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.model import GgufModel
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.disk.stored_models import remove_model
-from dsd_core.errors import ModelUnavailable
+from dsd_core.errors import ModelNotFound, ModelUnavailable
 from dsd_core.hub import errors, listing, remote_file
 from dsd_core.hub.cache import download_directory
+from dsd_core.hub.fingerprint import fingerprint
 from dsd_core.hub.names import SHORT_NAMES
 from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
 from tests.core.gguf.hub import CHECKPOINT, COMMIT, Handler, serving
@@ -123,12 +124,11 @@ def test_range_requests_are_limited_in_size(hub, monkeypatch):
     assert max(last + 1 - first for first, last in ends) == 5000
 
 
-def test_a_model_without_cached_samples_opens_offline_without_a_fingerprint(hub, monkeypatch, caplog):
-    manifest_hash = find_model(CHECKPOINT).shape.manifest_hash
-    monkeypatch.setattr("dsd_core.hub.fingerprint.sampled_tensors", list)  # These are more than the cache has.
-    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    shape = find_model(CHECKPOINT).shape
-    assert (shape.manifest_hash, shape.fingerprint) == (manifest_hash, "")
+def test_weights_whose_samples_are_out_of_reach_have_an_empty_fingerprint(caplog):
+    def read_sample(tensor):
+        raise ModelNotFound("the hub is away")
+
+    assert fingerprint(["model.norm.weight"], read_sample) == ""
     assert "cannot be fingerprinted" in caplog.text
 
 

@@ -39,12 +39,13 @@ MODULES = {
     "many_users": "benchmarks.serving.many_users",
     "weights": "benchmarks.weights.transfer",
     "storage": "benchmarks.weights.storage",
+    "schema_descriptions": "benchmarks.real_models.schema_descriptions",
 }
 """The module whose `main` runs each benchmark."""
 NEED_INPUT_FILES = ("real_models", "two_machines", "record", "fit_ranking", "translation", "weights", "storage")
 NEED_TOOLS = (
     "devices", "embeddings", "many_users", "installed_size", "windows", "hub_start", "rotated_error", "what_fits", "timeline",
-    "batch", "chart", "expert_cache", "kv_error",
+    "batch", "chart", "expert_cache", "kv_error", "schema_descriptions",
 )  # fmt: skip
 
 

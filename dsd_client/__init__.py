@@ -27,43 +27,72 @@ from dsd_core.errors import (
     UsageError,
     VocabularyMismatch,
 )
+from dsd_core.release import RELEASE
+
+__version__ = RELEASE
 
 if TYPE_CHECKING:
     from dsd_client.chat.chat_answer import Call as Call
     from dsd_client.chat.chat_answer import CallDelta as CallDelta
     from dsd_client.chat.chat_answer import ChatAnswer as ChatAnswer
     from dsd_client.chat.chat_answer import ChatChunk as ChatChunk
-    from dsd_client.client import Client as Client
     from dsd_client.embeddings.results import RankedDocument as RankedDocument
     from dsd_client.images.files import image_part as image_part
+    from dsd_client.message_types import ContentPart as ContentPart
+    from dsd_client.message_types import Message as Message
+    from dsd_client.message_types import Tool as Tool
+    from dsd_client.message_types import ToolCall as ToolCall
+    from dsd_client.message_types import ToolDefinition as ToolDefinition
+    from dsd_client.peers.peer_view import PeerView as PeerView
     from dsd_client.results import Chunk as Chunk
     from dsd_client.results import PromptScores as PromptScores
     from dsd_client.results import PromptToken as PromptToken
     from dsd_client.results import Result as Result
     from dsd_client.results import Stats as Stats
     from dsd_client.results import Token as Token
-    from dsd_client.sync_client import SyncClient as SyncClient
+    from dsd_client.sdk.chat_turn import ReasoningEffort as ReasoningEffort
+    from dsd_client.sdk.client import Client as Client
+    from dsd_client.sdk.history import History as History
+    from dsd_client.sdk.streams import ChatStream as ChatStream
+    from dsd_client.sdk.streams import CompletionStream as CompletionStream
+    from dsd_client.sdk.streams import Stream as Stream
+    from dsd_client.sdk.sync_client import SyncChatStream as SyncChatStream
+    from dsd_client.sdk.sync_client import SyncClient as SyncClient
+    from dsd_client.sdk.sync_client import SyncCompletionStream as SyncCompletionStream
+    from dsd_client.sdk.sync_client import SyncStream as SyncStream
     from dsd_core.decoding.choice.sampling import SamplingParams as SamplingParams
     from dsd_core.decoding.events import FinishReason as FinishReason
     from dsd_core.decoding.events import Origin as Origin
-
-    __version__: str
 
 _HOMES = {
     "Call": "dsd_client.chat.chat_answer",
     "CallDelta": "dsd_client.chat.chat_answer",
     "ChatAnswer": "dsd_client.chat.chat_answer",
     "ChatChunk": "dsd_client.chat.chat_answer",
-    "Client": "dsd_client.client",
     "RankedDocument": "dsd_client.embeddings.results",
     "image_part": "dsd_client.images.files",
+    "ContentPart": "dsd_client.message_types",
+    "Message": "dsd_client.message_types",
+    "Tool": "dsd_client.message_types",
+    "ToolCall": "dsd_client.message_types",
+    "ToolDefinition": "dsd_client.message_types",
+    "PeerView": "dsd_client.peers.peer_view",
     "Chunk": "dsd_client.results",
     "PromptScores": "dsd_client.results",
     "PromptToken": "dsd_client.results",
     "Result": "dsd_client.results",
     "Stats": "dsd_client.results",
     "Token": "dsd_client.results",
-    "SyncClient": "dsd_client.sync_client",
+    "ReasoningEffort": "dsd_client.sdk.chat_turn",
+    "Client": "dsd_client.sdk.client",
+    "History": "dsd_client.sdk.history",
+    "ChatStream": "dsd_client.sdk.streams",
+    "CompletionStream": "dsd_client.sdk.streams",
+    "Stream": "dsd_client.sdk.streams",
+    "SyncChatStream": "dsd_client.sdk.sync_client",
+    "SyncClient": "dsd_client.sdk.sync_client",
+    "SyncCompletionStream": "dsd_client.sdk.sync_client",
+    "SyncStream": "dsd_client.sdk.sync_client",
     "SamplingParams": "dsd_core.decoding.choice.sampling",
     "FinishReason": "dsd_core.decoding.events",
     "Origin": "dsd_core.decoding.events",
@@ -75,12 +104,17 @@ __all__ = [
     "CallDelta",
     "ChatAnswer",
     "ChatChunk",
+    "ChatStream",
     "Chunk",
     "Client",
+    "CompletionStream",
+    "ContentPart",
     "DsdError",
     "FinishReason",
+    "History",
     "InvalidSpan",
     "InvalidWeights",
+    "Message",
     "ModelNotFound",
     "ModelUnavailable",
     "NoPeers",
@@ -88,20 +122,29 @@ __all__ = [
     "Origin",
     "OutOfCapacity",
     "PeerLost",
+    "PeerView",
     "ProcessFailed",
     "PromptScores",
     "PromptToken",
     "PromptTooLong",
     "ProtocolError",
     "RankedDocument",
+    "ReasoningEffort",
     "Refused",
     "Result",
     "SamplingParams",
     "Stats",
     "StorageFull",
+    "Stream",
+    "SyncChatStream",
     "SyncClient",
+    "SyncCompletionStream",
+    "SyncStream",
     "TimedOut",
     "Token",
+    "Tool",
+    "ToolCall",
+    "ToolDefinition",
     "UnsoundLibrary",
     "UnsupportedModel",
     "UsageError",
@@ -111,13 +154,13 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> Any:
-    if name == "__version__":
-        from importlib.metadata import version
-
-        return version("dsd")
+def _load(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
     return getattr(import_module(_HOMES[name]), name)
+
+
+if not TYPE_CHECKING:  # A type checker that saw it would accept any name.
+    __getattr__ = _load

@@ -7,17 +7,15 @@ from dataclasses import dataclass, fields, replace
 from difflib import get_close_matches
 from itertools import islice
 from numbers import Integral, Real
-from typing import TYPE_CHECKING, Any, TypedDict, cast
+from typing import Any, TypedDict, cast
 
-from dsd_client.conversation_options import OPTIONS, ConversationOptions, OptionsBesidesSchema
+from dsd_client.conversation_options import OPTIONS, ConversationOptions, PlainOptions, complete, schema_of
+from dsd_client.session.relaxation import AcceptanceOptions
 from dsd_client.surrogates import replace_surrogates
 from dsd_core.caller_errors import as_usage_error
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.prefix_hashes import MAX_BOUNDARIES
 from dsd_core.errors import UsageError
-
-if TYPE_CHECKING:
-    from dsd_client.chat.chat_arguments import Tool
 
 
 class _SamplingOptions(TypedDict, total=False):
@@ -40,22 +38,23 @@ class _Limits(TypedDict, total=False):
     """The time limit of the whole request in seconds, after which it raises TimedOut. There is none by default."""
 
 
-class SessionOptions(ConversationOptions, _SamplingOptions):
+class _OptionsBesidesSchema(PlainOptions, _SamplingOptions, total=False):
+    sampling: SamplingParams | _SamplingOptions | None
+
+
+class SessionOptions(_OptionsBesidesSchema, total=False):
     """The options of a conversation."""
+
+    schema: Any
+    """A JSON Schema, or a type that pydantic can validate."""
 
 
 class RequestOptions(SessionOptions, _Limits):
     """The options of one completion."""
 
 
-class ChatOptions(OptionsBesidesSchema, _SamplingOptions, _Limits, total=False):
-    """All keyword arguments of a chat but `schema`, for the overloads that take their answer's type from that."""
-
-    tools: Sequence["Tool"]
-    tool_choice: "str | Tool | None"
-    template: Mapping[str, Any] | None
-    max_new_tokens: int | None
-    stop: Sequence[str]
+class CompletionOptions(_OptionsBesidesSchema, _Limits):
+    """The same without `schema`, for the overloads that take their answer's type from that."""
 
 
 Kind = tuple[Any, str]
@@ -123,19 +122,17 @@ def raw_prompt(prompt: Any) -> str | Sequence[int]:
 
 def conversation_options(options: Mapping[str, Any], defaults: SamplingParams) -> ConversationOptions:
     """Check `options`, and merge single sampling parameters into `sampling`. None stands for an option's default."""
-    _require_known(options, SessionOptions.__annotations__, "option")
+    require_known(options, SessionOptions.__annotations__, "option")
     given = {name: value for name, value in options.items() if value is not None}
     if isinstance(given.get("sampling"), Mapping):
-        _require_known(given["sampling"], SAMPLING_NAMES, "sampling parameter")
+        require_known(given["sampling"], SAMPLING_NAMES, "sampling parameter")
         given = {name: value for name, value in given.pop("sampling").items() if value is not None} | given
     if isinstance(given.get("logprobs"), bool):  # as in OpenAI's API
         given["logprobs"] = int(given["logprobs"])
     for name in given.keys() & KINDS.keys():
         require(KINDS[name], **{name: given[name]})
-    if not isinstance(schema := given.get("schema", {}), Mapping) and not hasattr(schema, "model_json_schema"):
-        raise UsageError(
-            f"schema is of type {type(schema).__name__}", "it must be a JSON Schema as a dict, or a pydantic model"
-        )
+    if "schema" in given:
+        given["schema"] = schema_of(given["schema"])
     with as_usage_error("caller or is_tool_step cannot be sent"):
         given.get("caller", "").encode()
         if "is_tool_step" in given:
@@ -168,7 +165,7 @@ class Request:
     @classmethod
     def of(cls, max_new_tokens: Any, stop: Any, options: RequestOptions, defaults: SamplingParams) -> "Request":
         """`defaults` are the model's sampling parameters. `max_tokens` goes before `max_new_tokens`."""
-        _require_known(options, ("max_new_tokens", "stop", *RequestOptions.__annotations__), "option")
+        require_known(options, ("max_new_tokens", "stop", *RequestOptions.__annotations__), "option")
         others: dict[str, Any] = dict(options)
         max_tokens, timeout = others.pop("max_tokens", None), others.pop("timeout", None)
         require(WHOLE, max_tokens=max_tokens, max_new_tokens=max_new_tokens)
@@ -180,7 +177,15 @@ class Request:
         return cls(limit, replace_surrogates(texts_of("stop", stop)), timeout, conversation_options(others, defaults))
 
 
-def _require_known(given: Iterable[Any], known: Iterable[str], what: str) -> None:
+def check_request(max_new_tokens: Any, stop: Any, options: RequestOptions) -> Request:
+    """Check all that needs no model, so that a mistake shows during an outage too, and only once in a batch."""
+    request = Request.of(max_new_tokens, stop, options, SamplingParams())
+    given = complete(request.options)
+    AcceptanceOptions(given["acceptance"], given["tolerance"], given["drift_budget"], given["latency_factor"])
+    return request
+
+
+def require_known(given: Iterable[Any], known: Iterable[str], what: str) -> None:
     names = list(known)
     for name in given:
         if name not in names:

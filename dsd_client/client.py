@@ -1,10 +1,4 @@
-"""The asynchronous SDK for generating text on a swarm.
-
-    async with Client(join=["127.0.0.1:4100"], model="Qwen/Qwen3-8B", drafter="Qwen/Qwen3-0.6B") as client:
-        async for chunk in client.stream("Question: ...", max_new_tokens=64):
-            print(chunk.text, end="")
-        result = await client.generate("...", max_tokens=64, temperature=0.7, seed=1)
-"""
+"""The connection to a swarm and its single requests, on which the commands, the gateway and the SDK in `sdk/` are built."""
 
 import asyncio
 import logging
@@ -14,10 +8,7 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, Unpack, cast, overload
-
-import numpy as np
-from numpy.typing import NDArray
+from typing import TYPE_CHECKING, Any, Literal, Unpack, cast
 
 from dsd_client.arguments import (
     FUNCTION,
@@ -26,12 +17,10 @@ from dsd_client.arguments import (
     PATH,
     TEXT,
     WHOLE,
-    ChatOptions,
     Request,
     RequestOptions,
     SessionOptions,
     conversation_options,
-    encoder_name,
     raw_prompt,
     require,
     require_timeout,
@@ -43,9 +32,7 @@ from dsd_client.conversation_options import (
     MIN_IMAGE_TOKENS,
     TIMEOUT_SECONDS,
     ConversationOptions,
-    Parsed,
     Schema,
-    SchemaClass,
     complete,
 )
 from dsd_client.deadline import Deadline
@@ -53,7 +40,6 @@ from dsd_client.documents.extractor import Extractor
 from dsd_client.drafters.auto import drafter_candidates, missing_drafter
 from dsd_client.drafters.choice import choose_drafter, draft_model_in, name_of
 from dsd_client.drafters.local import DrafterSource
-from dsd_client.embeddings.results import RankedDocument
 from dsd_client.forks import closed, opened, require_own
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.images.prompt import ImagePrompt
@@ -88,7 +74,6 @@ from dsd_core.tasks import cancel_all, run_shielded
 if TYPE_CHECKING:
     from dsd_client.chat.chat_answer import ChatAnswer, ChatChunk
     from dsd_client.chat.chat_arguments import ChatMessage, Tool
-    from dsd_client.embeddings.embedder import Embedder
 
 UNWINDING_SECONDS = 0.05
 """Seconds allowed for in-flight calls to release their closed connections."""
@@ -96,7 +81,7 @@ CONTEXT_PROBE_SECONDS = 3.0
 """Seconds that `context_length` waits for the peers. Routing waits 1 s for a silent one, and may list the peers first."""
 NOT_OPEN = ErrorText("the client is not open", "use `async with Client(...) as client`")
 OTHER_LOOP = ErrorText(
-    "this Client was opened on another event loop, such as an earlier asyncio.run", "use SyncClient, which has its own"
+    "this Client is connected on another event loop, which has not ended", "use SyncClient, which any thread may call"
 )
 
 
@@ -106,29 +91,9 @@ def _log_wait(reason: str | None) -> None:
 
 
 class Client:
-    """An asynchronous client of a swarm. Entering `async with` loads the tokenizer and drafter and contacts the peers.
+    """The internal client of a swarm. Entering `async with` loads the tokenizer and drafter and contacts the peers.
 
-    - `join` is one or more seed peers as HOST[:PORT], CODE[@HOST] or join tokens. It defaults to the last swarm in `data_dir`.
-      Without either, the client takes the swarm, data directory and trusted nodes of a `dsd up` that runs on this machine.
-    - `model` is a path or Hugging Face id. It defaults to the model that the swarm serves.
-    - `drafter` is a path, a Hugging Face id or a custom DrafterSource. `"auto"` downloads the swarm's recommendation, or a
-      small model that suits the target. The default uses that model if it is cached, and otherwise `"recall"`: a draft cache of
-      earlier verdicts and texts. `"recall:FILE"` preloads the output of `dsd-client remember`. `"ngram"` uses prompt lookup
-      only, `"swarm"` uses remote drafters, and `"none"` disables drafting.
-    - `timeout` limits one round, and the search for replacements of lost stages, in seconds. By default that is 60 s, but a
-      machine that has just left is waited for until it has been away for ten minutes.
-    - `data_dir` stores the client's key and known peers. With None, neither is persisted.
-    - `insecure_loopback` disables TLS, for loopback addresses only.
-    - `audit` is the fraction of token blocks rechecked on another pipeline, if one exists, whatever that costs. The default,
-      `"auto"`, spends 5 % of the computed rows on audits. None disables them.
-    - `memory_of_answers` retains the draft cache from one conversation to the next.
-    - `keep` enables prefix caching on the stages, so that a caller's next request prefills only its new tokens.
-    - `mmproj` names the projector for images: a file, a hub repository, or `"none"`. It defaults to the model's own.
-    - `image_max_tokens` limits the tokens of one image. The default is 1,024, or less for a model with very wide rows.
-    - `trust` lists the only nodes that may see prompts, by peer id or by the name of their invitation. It defaults to the
-      list of `dsd up --trust` for its swarm, then $DSD_TRUST, then config.toml. Without any, all nodes are trusted.
-
-    All methods raise subclasses of DsdError.
+    `dsd_client.Client` wraps it for users, and documents its arguments. All methods raise subclasses of DsdError.
     """
 
     def __init__(
@@ -175,7 +140,7 @@ class Client:
         self._swarm: Swarm | None = None
         self._opened: SessionOpener | None = None
         self._drafter: DrafterSource | None = None
-        self._embedder: Embedder | None = None
+        self._is_cancelled = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._cleanup: AsyncExitStack | None = None
 
@@ -189,12 +154,13 @@ class Client:
         self._cleanup = cleanup
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, kind: type[BaseException] | None = None, *_: object) -> None:
         if self._cleanup is None:
             return
         if asyncio.get_running_loop() is not self._loop:
             raise UsageError(OTHER_LOOP)
-        cleanup, self._cleanup, self._embedder = self._cleanup, None, None
+        cleanup, self._cleanup = self._cleanup, None
+        self._is_cancelled = kind is asyncio.CancelledError
         self._token_cache = TokenCache()  # The next `async with` may find another model.
         await run_shielded(cleanup.aclose())
 
@@ -239,8 +205,12 @@ class Client:
             floor=self._audit_rate, arithmetic=target.arithmetic, exclusion_of=swarm.exclusion_of,
         )  # fmt: skip
         cleanup.push_async_callback(cancel_all, [asyncio.create_task(auditor.run())])
-        cleanup.push_async_callback(auditor.finish)
+        cleanup.push_async_callback(self._finish_audits, auditor)
         return auditor
+
+    async def _finish_audits(self, auditor: Auditor) -> None:
+        if not self._is_cancelled:
+            await auditor.finish()
 
     async def _unload_draft_model(self) -> None:
         if (loaded := draft_model_in(self._drafter)) and self._drafter is not self._drafts:  # The caller's own stays open.
@@ -334,10 +304,6 @@ class Client:
         """Return whether the best pipeline has a usable MTP or EAGLE-3 head. Raise DsdError if there is no pipeline."""
         return usable_head(await self._opener.pipeline()) is not None
 
-    async def is_too_old_for(self, protocol: int) -> bool:
-        """Return whether only last stages from before `protocol` can serve this client. Raise DsdError without any peer."""
-        return await self._opener.swarm.is_too_old_for(self.target.shape, protocol)
-
     async def context_length(self) -> int:
         """Return the most tokens that a prompt and its completion may have together.
 
@@ -359,8 +325,7 @@ class Client:
     async def default_max_tokens(self, prompt_tokens: int) -> int:
         """Return the token limit for a completion whose request sets none.
 
-        This is the rest of the context length. Stages of 0.4.0 and earlier reserve the whole limit, so if their KV cache bounds
-        the context, it is half of that rest. Raise DsdError if there is no pipeline.
+        This is the rest of the context length. Raise DsdError if there is no pipeline.
         """
         with as_usage_error("prompt_tokens is no whole number"):
             operator.index(prompt_tokens)
@@ -375,7 +340,7 @@ class Client:
         **options: Unpack[RequestOptions],
     ) -> AsyncGenerator[Chunk, None]:
         """Stream the completion of a raw prompt (text or token ids). A `stop` string ends it and is not included."""
-        async with aclosing(self._complete(prompt, max_new_tokens, stop, options)) as items:
+        async with aclosing(self.complete(prompt, max_new_tokens, stop, options)) as items:
             async for item in items:
                 if isinstance(item, Chunk):
                     yield item
@@ -389,16 +354,17 @@ class Client:
         **options: Unpack[RequestOptions],
     ) -> Result:
         """Return the full completion of a raw prompt (text or token ids)."""
-        items = self._complete(prompt, max_new_tokens, stop, options)
+        items = self.complete(prompt, max_new_tokens, stop, options)
         (result,) = [item async for item in items if isinstance(item, Result)]
         return result
 
-    async def _complete(
-        self, prompt: str | Sequence[int], max_new_tokens: int, stop: Sequence[str], options: RequestOptions
-    ) -> AsyncGenerator[Chunk | Result, None]:
-        """Yield the chunks of a raw completion, and then its result."""
+    async def complete(
+        self, prompt: str | Sequence[int], max_new_tokens: int, stop: Sequence[str], options: RequestOptions,
+        deadline: Deadline | None = None,
+    ) -> AsyncGenerator[Chunk | Result, None]:  # fmt: skip
+        """Yield the chunks of a raw completion, and then its result. A running `deadline` replaces the option `timeout`."""
         request = Request.of(max_new_tokens, stop, options, self.target.sampling)
-        limit, deadline = request.max_new_tokens or MAX_NEW_TOKENS, Deadline(request.timeout)
+        limit, deadline = request.max_new_tokens or MAX_NEW_TOKENS, deadline or Deadline(request.timeout)
         question = self.question(raw_prompt(prompt), max_new_tokens=limit, stop=request.stop, **request.options)
         async with AsyncExitStack() as session:
             chunks, answers = await deadline.wait(partial(session.enter_async_context, question))
@@ -438,48 +404,11 @@ class Client:
         wait = RequestWait(swarm, shape, self._timeout, self._absence_seconds, on_wait, caller)
         return await scorer.run(swarm, shape, wait, self._opener.prefixes_of(caller))
 
-    @overload
-    async def chat(
-        self, messages: Sequence["ChatMessage"], *, schema: SchemaClass[Parsed], **options: Unpack[ChatOptions]
-    ) -> "ChatAnswer[Parsed | None, Result]": ...
-
-    @overload
-    async def chat(
-        self, messages: Sequence["ChatMessage"], *, schema: Mapping[str, Any] | None = None, **options: Unpack[ChatOptions]
-    ) -> "ChatAnswer[Any, Result]": ...
-
-    async def chat(
-        self,
-        messages: Sequence["ChatMessage"],
-        *,
-        tools: Sequence["Tool"] = (),
-        tool_choice: "str | Tool | None" = None,
-        template: Mapping[str, Any] | None = None,
-        max_new_tokens: int | None = None,
-        stop: Sequence[str] = (),
-        **options: Unpack[RequestOptions],
-    ) -> "ChatAnswer[Any, Result]":
-        """Return the chat completion for `messages`.
-
-        Messages and tools use the format of OpenAI's API, and a tool may also be a Python function. `tool_choice` is "auto"
-        (the default), "none", "required", a tool's name or function, or OpenAI's object. `template` sets chat template
-        variables, such as `{"enable_thinking": False}`. With a schema, the result's `value` is the parsed object.
-        `max_new_tokens` defaults to the limit from `default_max_tokens`.
-        """
-        asked: dict[str, Any] = {"tools": tools, "tool_choice": tool_choice, "template": template, **options}
-        async for chunk in self.stream_chat(messages, max_new_tokens=max_new_tokens, stop=stop, **asked):
+    async def chat(self, messages: Sequence["ChatMessage"], **options: Any) -> "ChatAnswer[Any, Result]":
+        """Return the last answer of `stream_chat`."""
+        async for chunk in self.stream_chat(messages, **options):
             answer = chunk.answer
         return cast("ChatAnswer[Any, Result]", answer)
-
-    @overload
-    def stream_chat(
-        self, messages: Sequence["ChatMessage"], *, schema: SchemaClass[Parsed], **options: Unpack[ChatOptions]
-    ) -> AsyncGenerator["ChatChunk[Parsed | None]", None]: ...
-
-    @overload
-    def stream_chat(
-        self, messages: Sequence["ChatMessage"], *, schema: Mapping[str, Any] | None = None, **options: Unpack[ChatOptions]
-    ) -> AsyncGenerator["ChatChunk", None]: ...
 
     async def stream_chat(
         self,
@@ -490,17 +419,15 @@ class Client:
         template: Mapping[str, Any] | None = None,
         max_new_tokens: int | None = None,
         stop: Sequence[str] = (),
+        deadline: Deadline | None = None,
         **options: Unpack[RequestOptions],
     ) -> AsyncGenerator["ChatChunk", None]:
-        """Stream a chat completion, with the arguments of `chat`.
-
-        Each chunk has the delta, and the total so far in `answer`.
-        """
+        """Stream one chat completion, whose calls are not run. A running `deadline` replaces the option `timeout`."""
         from dsd_client.chat.chat_answer import chat  # Imported late: raw completions do not need it.
 
         require(MAPPING, template=template)
         request = Request.of(max_new_tokens, stop, options, self.target.sampling)
-        deadline, text = Deadline(request.timeout), ""
+        deadline, text = deadline or Deadline(request.timeout), ""
         chunks = chat(self, messages, tools, tool_choice, template or {}, request.max_new_tokens, request.stop, request.options)
         async with aclosing(chunks):
             try:
@@ -512,43 +439,6 @@ class Client:
             except TimedOut as error:
                 error.text = error.text or text
                 raise
-
-    async def embed(
-        self,
-        texts: str | Sequence[str],
-        *,
-        model: str | os.PathLike[str] | None = None,
-        dimensions: int | None = None,
-        truncate: bool | None = None,
-    ) -> NDArray[np.float32]:
-        """Return the embeddings [texts, width] of several texts, or the embedding [width] of one. Each has length 1.
-
-        The model, by default all-MiniLM-L6-v2, is downloaded at its first use and runs on this machine. `dimensions` keeps
-        only the first values. A text beyond the model's context raises PromptTooLong, unless `truncate` drops its end.
-        Like sentence-transformers, it reads only the model's `max_seq_length`, unless `truncate` is False.
-        """
-        require(WHOLE, dimensions=dimensions)
-        name, inputs = encoder_name(model, truncate), texts_of("texts", texts)
-        if not any(inputs):
-            raise UsageError("there is nothing to embed", "pass at least one text that is not empty")
-        embedded = await self._open_embedder.embed(inputs, name, truncate=truncate, dimensions=dimensions)
-        vectors: NDArray[np.float32] = embedded.vectors[0] if isinstance(texts, str) else embedded.vectors
-        return vectors
-
-    async def rerank(
-        self,
-        query: str,
-        documents: Sequence[str],
-        *,
-        model: str | os.PathLike[str] | None = None,
-        top_n: int | None = None,
-        truncate: bool | None = None,
-    ) -> list[RankedDocument]:
-        """Return the `top_n` documents that answer `query` best, the best first. The model runs like that of `embed`."""
-        require(TEXT, query=query)
-        require(WHOLE, top_n=top_n)
-        name, texts = encoder_name(model, truncate), texts_of("documents", documents)
-        return (await self._open_embedder.rerank(query, texts, name, top_n=top_n, truncate=truncate)).documents
 
     @asynccontextmanager
     async def question(
@@ -624,22 +514,7 @@ class Client:
     @property
     def _opener(self) -> SessionOpener:
         """The same, for a call on the event loop that opened the client. gRPC's connections work on no other."""
-        self._require_own_loop()
-        return self._shared
-
-    def _require_own_loop(self) -> None:
-        require_own(self._process)
-        if self._loop not in (None, asyncio.get_running_loop()):
+        shared = self._shared
+        if self._loop is not asyncio.get_running_loop():
             raise UsageError(OTHER_LOOP)
-
-    @property
-    def _open_embedder(self) -> "Embedder":
-        from dsd_client.embeddings.embedder import Embedder  # Imported late: most programs do not need it.
-
-        if self._cleanup is None:
-            raise UsageError(NOT_OPEN)
-        self._require_own_loop()
-        if self._embedder is None:
-            self._embedder = Embedder()
-            self._cleanup.push_async_callback(self._embedder.close)
-        return self._embedder
+        return shared

@@ -1,8 +1,10 @@
 """The options of a conversation with their defaults and limits, shared by the SDK and the command line."""
 
+import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any, Final, Protocol, TypedDict, TypeVar, cast
+from numbers import Number
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Protocol, TypedDict, TypeVar, cast, get_args, get_origin
 
 from dsd_core.caller_errors import as_usage_error
 from dsd_core.decoding.choice.acceptance import TOLERANCE_NATS
@@ -19,8 +21,11 @@ TIMEOUT_SECONDS = 60.0
 """The default time limit, in seconds, for one round and for finding replacements of stages that are not waited for."""
 IMAGE_MAX_TOKENS, MIN_IMAGE_TOKENS = 1024, 64
 """The default and the lowest limit on the tokens of one image. The default is less for models with wide rows."""
-SPECULATIONS = ("off", "blocking", "streaming")
-HEAD_DRAFTS = ("auto", "only", "off")
+Speculation = Literal["off", "blocking", "streaming"]
+HeadDrafts = Literal["auto", "only", "off"]
+AcceptanceMode = Literal["exact", "adaptive", "late", "adaptive+reasoning", "late+reasoning", "fixed"]
+SPECULATIONS: tuple[Speculation, ...] = get_args(Speculation)
+HEAD_DRAFTS: tuple[HeadDrafts, ...] = get_args(HeadDrafts)
 
 Parsed = TypeVar("Parsed")
 Parsed_co = TypeVar("Parsed_co", covariant=True)
@@ -37,6 +42,32 @@ class SchemaClass(Protocol[Parsed_co]):
 Schema = Mapping[str, Any] | SchemaClass[Any]
 
 
+class _AdaptedType:
+    """The SchemaClass of any other type that pydantic can validate, such as `list[Order]`, or of a TypeAdapter."""
+
+    def __init__(self, kind: Any) -> None:
+        from pydantic import TypeAdapter  # Imported late: it would slow down --help.
+
+        self._adapter: TypeAdapter[Any] = kind if isinstance(kind, TypeAdapter) else TypeAdapter(kind)
+
+    def model_json_schema(self) -> dict[str, Any]:
+        return self._adapter.json_schema()
+
+    def model_validate_json(self, json_data: str) -> Any:
+        return self._adapter.validate_json(json_data)
+
+
+def schema_of(given: Any) -> Schema:
+    """Return the schema that a caller's dict or type stands for. Raises UsageError."""
+    remedy = "it must be a JSON Schema as a dict, or a type that pydantic can validate"
+    if isinstance(given, str | bytes | Number | list | tuple) or inspect.isroutine(given):  # pydantic would evaluate a string.
+        raise UsageError(f"schema is of type {type(given).__name__}", remedy)
+    if isinstance(given, Mapping) or (hasattr(given, "model_json_schema") and get_origin(given) is None):
+        return cast(Schema, given)
+    with as_usage_error("schema cannot be used", remedy):
+        return _AdaptedType(given)
+
+
 def definition_of(schema: Schema) -> Mapping[str, Any]:
     """Return the JSON Schema that a dict is, or that a class has. Raises UsageError."""
     with as_usage_error("schema has no JSON Schema", "pass one as a dict, or a pydantic model whose fields have JSON types"):
@@ -51,18 +82,16 @@ class Option:
     limits: tuple[int, int] | None = None
 
 
-class OptionsBesidesSchema(TypedDict, total=False):
-    """`schema` stands apart, since its type decides that of a chat's answer."""
+class PlainOptions(TypedDict, total=False):
+    """The options that the SDK takes just as they are used. Those of `ConversationOptions` have further forms there."""
 
-    sampling: Annotated["SamplingParams | None", Option(None)]
-    """The sampling parameters. They default to the model's own generation settings."""
-    speculation: Annotated[str, Option("streaming")]
+    speculation: Annotated[Speculation, Option("streaming")]
     """The speculative decoding mode: "streaming", "blocking" or "off"."""
     lookahead: Annotated[int | None, Option(None, (1, 64))]
     """The draft length in "blocking" mode, or the maximum tokens per frame in "streaming" mode. None adapts it."""
     candidates: Annotated[int, Option(CANDIDATES, (1, 8))]
     """The number of draft candidates per position in "streaming" mode. 1 disables branching."""
-    head_drafts: Annotated[str, Option("auto")]
+    head_drafts: Annotated[HeadDrafts, Option("auto")]
     """The use of the last stage's draft head: "auto" where it pays, "only" without any other drafter, or "off"."""
     lanes: Annotated[int | None, Option(None, (1, 16))]
     """The number of pipelines that may serve one request concurrently in "streaming" mode. None means one."""
@@ -70,7 +99,7 @@ class OptionsBesidesSchema(TypedDict, total=False):
     """The number of additional pipelines kept warm for failover."""
     logprobs: Annotated[int, Option(0, (0, MAX_TOP_COUNT))]
     """The number of top log-probabilities to report with each token."""
-    acceptance: Annotated[str, Option("exact")]
+    acceptance: Annotated[AcceptanceMode, Option("exact")]
     """The rule for accepting drafts.
 
     "exact" accepts only the target's choice. "adaptive" also accepts other drafts where that matters little, "late" only if the
@@ -103,9 +132,11 @@ class OptionsBesidesSchema(TypedDict, total=False):
     """Called on the client's event loop with the position in a queue for KV cache, from 1, and with None on leaving it."""
 
 
-class ConversationOptions(OptionsBesidesSchema, total=False):
+class ConversationOptions(PlainOptions, total=False):
     """The options that are fixed when a conversation opens."""
 
+    sampling: Annotated["SamplingParams | None", Option(None)]
+    """The sampling parameters. They default to the model's own generation settings."""
     schema: Annotated[Schema | None, Option(None)]
     """A JSON schema or pydantic model that constrains the completion. None allows any text."""
 

@@ -1,6 +1,7 @@
 """The time limit of one request of the SDK."""
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
@@ -15,6 +16,10 @@ class Deadline:
     def __init__(self, seconds: float | None) -> None:
         self._seconds = seconds
         self._end = None if seconds is None else asyncio.get_running_loop().time() + seconds
+
+    @property
+    def seconds_left(self) -> float:
+        return math.inf if self._end is None else self._end - asyncio.get_running_loop().time()
 
     async def wait(self, work: Callable[[], Awaitable[Result]]) -> Result:
         """Return the result of `work`. At the deadline, cancel it and raise TimedOut."""

@@ -66,6 +66,8 @@ class Code(StrEnum):
     """The peer is still loading its model and will serve later."""
     WAKING = auto()
     """It loads because a request came after it had unloaded for lack of them."""
+    DRAINING = auto()
+    """The peer is shutting down."""
     IMPOSTOR = auto()
     """A different key answers at the peer's address. The peer may just have left, so this is no proof of an attack."""
     OTHER_MODEL = auto()
@@ -119,6 +121,19 @@ class DsdError(Exception):
 
     def __str__(self) -> str:
         return without_codes(super().__str__())
+
+    @property
+    def is_temporary(self) -> bool:
+        """Whether the same request may succeed later, without any change to it or to the client's settings."""
+        match self:
+            case PromptTooLong():
+                return False
+            case OutOfCapacity():
+                return self.retry_after is not None
+            case Refused():
+                return self.code in (Code.LOADING, Code.WAKING, Code.ONLY_RELAYS, Code.DRAINING, Code.DOWNSTREAM)
+            case _:
+                return isinstance(self, NoPeers | NotCovered | PeerLost | TimedOut | ModelUnavailable)
 
     @property
     def cause(self) -> str:

@@ -8,18 +8,15 @@ reviews.labels.jsonl gets a label or an error for each line number.
 
 import json
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Literal
 
 from pydantic import BaseModel, ValidationError
 from tqdm import tqdm
 
-from dsd_client import DsdError, PromptTooLong, SyncClient, UsageError
+from dsd_client import ChatAnswer, DsdError, PromptTooLong, SyncClient, UsageError
 
-SYSTEM = {"role": "system", "content": "Classify the sentiment of the user's review as positive, negative or neutral."}
-CONCURRENCY = 16
-"""The most requests at a time. Nodes compute them in batches, and queue those that their KV cache cannot hold."""
+SYSTEM = "Classify the sentiment of the user's review as positive, negative or neutral."
 MAX_TOKENS = 1024
 """The limit for one answer. It suffices for models that always reason, such as gpt-oss."""
 
@@ -32,17 +29,22 @@ class Label(BaseModel, extra="forbid"):  # Otherwise a small model may invent fi
     sentiment: Literal["positive", "negative", "neutral"]
 
 
-def classify(client: SyncClient, line: str) -> dict[str, Any]:
-    """Return a row's label, or what is wrong with the row. An error of the swarm is raised, so the next run retries the row."""
+def parse(line: str) -> Row | str:
+    """Return a line's row, or what is wrong with it."""
     try:
-        messages = [SYSTEM, {"role": "user", "content": Row.model_validate_json(line.encode()).text}]
-        answer = client.chat(messages, schema=Label, max_tokens=MAX_TOKENS, temperature=0, template={"enable_thinking": False})
+        return Row.model_validate_json(line.encode())
     except UnicodeEncodeError:
-        return {"error": "the line is not UTF-8"}
+        return "the line is not UTF-8"
     except ValidationError as error:
-        return {"error": "; ".join(": ".join([*map(str, each["loc"]), each["msg"]]) for each in error.errors())}
-    except (PromptTooLong, UsageError) as error:
-        return {"error": str(error)}
+        return "; ".join(": ".join([*map(str, each["loc"]), each["msg"]]) for each in error.errors())
+
+
+def label_of(answer: ChatAnswer[Label | None] | DsdError) -> dict[str, Any]:
+    """Return a row's label, or what is wrong with the row. An error of the swarm is raised, so the next run retries the row."""
+    if isinstance(answer, PromptTooLong | UsageError):
+        return {"error": str(answer)}
+    if isinstance(answer, DsdError):
+        raise answer
     return answer.value.model_dump(mode="json") if answer.value else {"error": "the answer exceeds MAX_TOKENS"}
 
 
@@ -63,14 +65,17 @@ def finished_lines(target: Path) -> set[int]:
 
 def main(file: str, *join: str) -> None:
     rows, target = read_rows(Path(file)), Path(file).with_suffix(".labels.jsonl")
-    todo = sorted(rows.keys() - finished_lines(target))
-    # The client closes before the pool, so Ctrl-C cancels the running requests instead of waiting for them.
-    with ThreadPoolExecutor(CONCURRENCY) as pool, SyncClient(join=join) as client, target.open("a") as output:
-        labels = pool.map(lambda number: {"line": number, **classify(client, rows[number])}, todo)
-        for label in tqdm(labels, total=len(rows), initial=len(rows) - len(todo), unit="row"):
+    todo = {number: parse(rows[number]) for number in sorted(rows.keys() - finished_lines(target))}
+    texts = (row.text for row in todo.values() if isinstance(row, Row))
+    with SyncClient(join=join, retries=2) as client, target.open("a") as output:
+        answers = client.chat_many(
+            texts, system=SYSTEM, schema=Label, max_tokens=MAX_TOKENS, temperature=0, reasoning_effort="none"
+        )
+        for number, row in tqdm(todo.items(), total=len(rows), initial=len(rows) - len(todo), unit="row"):
+            label = {"line": number, **(label_of(next(answers)) if isinstance(row, Row) else {"error": row})}
             print(json.dumps(label), file=output, flush=True)
             if "error" in label:
-                tqdm.write(f"{file}, line {label['line']}: {label['error']}", file=sys.stderr)
+                tqdm.write(f"{file}, line {number}: {label['error']}", file=sys.stderr)
 
 
 if __name__ == "__main__":

@@ -30,7 +30,7 @@ def main(folder: str, question: str, *join: str) -> None:
         for source in sources:
             print(f"{source.score:.2f} {nearest[source.index][0]}: {source.text[:80]}")
         prompt = "\n\n".join([*(source.text for source in sources), question])
-        for chunk in client.stream_chat([{"role": "user", "content": prompt}], temperature=0, max_tokens=96):
+        for chunk in client.stream_chat(prompt, temperature=0, max_tokens=96):
             print(chunk.text, end="", flush=True)
         print()
 

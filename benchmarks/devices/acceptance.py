@@ -32,13 +32,14 @@ from benchmarks.real_models.intervals import mean_interval, mean_ratio
 from benchmarks.real_models.model_files import Pair
 from benchmarks.real_models.options import add_options, pair_files, pair_names
 from benchmarks.real_models.prompts import DATASETS, Prompt, load_prompts
+from dsd_client.conversation_options import Speculation
 from dsd_client.target_model import TargetModel
 from dsd_core.backends.find import find_model
 from testbed.emulation.device_time import Gpus
 from testbed.emulation.gpu_profiles import LINKS, PROFILES
 from testbed.emulation.internet import Uplink
 
-SPECULATION = {"blocking": "blocking", "default": "streaming", "off": "off", "recall": "streaming"}
+SPECULATION: Mapping[str, Speculation] = {"blocking": "blocking", "default": "streaming", "off": "off", "recall": "streaming"}
 WITHOUT_MODEL = {"off": "none", "recall": "recall"}
 """The drafter of each mode that has no draft model."""
 PLAIN_TOKENS = 8

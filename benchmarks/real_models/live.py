@@ -16,6 +16,7 @@ from benchmarks.real_models.options import pair_files
 from benchmarks.real_models.prompts import Prompt, load_prompts
 from benchmarks.real_models.results import OFF, Measurement, Mode, Timing
 from dsd_client.client import Client
+from dsd_client.conversation_options import SPECULATIONS
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.ids import TokenId
 from testbed.emulation.gpu_profiles import USUAL_TOP_K
@@ -98,7 +99,7 @@ async def _request(client: Client, mode: Mode, prompt: Prompt, temperature: floa
         prompt.tokens,
         max_new_tokens=tokens,
         sampling=replace(prompt.sampling(temperature), top_k=USUAL_TOP_K),
-        speculation=mode.name if mode.name in ("off", "blocking") else "streaming",
+        speculation=next((name for name in SPECULATIONS if name == mode.name), "streaming"),
         lookahead=mode.lookahead,
     )
     stats = result.stats

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from itertools import product
 from pathlib import Path
+from typing import cast
 
 from benchmarks.devices.machines import emulated_machines
 from benchmarks.devices.requests import overrun
@@ -22,6 +23,7 @@ from benchmarks.real_models.quality_batch import Prefix
 from benchmarks.real_models.recorded_drafters import Drafter, MissingPosition, TranslatedDrafter
 from benchmarks.real_models.recording import Position
 from benchmarks.real_models.replay import LINK, MACHINES, PROFILE
+from dsd_client.conversation_options import AcceptanceMode
 from dsd_core.backends.find import find_model
 from dsd_core.decoding.drafting.contexts import Candidates
 from dsd_core.decoding.ids import TokenId
@@ -84,7 +86,7 @@ class LiveAnswers:
                             temperature=SAMPLED_TEMPERATURE,
                             speculation="blocking",
                             candidates=settings.candidates,
-                            acceptance=rule,
+                            acceptance=cast(AcceptanceMode, rule),
                             tolerance=settings.tolerance,
                             latency_factor=1.0,
                         )

@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from dsd_client.client import Client
-from dsd_client.conversation_options import ConversationOptions
+from dsd_client.conversation_options import AcceptanceMode, ConversationOptions
 from dsd_client.results import Stats
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.sampling import SamplingParams
@@ -30,7 +30,7 @@ class Mode:
     exact: str = ""
     """The name of the exact mode that this mode relaxes, or "" if it is exact itself."""
 
-    def relaxed(self, nats: float, factor: float | None = None, acceptance: str = "adaptive") -> "Mode":
+    def relaxed(self, nats: float, factor: float | None = None, acceptance: AcceptanceMode = "adaptive") -> "Mode":
         """Return this mode with relaxed acceptance and a tolerance of `nats`, scaled by `factor` or else by measured
         latency."""
         lax: ConversationOptions = {"acceptance": acceptance, "tolerance": nats, "latency_factor": factor}

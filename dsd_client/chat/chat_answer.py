@@ -20,7 +20,8 @@ from dsd_client.chat.request import prepare_chat
 from dsd_client.chat.tools.functions import PythonTool
 from dsd_client.chat.tools.parser import ToolCallFragment
 from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions, Schema, definition_of
-from dsd_client.results import Result
+from dsd_client.message_types import Message
+from dsd_client.results import Result, Stats
 from dsd_core.caller_errors import as_usage_error
 from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import OutOfCapacity, UsageError
@@ -51,7 +52,7 @@ class Call:
             )
         return self._tool.run(self.arguments)
 
-    def reply(self, result: Any) -> dict[str, Any]:
+    def reply(self, result: Any) -> Message:
         """Return the message that gives the model this call's result. Anything but a string becomes JSON, if it can."""
         try:
             content = result if isinstance(result, str) else to_json(result, serialize_unknown=True).decode()
@@ -75,7 +76,7 @@ class ChatAnswer(Generic[Value_co, Result_co]):
     thoughts: str = ""
     calls: tuple[Call, ...] = ()
     value: Value_co = cast(Any, None)  # noqa: RUF009
-    """The parsed structured output, as an instance of the pydantic model if one was given.
+    """The parsed structured output, as an instance of the type if one was given.
 
     It is None without a schema, or if the completion was truncated or calls a tool.
     """
@@ -83,16 +84,28 @@ class ChatAnswer(Generic[Value_co, Result_co]):
     """The tokens, finish reason and statistics of the finished completion."""
     warnings: tuple[str, ...] = ()
     """What was not read of the messages' files, whether the reasoning was closed early, and why the answer is empty."""
+    steps: tuple[Message, ...] = ()
+    """The model's calls and their results that came before this answer, if `run_tools` was set."""
 
     @property
-    def message(self) -> dict[str, Any]:
+    def stats(self) -> Stats:
+        """The statistics of the finished completion. Reading them earlier raises UsageError."""
+        if self.result is None:
+            raise UsageError("there are no statistics yet", "iterate over the chunks first")
+        return self.result.stats
+
+    @property
+    def message(self) -> Message:
         """The completion as an assistant message, to append to the conversation before any tool results."""
-        calls = [
-            {"id": call.id, "type": "function", "function": {"name": call.name, "arguments": call.arguments}}
-            for call in self.calls
-        ]
-        thoughts = {"reasoning_content": self.thoughts} if self.thoughts else {}
-        return {"role": "assistant", "content": self.text, **thoughts, **({"tool_calls": calls} if calls else {})}
+        message: Message = {"role": "assistant", "content": self.text}
+        if self.thoughts:
+            message["reasoning_content"] = self.thoughts
+        if self.calls:
+            message["tool_calls"] = [
+                {"id": call.id, "type": "function", "function": {"name": call.name, "arguments": call.arguments}}
+                for call in self.calls
+            ]
+        return message
 
     def with_parts(self, parts: Sequence[OutputPart], functions: Mapping[str, PythonTool] | None = None) -> "ChatAnswer":
         text, thoughts, calls = self.text, self.thoughts, list(self.calls)

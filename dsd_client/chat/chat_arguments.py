@@ -1,21 +1,15 @@
 """Reads the messages, tools and tool choice of the SDK's chats. What does not fit raises UsageError."""
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Protocol, TypeAlias
+from typing import Any, TypeAlias
 
 from pydantic import TypeAdapter, ValidationError
 
 from dsd_client.chat.messages import FunctionTool, Message
 from dsd_client.chat.request import ToolChoice
 from dsd_client.chat.tools.functions import PythonTool
+from dsd_client.message_types import MessageObject
 from dsd_core.errors import UsageError
-
-
-class MessageObject(Protocol):
-    """A message as a pydantic model, such as those that OpenAI's client returns."""
-
-    def model_dump(self, *, exclude_none: bool) -> dict[str, Any]: ...
-
 
 ChatMessage: TypeAlias = Mapping[str, Any] | MessageObject
 Tool: TypeAlias = Mapping[str, Any] | Callable[..., Any]
@@ -23,10 +17,16 @@ Tool: TypeAlias = Mapping[str, Any] | Callable[..., Any]
 _MESSAGES, _TOOLS = TypeAdapter(list[Message]), TypeAdapter(list[FunctionTool])
 
 
+def message_dicts(messages: str | Iterable[ChatMessage]) -> list[Any]:
+    """Return a string as a user's message, and message objects as dicts. `read_messages` checks their fields."""
+    if isinstance(messages, str):
+        return [{"role": "user", "content": messages}]
+    listed = _listed(messages, "messages", '[{"role": "user", "content": "..."}], or a string')
+    return [each.model_dump(exclude_none=True) if hasattr(each, "model_dump") else each for each in listed]
+
+
 def read_messages(messages: Iterable[ChatMessage]) -> list[Message]:
-    listed = _listed(messages, "messages", '[{"role": "user", "content": "..."}]')
-    dicts = [each.model_dump(exclude_none=True) if hasattr(each, "model_dump") else each for each in listed]
-    read: list[Message] = _validated(_MESSAGES, dicts, "messages")
+    read: list[Message] = _validated(_MESSAGES, message_dicts(messages), "messages")
     return read
 
 

@@ -19,6 +19,7 @@ from dsd_client.chat.reasoning_budget import with_budget
 from dsd_client.chat.reasoning_effort import BUDGET
 from dsd_client.chat.reminders import is_tool_step
 from dsd_client.chat.rendering import Ending
+from dsd_client.chat.schema_descriptions import with_schema_descriptions
 from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
 from dsd_client.chat.tools.schemas import constrain_tools
 from dsd_client.surrogates import replace_surrogates
@@ -141,6 +142,7 @@ async def prepare_chat(
     images = None if projector is None else client.images
     turns = await asyncio.to_thread(to_template_messages, messages, with_images=images is not None)
     answer, variables = replace_surrogates(answer), replace_surrogates(dict(template or {}))
+    turns = await asyncio.to_thread(with_schema_descriptions, turns, answer) if answer is not None else turns
     history = ChatHistory(target, messages=turns, tools=tools, variables=variables, ending=ending, images=images)
     history.token_cache = token_cache or history.token_cache
     try:

@@ -16,12 +16,11 @@ from dsd_client.bench.report import ComparisonReport, require_report_directory
 from dsd_client.client import Client
 from dsd_client.commands.demo import PROMPTS
 from dsd_client.commands.options import GenerationOptions
-from dsd_client.conversation_options import ConversationOptions
+from dsd_client.conversation_options import AcceptanceMode, ConversationOptions
 from dsd_core import toy_model
-from dsd_core.decoding.choice.acceptance import RULES
 from dsd_core.errors import UsageError
 
-BASELINE_MODES = [mode for mode in RULES if mode != "adaptive"]
+BASELINE_MODES: tuple[AcceptanceMode, ...] = ("late", "fixed")
 MIN_TABLE_WIDTH = 120
 """Minimum width of a result table, in characters. Truncating it to a narrow terminal would make it unreadable."""
 

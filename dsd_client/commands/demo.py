@@ -14,6 +14,7 @@ from rich.table import Table
 
 from dsd_client.chat.history import ChatHistory
 from dsd_client.client import Client
+from dsd_client.conversation_options import SPECULATIONS
 from dsd_client.emulation.link import Link
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.results import Result
@@ -30,7 +31,6 @@ NODES = 3
 """Number of nodes in the demo: the minimum that has a first, a middle and a last pipeline stage."""
 DELAY_MS = 20.0
 """Emulated one-way latency between nodes, in milliseconds. It is typical of home connections within one country."""
-MODES = ("off", "blocking", "streaming")
 CHAT_MODEL = "smollm2"
 CHAT_QUESTIONS = (
     "Why is the sky blue? Answer in one sentence.",
@@ -138,15 +138,15 @@ async def _compare_modes(client: Client, prompts: Sequence[str | Sequence[int]])
     Modes are interleaved so that they see the same machine load. Each uses its own caller id; otherwise one mode's output would
     fill the draft cache for the next.
     """
-    results: dict[str, list[Result]] = {mode: [] for mode in MODES}
+    results: dict[str, list[Result]] = {mode: [] for mode in SPECULATIONS}
     for prompt in prompts:
-        for mode in MODES:
+        for mode in SPECULATIONS:
             request = client.generate(prompt, max_new_tokens=COMPARED_TOKENS, speculation=mode, caller=mode)
             results[mode].append(await request)
     columns = ("tokens/s", "acceptance", "frames", "sent", "received", "same text")
     table = Table("speculation", *columns, box=None, header_style="bold", pad_edge=False)
     plain = [result.text for result in results["off"]]
-    for mode in MODES:
+    for mode in SPECULATIONS:
         table.add_row(mode, *_row(results[mode]), "yes" if [result.text for result in results[mode]] == plain else "no")
     return table
 

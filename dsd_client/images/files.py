@@ -5,8 +5,8 @@ import binascii
 import os
 import re
 from pathlib import Path
-from typing import Any
 
+from dsd_client.message_types import ImagePart
 from dsd_core.caller_errors import as_usage_error
 from dsd_core.errors import UsageError
 
@@ -31,7 +31,7 @@ class InvalidImage(UsageError):
     """An image is damaged, too large, in an unsupported format, or not inline."""
 
 
-def image_part(image: str | os.PathLike[str] | bytes) -> dict[str, Any]:
+def image_part(image: str | os.PathLike[str] | bytes) -> ImagePart:
     """Return a message's content part for an image file, given its path or its bytes. Raises InvalidImage."""
     content = image if isinstance(image, bytes) else _read(image)
     _require_size(len(content))

@@ -9,7 +9,7 @@ from dsd_client.peers.stage import Stage, is_pipeline, names_of
 from dsd_client.peers.transfer import prefill_seconds, slow_links
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.images import ImageSupport
-from dsd_core.errors import DsdError, NoPeers, NotCovered, OutOfCapacity, Refused
+from dsd_core.errors import Code, DsdError, NoPeers, NotCovered, OutOfCapacity, Refused
 from dsd_core.grammar import RELEASE
 from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.pipelines.failover.health import Route
@@ -152,7 +152,7 @@ def _is_impostor(answer: Stage | BaseException) -> bool:
 def exclusion_errors(stages: Sequence[Stage], wishes: RouteConstraints) -> list[DsdError]:
     """Return an error for each stage that is excluded because it is draining, lacks a needed feature or is too small."""
     errors: list[DsdError] = [
-        Refused(f"the peer at {stage.address} is being shut down", "join another")
+        Refused(f"the peer at {stage.address} is being shut down", "join another", code=Code.DRAINING)
         for stage in stages
         if stage.description.draining
     ]

@@ -6,6 +6,7 @@ from importlib.metadata import version
 
 import numpy as np
 import pytest
+import pytest_asyncio
 
 import dsd_client
 from dsd_client import Client, SamplingParams, TimedOut, UsageError
@@ -16,6 +17,12 @@ from testbed.simulation.world import simulated
 QUESTION = [{"role": "user", "content": "hi"}]
 
 
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def client(two_stages, target):
+    async with Client(two_stages.addresses, str(target), "none") as opened:
+        yield opened
+
+
 def test_the_package_exports_its_version_and_every_error():
     assert dsd_client.__version__ == version("dsd")
     kinds = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, errors.DsdError)]
@@ -24,8 +31,8 @@ def test_the_package_exports_its_version_and_every_error():
 
 
 @pytest.mark.parametrize("options", [{"temperature": 0.9, "seed": 3}, {"sampling": {"temperature": 0.9}, "seed": 3}])
-async def test_temperature_and_max_tokens_shape_the_completion(clients, target, prompt, options):
-    result = await (await clients()).generate(np.array(prompt), max_tokens=6, **options)
+async def test_temperature_and_max_tokens_shape_the_completion(client, target, prompt, options):
+    result = await client.generate(np.array(prompt), max_tokens=6, **options)
     target.sampled(prompt, 6, SamplingParams(temperature=0.9, seed=3)).assert_same(result.token_ids)
 
 
@@ -83,8 +90,7 @@ async def test_a_timeout_carries_the_partial_text_and_never_interrupts_the_reade
         ({"on_prefill": 1}, "must be a function"),
     ],
 )
-async def test_a_wrong_option_raises_usage_error(clients, options, cause):
-    client = await clients()
+async def test_a_wrong_option_raises_usage_error(client, options, cause):
     for request in (client.generate("a", **options), client.chat(QUESTION, **options)):
         with pytest.raises(UsageError, match=cause):
             await request
@@ -94,13 +100,13 @@ async def test_a_wrong_option_raises_usage_error(clients, options, cause):
     ("method", "arguments"),
     [
         ("generate", [None]), ("generate", [QUESTION]), ("generate", [b"a"]), ("generate", [[1, "a"]]), ("score", [7]),
-        ("chat", ["hi"]), ("chat", [QUESTION[0]]), ("chat", [["hi"]]), ("chat", [None]),
+        ("chat", [QUESTION[0]]), ("chat", [["hi"]]), ("chat", [None]),
         ("embed", [None]), ("embed", [[1]]), ("embed", [""]), ("rerank", [None, ["a"]]), ("rerank", ["a", [{"text": "a"}]]),
     ],
 )  # fmt: skip
-async def test_a_wrong_input_raises_usage_error(clients, method, arguments):
+async def test_a_wrong_input_raises_usage_error(client, method, arguments):
     with pytest.raises(UsageError):
-        await getattr(await clients(), method)(*arguments)
+        await getattr(client, method)(*arguments)
 
 
 @pytest.mark.parametrize("arguments", [{"join": 4100}, {"model": 1}, {"timeout": "1"}, {"audit": "all"}])
@@ -118,15 +124,15 @@ async def test_an_array_that_embed_or_rerank_cannot_read_raises_usage_error(text
         assert isinstance(raised.value, also)
 
 
-async def test_a_client_that_is_not_open_says_so():
+async def test_a_closed_client_says_so():
     client = Client("127.0.0.1:1")
+    await client.close()
     for request in (client.generate("a"), client.chat(QUESTION), client.embed("a"), client.peers()):
-        with pytest.raises(UsageError, match="not open"):
+        with pytest.raises(UsageError, match="is closed"):
             await request
 
 
-async def test_a_client_under_another_event_loop_names_the_sync_client(clients):
-    client = await clients()
+async def test_a_client_under_another_event_loop_names_the_sync_client(client):
     for request in (client.generate("a"), client.chat(QUESTION), client.embed("a"), client.peers(), client.__aexit__()):
         with pytest.raises(UsageError, match="SyncClient"):
             await asyncio.to_thread(asyncio.run, request)

@@ -8,9 +8,8 @@ import textwrap
 
 import pytest
 
-from dsd_client import SyncClient
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
-from dsd_core.errors import DsdError, UsageError
+from dsd_core.errors import DsdError
 from testbed.processes import spawn
 from tests.conftest import TinyModel
 from tests.end_to_end.conftest import MARK, SECONDS, Commands
@@ -145,10 +144,38 @@ def test_closing_a_client_ends_the_calls_of_other_threads(nodes: LocalSwarm, tar
     assert "the client was closed during this call" in said["errors"]
 
 
-def test_an_unopened_client_raises_a_usage_error(target: TinyModel) -> None:
-    client = SyncClient(["127.0.0.1:1"], str(target), "none")
-    with pytest.raises(UsageError, match="not open"):
-        client.generate("the quick")
+@pytest.mark.faults("commands")
+@pytest.mark.parametrize(
+    "program",
+    [
+        "answer = SyncClient(**given).chat('hi', max_tokens=3)",
+        "client = SyncClient(**given); next(unfinished := client.stream([5, 6], max_tokens=400)); answer = ask(client)",
+        "ask(first := SyncClient(**given)); *_, answer = ThreadPoolExecutor().map(ask, [first, SyncClient(**given)] * 4)",
+        "client = Client(**given); asyncio.run(ask(client)); answer = asyncio.run(ask(client))",
+    ],
+    ids=["dropped", "held with an open stream", "several at once", "under two event loops"],
+)
+def test_a_script_that_never_closes_its_client_exits_at_once_and_silently(
+    nodes: LocalSwarm, target: TinyModel, drafter: TinyModel, monkeypatch: pytest.MonkeyPatch, program: str
+) -> None:
+    monkeypatch.setenv("DSD_JOIN", " ".join(nodes.joins))
+    script = f"""
+        import asyncio, atexit, json, sys, threading
+        from concurrent.futures import ThreadPoolExecutor
+
+        def report():  # It is registered first, and so runs last.
+            print(json.dumps({{"tokens": answer.stats.new_tokens, "threads": [each.name for each in threading.enumerate()]}}))
+
+        atexit.register(report)
+        from dsd_client import Client, SyncClient
+
+        given = {{"model": sys.argv[1], "drafter": sys.argv[2]}}
+        ask = lambda client: client.chat("hi", max_tokens=3)
+        {program}
+    """
+    said = run(script, str(target), str(drafter))
+    assert said["tokens"] == 3
+    assert "dsd-client" not in said["threads"]  # type: ignore[operator]
 
 
 # -- local swarms ------------------------------------------------------------------------------------------------------
@@ -264,7 +291,7 @@ def test_a_dropped_iterator_cancels_its_request_on_any_thread(nodes: LocalSwarm,
             answers = []
             for _ in range(6):  # more than a node's sessions
                 abandon()
-                client._loop.call_soon_threadsafe(gc.collect)
+                client._calls._runner.loop.call_soon_threadsafe(gc.collect)
                 answers.append(client.generate(prompt, max_tokens=4, timeout=20).token_ids)
                 abandon()
                 collector = threading.Thread(target=gc.collect)

@@ -16,13 +16,14 @@ from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core import toy_model
 from dsd_core.network.http_server import listen
 from testbed.processes import spawn
+from tests.client.gateway.scripted import events_in
 from tests.zygote import ONLINE_PYTHON
 
 ROOT = Path(__file__).parents[2]
-TESTED_APART = {"chain.py", "classify.py", "search.py", "extract.py", "rounds.py"}
+TESTED_APART = {"chain.py", "classify.py", "search.py", "extract.py", "rounds.py", "agent.py", "web_app.py"}
 """chain.py needs LangChain, so tests/faults/clients installs that and runs it. The others have their own tests."""
 EXAMPLES = {path.name for path in (ROOT / "examples").glob("*.py")} - TESTED_APART
-RESULTS = {"ask.py": [42], "blocking.py": [42, 30], "openai_client.py": [42], "stream.py": [11], "web_app.py": [42]}
+RESULTS = {"ask.py": [42], "blocking.py": [42, 30], "openai_client.py": [42], "stream.py": [11]}
 """The correct results of each example's word problems."""
 
 
@@ -58,10 +59,12 @@ def test_every_example_runs_and_prints_the_expected_results(nodes: LocalSwarm, g
 
 
 @pytest.mark.faults("commands")
-def test_the_extraction_prints_the_fields_of_its_model(nodes: LocalSwarm) -> None:
-    command = [sys.executable, str(ROOT / "examples" / "extract.py"), *nodes.joins]
-    done = subprocess.run(command, env=os.environ | {"PYTHONPATH": str(ROOT)}, capture_output=True, text=True, timeout=120)
-    assert re.fullmatch(r"(Mia|Tom) has \d+ shells\n", done.stdout), done.stderr
+def test_the_extraction_prints_an_outcome_for_each_record_in_order(nodes: LocalSwarm) -> None:
+    env = os.environ | {"PYTHONPATH": str(ROOT), "DSD_JOIN": " ".join(nodes.joins)}
+    done = subprocess.run([sys.executable, ROOT / "examples/extract.py"], env=env, capture_output=True, text=True, timeout=120)
+    assert (done.returncode, done.stderr) == (0, "")
+    outcomes = re.findall(r"^(\w+) .* -> (?:customer=|None)", done.stdout, re.MULTILINE)  # The toy may never end a string.
+    assert outcomes == ["Ada", "Ben", "Cleo"], done.stdout
 
 
 @pytest.mark.faults("commands")
@@ -81,16 +84,21 @@ def test_the_document_search_finds_the_paragraph_that_answers(nodes: LocalSwarm,
 @pytest.mark.faults("commands")
 def test_the_web_app_serves_on_after_browsers_leave_and_reports_errors(nodes: LocalSwarm) -> None:
     env = os.environ | {"PYTHONPATH": str(ROOT), "DSD_JOIN": " ".join(nodes.joins)}
-    question = {"question": "Mia has 17 shells. She finds 25 more. How many shells does Mia have?"}
+
+    def question(text: str, role: str = "user") -> dict[str, object]:
+        return {"user": "mia", "messages": [{"role": role, "content": text}], "max_tokens": 24}
+
+    shells = question("Mia has 17 shells. She finds 25 more. How many shells does Mia have?")
     with listen("127.0.0.1", 0) as listener, httpx.Client(base_url=f"http://127.0.0.1:{listener.getsockname()[1]}") as http:
         command = [sys.executable, "-m", "uvicorn", "--app-dir", ROOT / "examples", "--fd", str(listener.fileno())]
         with spawn([*command, "web_app:app"], env=env, pass_fds=[listener.fileno()]):
             http.timeout = 60
             for _ in range(10):
-                with http.stream("GET", "/ask", params=question) as response:
+                with http.stream("POST", "/chat", json=shells) as response:
                     assert next(response.iter_text())
-            assert "#### 42" in http.get("/ask", params=question).text
-            assert http.get("/ask", params={"question": "1 2 3 " * 2000}).status_code == 413
-            wrong = http.post("/chat", json={"messages": [{"role": "nobody"}]})
-            assert wrong.status_code == 400
-            assert "messages.0" in wrong.json()["error"]
+            *chunks, end = events_in(http.post("/chat", json=shells).text.splitlines())
+            assert "".join(chunk["text"] for chunk in chunks).strip()
+            assert 0 < end["tokens"] <= 24
+            [failure] = events_in(http.post("/chat", json=question("1 2 3 " * 2000)).text.splitlines())
+            assert ("context length" in failure["error"], failure["retry"]) == (True, False)
+            assert http.post("/chat", json=question("hi", role="nobody")).status_code == 422

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from dsd_client import Client, SyncClient
+from dsd_client import SyncClient
+from dsd_client.client import Client
 from tests.client.gateway.test_harnesses import expected, log_probs
 from tests.client.session.test_long_prompts import PROMPT, slow_down
 from tests.conftest import LAYERS

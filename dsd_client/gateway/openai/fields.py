@@ -52,6 +52,15 @@ class JsonSchema(Body):
     definition: dict[str, Any] | None = Field(None, alias="schema")
     strict: StrictBool | None = Field(None, description="Has no effect: the schema is always enforced.")
 
+    @property
+    def described(self) -> Schema | None:
+        """The schema, with the description that stands beside it before its own."""
+        if self.definition is None or not self.description:
+            return self.definition
+        own = self.definition.get("description")
+        is_further = isinstance(own, str) and own != self.description
+        return {**self.definition, "description": f"{self.description}\n{own}" if is_further else self.description}
+
 
 class ResponseFormat(Body):
     type: Literal["text", "json_object", "json_schema"]
@@ -69,7 +78,8 @@ class ResponseFormat(Body):
     def _require_one_schema(self) -> Self:
         if self.type == "json_schema" and self.json_schema is None and self.definition is None:
             raise ValueError("a format of type json_schema needs a json_schema")
-        if self.definition and self.definition != self.wanted:
+        wrapped = self.json_schema.definition if self.json_schema else None
+        if self.definition and (self.type == "text" or wrapped not in (None, self.definition)):
             raise refusal("response_format.schema", "contradicts the rest of response_format; leave it out")
         return self
 
@@ -78,8 +88,8 @@ class ResponseFormat(Body):
         """The JSON schema that this format requires, or None for unconstrained text."""
         if self.type == "text":
             return None
-        if self.json_schema and self.json_schema.definition is not None:
-            return self.json_schema.definition
+        if self.json_schema and self.json_schema.described is not None:
+            return self.json_schema.described
         return self.definition or ANY_OBJECT
 
 
@@ -159,7 +169,7 @@ class GenerationFields(NumericBody):
         if len({self.repeat_penalty, self.repetition_penalty} - {None, 1}) > 1:
             raise refusal("repeat_penalty", "contradicts repetition_penalty; send one of them")
         for name, schema in self._schemas().items():
-            if schema not in (ANY_OBJECT, self.schema_wanted):
+            if schema != ANY_OBJECT and {**schema, "description": ""} != {**(self.schema_wanted or {}), "description": ""}:
                 raise refusal(name, f"contradicts {self.schema_field}; send one schema")
         return self
 

@@ -57,7 +57,7 @@ class ResponseRequest(GenerationFields, TemplateFields):
         form = self.text.format if self.text else None
         if form is None or form.type == "text":
             return super()._schemas()
-        return {"text.format": ANY_OBJECT if form.definition is None else form.definition} | super()._schemas()
+        return {"text.format": ANY_OBJECT if form.described is None else form.described} | super()._schemas()
 
     def _token_limits(self) -> tuple[int | None, ...]:
         return self.max_output_tokens or self.max_completion_tokens or self.max_tokens, self.n_predict

@@ -7,6 +7,7 @@ from typing import Any
 from dsd_client.chat.messages import Message
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
+from dsd_client.conversation_options import AcceptanceMode
 from dsd_core.grammar.schema import Schema
 
 MAX_BATCH = 1024
@@ -82,7 +83,7 @@ class InferenceRequest:
     """Whether old turns, and an infill's text far from the cursor, are cut only once they nearly fill the context."""
     default_penalty_window: int = 0
     """The API's `penalty_window` if `sampling` has none."""
-    acceptance: str | None = None
+    acceptance: AcceptanceMode | None = None
     """The rule for accepting drafts, or None for the gateway's."""
     field_names: Mapping[str, str] = field(default_factory=dict)
     """The API's names for the fields that errors name, such as `messages`, where they differ."""

@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 from openai import AsyncOpenAI
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.server import serve
 from dsd_core.network.http_server import listen

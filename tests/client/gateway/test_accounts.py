@@ -11,7 +11,7 @@ from http.client import HTTPConnection
 import httpx
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.gateway.http import owner
 from dsd_core.network.http_server import listening
 from dsd_core.network.peer_account import Connection, peer_account

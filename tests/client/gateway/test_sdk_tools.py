@@ -1,9 +1,6 @@
 """The SDK's chats take Python functions and OpenAI's objects, and stream tool calls. The model is scripted."""
 
-import json
-import runpy
 from contextlib import aclosing
-from pathlib import Path
 
 import httpx
 import pytest
@@ -105,14 +102,3 @@ def test_wrong_tools_raise_usage_error(tools, choice, cause):
 def test_arguments_that_do_not_fit_never_reach_the_function(arguments):
     with pytest.raises(UsageError, match="does not fit"):
         PythonTool(tide).run(arguments)
-
-
-@pytest.mark.faults("sessions")
-async def test_the_example_app_runs_a_tool_loop(scripted):
-    app = runpy.run_path(str(Path(__file__).parents[3] / "examples/web_app.py"))["app"]
-    app.state.client = scripted.client
-    scripted.will_write(call("add", a=17, b=25), "It is 42.")
-    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://app") as http:
-        _, called, result, answer = (await http.post("/chat", json={"messages": QUESTION})).json()["messages"]
-    assert json.loads(called["tool_calls"][0]["function"]["arguments"]) == {"a": 17, "b": 25}
-    assert (result["content"], answer["content"]) == ("42", "It is 42.")

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from huggingface_hub import constants
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.errors import DsdError

@@ -7,7 +7,7 @@ import time
 from dataclasses import replace
 from unittest.mock import Mock
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import ModelNotFound, OutOfCapacity, StorageFull

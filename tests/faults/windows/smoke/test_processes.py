@@ -126,7 +126,8 @@ def test_a_long_drain_ends_before_windows_kills_a_process_whose_console_has_clos
 
 
 def test_ctrl_c_interrupts_a_blocking_call_of_the_sdk():
-    with Program("-c", "from dsd_client.sync_client import _Job; print('waiting', flush=True); _Job(None).result()") as program:
+    code = "from dsd_client.sdk.event_loop_thread import Job; print('waiting', flush=True); Job(None).result()"
+    with Program("-c", code) as program:
         program.wait_for("waiting")
         program.send("ctrl-c")
         program.wait_for("KeyboardInterrupt")

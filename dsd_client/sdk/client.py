@@ -1,0 +1,484 @@
+"""`Client`, the asynchronous SDK. Each call is implemented here, and `SyncClient` derives its own from them."""
+
+import asyncio
+import os
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Sequence,
+)
+from contextlib import AbstractContextManager, aclosing, asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, overload
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dsd_client.arguments import (
+    TEXT,
+    WHOLE,
+    RequestOptions,
+    SessionOptions,
+    check_request,
+    encoder_name,
+    raw_prompt,
+    require,
+    texts_of,
+)
+from dsd_client.chat.chat_answer import ChatAnswer, ChatChunk
+from dsd_client.chat.messages import InvalidRequest
+from dsd_client.client import Client as SwarmClient
+from dsd_client.conversation_options import MAX_NEW_TOKENS, Parsed
+from dsd_client.deadline import Deadline
+from dsd_client.drafters.local import DrafterSource
+from dsd_client.embeddings.results import RankedDocument
+from dsd_client.message_types import Message, Messages
+from dsd_client.peers.peer_view import PeerView
+from dsd_client.results import Chunk, PromptScores, Result
+from dsd_client.sdk.batch import OnQueue, map_in_order
+from dsd_client.sdk.chat_turn import BatchOptions, ChatOptions, ChatSettings, ChatTurn
+from dsd_client.sdk.error_wording import naming_arguments
+from dsd_client.sdk.lazy_resource import LazyResource
+from dsd_client.sdk.retries import Retries
+from dsd_client.sdk.streams import ChatStream, CompletionStream, Stream
+from dsd_client.session.output_stream import AnswerStream
+from dsd_client.target_model import TargetModel
+from dsd_core.errors import DsdError, ErrorText, UsageError
+from dsd_core.pipelines.needs import SwarmModel
+
+if TYPE_CHECKING:
+    from dsd_client.embeddings.embedder import Embedder
+
+Value = TypeVar("Value")
+Input = TypeVar("Input")
+Prompt = str | Sequence[int]
+
+JOIN_VARIABLE = "DSD_JOIN"
+CLOSED = ErrorText("the client is closed", "make another", "call it inside its `with` block")
+
+
+class Client:
+    """An asynchronous client of a swarm. It connects at its first call, or on entering `async with`.
+
+    - `join` is one or more seed peers as HOST[:PORT], CODE[@HOST] or join tokens. It defaults to $DSD_JOIN, and then to the
+      last swarm in `data_dir`. Without these, the client takes the swarm, data directory and trusted nodes of a `dsd up` that
+      runs on this machine.
+    - `model` is a path or Hugging Face id. It defaults to the model that the swarm serves.
+    - `drafter` is a path, a Hugging Face id or a custom DrafterSource. `"auto"` downloads the swarm's recommendation, or a
+      small model that suits the target. The default uses that model if it is cached, and otherwise `"recall"`: a draft cache of
+      earlier verdicts and texts. `"recall:FILE"` preloads the output of `dsd-client remember`. `"ngram"` uses prompt lookup
+      only, `"swarm"` uses remote drafters, and `"none"` disables drafting.
+    - `timeout` limits one round, and the search for replacements of lost stages, in seconds. By default that is 60 s, but a
+      machine that has just left is waited for until it has been away for ten minutes.
+    - `retries` is how often a request is repeated after a temporary error, unless some of its output has been streamed.
+    - `data_dir` stores the client's key and known peers. With None, neither is persisted.
+    - `insecure_loopback` disables TLS, for loopback addresses only.
+    - `audit` is the fraction of token blocks rechecked on another pipeline, if one exists, whatever that costs. The default,
+      `"auto"`, spends 5 % of the computed rows on audits. None disables them.
+    - `memory_of_answers` retains the draft cache from one conversation to the next.
+    - `keep` enables prefix caching on the stages, so that a caller's next request prefills only its new tokens.
+    - `mmproj` names the projector for images: a file, a hub repository, or `"none"`. It defaults to the model's own.
+    - `image_max_tokens` limits the tokens of one image. The default is 1,024, or less for a model with very wide rows.
+    - `trust` lists the only nodes that may see prompts, by peer id or by the name of their invitation. It defaults to the
+      list of `dsd up --trust` for its swarm, then $DSD_TRUST, then config.toml. Without any, all nodes are trusted.
+
+    All methods raise subclasses of DsdError.
+    """
+
+    def __init__(
+        self,
+        join: Sequence[str] = (),
+        model: str | os.PathLike[str] | SwarmModel | None = None,
+        drafter: str | os.PathLike[str] | DrafterSource | None = None,
+        *,
+        timeout: float | None = None,
+        retries: int = 0,
+        data_dir: str | os.PathLike[str] | None = None,
+        insecure_loopback: bool = False,
+        audit: float | Literal["auto"] | None = "auto",
+        memory_of_answers: bool = True,
+        keep: bool = True,
+        mmproj: str | os.PathLike[str] | None = None,
+        image_max_tokens: int | None = None,
+        trust: Sequence[str] | None = None,
+    ) -> None:
+        require(WHOLE, retries=retries)
+        if retries is None or retries < 0:
+            raise UsageError(f"retries is {retries}", "it must be 0 or more")
+        seeds = join.split() if isinstance(join, str) else texts_of("join", join)
+
+        def create() -> SwarmClient:
+            """The defaults are looked up at each attempt to connect, since `dsd up` may start after this program."""
+            return SwarmClient(
+                seeds or os.environ.get(JOIN_VARIABLE, ""), model, drafter, timeout=timeout, data_dir=data_dir,
+                insecure_loopback=insecure_loopback, audit=audit, memory_of_answers=memory_of_answers, keep=keep, mmproj=mmproj,
+                image_max_tokens=image_max_tokens, trust=trust,
+            )  # fmt: skip
+
+        self._wording: Callable[[], AbstractContextManager[None]] = naming_arguments
+        with self._wording():
+            create()  # It checks the arguments.
+        self._create = create
+        self._swarm: LazyResource[SwarmClient] = LazyResource(create)
+        self._embedder = LazyResource(_open_embedder)
+        self._closed_swarm: SwarmClient | None = None
+        """The last connection, whose `target` stays readable after `close`."""
+        self._retries = retries
+        self._is_closed = False
+
+    async def __aenter__(self) -> Self:
+        self._is_closed = False
+        try:
+            await self.connect()
+        except BaseException:
+            await self._swarm.close()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def connect(self) -> None:
+        """Load the tokenizer and the drafter and contact the peers now, rather than at the first call."""
+        await Retries(self._retries, Deadline(None)).call(partial(self._connected, Deadline(None)))
+
+    async def close(self) -> None:
+        """Close the connections and unload the models. Later calls raise UsageError, until `async with` reopens the client."""
+        self._swarm.require_own_loop()
+        self._is_closed = True
+        self._closed_swarm = self._swarm.current or self._closed_swarm
+        try:
+            await self._embedder.close()
+        finally:
+            await self._swarm.close()
+
+    # -- chats ---------------------------------------------------------------------------------------------------------
+
+    @overload
+    async def chat(
+        self, messages: Messages, *, schema: type[Parsed], **options: Unpack[ChatOptions]
+    ) -> ChatAnswer[Parsed | None, Result]: ...
+
+    @overload
+    async def chat(
+        self, messages: Messages, *, schema: object = None, **options: Unpack[ChatOptions]
+    ) -> ChatAnswer[Any, Result]: ...
+
+    async def chat(
+        self, messages: Messages, *, schema: object = None, **options: Unpack[ChatOptions]
+    ) -> ChatAnswer[Any, Result]:
+        """Return the answer to a user's message, or to several messages in OpenAI's format.
+
+        - `system` is the system prompt. `history` holds the earlier messages, and gets this turn appended.
+        - `schema` is a JSON Schema, or any type that pydantic can validate. The answer's `value` is the parsed output.
+        - `tools` are Python functions, or dicts in OpenAI's format. `tool_choice` is "auto" (the default), "none", "required",
+          a tool's name or function, or OpenAI's object.
+        - `run_tools` runs the model's calls and asks again, for at most so many rounds, or ten if it is True. `on_call` is told
+          of each call before it runs.
+        - `template` sets chat template variables. They override those that `reasoning_effort` sets.
+        """
+        return await self._answer(messages, ChatSettings.of(schema, **options))
+
+    @overload
+    def stream_chat(
+        self, messages: Messages, *, schema: type[Parsed], **options: Unpack[ChatOptions]
+    ) -> ChatStream[Parsed | None]: ...
+
+    @overload
+    def stream_chat(self, messages: Messages, *, schema: object = None, **options: Unpack[ChatOptions]) -> ChatStream[Any]: ...
+
+    def stream_chat(self, messages: Messages, *, schema: object = None, **options: Unpack[ChatOptions]) -> ChatStream[Any]:
+        """Stream an answer, with the arguments of `chat`. Each chunk has the delta, and the total so far in `answer`."""
+
+        async def chunks() -> AsyncGenerator[ChatChunk, None]:
+            async with aclosing(self._turn(messages, ChatSettings.of(schema, **options), is_streamed=True)) as turn:
+                async for chunk in turn:
+                    yield chunk
+
+        return ChatStream(chunks())
+
+    @overload
+    def chat_many(
+        self, inputs: Iterable[Messages] | AsyncIterable[Messages], *, schema: type[Parsed], concurrency: int | None = None,
+        **options: Unpack[BatchOptions],
+    ) -> Stream[ChatAnswer[Parsed | None, Result] | DsdError]: ...  # fmt: skip
+
+    @overload
+    def chat_many(
+        self, inputs: Iterable[Messages] | AsyncIterable[Messages], *, schema: object = None, concurrency: int | None = None,
+        **options: Unpack[BatchOptions],
+    ) -> Stream[ChatAnswer[Any, Result] | DsdError]: ...  # fmt: skip
+
+    def chat_many(
+        self, inputs: Iterable[Messages] | AsyncIterable[Messages], *, schema: object = None, concurrency: int | None = None,
+        **options: Unpack[BatchOptions],
+    ) -> Stream[ChatAnswer[Any, Result] | DsdError]:  # fmt: skip
+        """Yield the answer or the error of `chat` for each input, in order. Inputs are read only as they are needed.
+
+        By default, as many requests run at a time as the swarm admits without a queue. `timeout` applies to each.
+        """
+        if "history" in options:
+            raise UsageError("the inputs of a batch cannot share a history", "pass a list of messages for each input")
+        settings = ChatSettings.of(schema, **options)
+
+        async def answer(messages: Messages, on_queue: OnQueue) -> ChatAnswer[Any, Result]:
+            return await self._answer(messages, replace(settings, completion=settings.completion | {"on_queue": on_queue}))
+
+        return self._batch(answer, inputs, concurrency, options.get("on_queue"))
+
+    async def _answer(self, messages: Messages, settings: ChatSettings) -> ChatAnswer[Any, Result]:
+        async for chunk in self._turn(messages, settings, is_streamed=False):
+            answer = chunk.answer
+        return cast(ChatAnswer[Any, Result], answer)
+
+    def _turn(self, messages: Messages, settings: ChatSettings, *, is_streamed: bool) -> AsyncGenerator[ChatChunk, None]:
+        deadline = Deadline(settings.timeout)
+
+        def complete(messages: list[Message], options: dict[str, Any]) -> AsyncGenerator[ChatChunk, None]:
+            return self._request(
+                lambda swarm: swarm.stream_chat(messages, deadline=deadline, **options), deadline, is_streamed=is_streamed
+            )
+
+        return ChatTurn(messages, settings, complete, deadline).chunks()
+
+    # -- raw completions -----------------------------------------------------------------------------------------------
+
+    async def generate(
+        self, prompt: Prompt, *, max_new_tokens: int = MAX_NEW_TOKENS, stop: Sequence[str] = (),
+        **options: Unpack[RequestOptions],
+    ) -> Result:  # fmt: skip
+        """Return the full completion of a raw prompt (text or token ids)."""
+        items = self._complete(prompt, max_new_tokens, stop, options, is_streamed=False)
+        (result,) = [item async for item in items if isinstance(item, Result)]
+        return result
+
+    def stream(
+        self, prompt: Prompt, *, max_new_tokens: int = MAX_NEW_TOKENS, stop: Sequence[str] = (),
+        **options: Unpack[RequestOptions],
+    ) -> CompletionStream:  # fmt: skip
+        """Stream the completion of a raw prompt (text or token ids). A `stop` string ends it and is not included."""
+        return CompletionStream(self._complete(prompt, max_new_tokens, stop, options, is_streamed=True))
+
+    def generate_many(
+        self, inputs: Iterable[Prompt] | AsyncIterable[Prompt], *, max_new_tokens: int = MAX_NEW_TOKENS,
+        stop: Sequence[str] = (), concurrency: int | None = None, **options: Unpack[RequestOptions],
+    ) -> Stream[Result | DsdError]:  # fmt: skip
+        """Yield the result or the error of `generate` for each raw prompt, as `chat_many` does for chats."""
+        stop = check_request(max_new_tokens, stop, options).stop
+
+        async def result(prompt: Prompt, on_queue: OnQueue) -> Result:
+            own: RequestOptions = {**options, "on_queue": on_queue}
+            return await self.generate(prompt, max_new_tokens=max_new_tokens, stop=stop, **own)
+
+        return self._batch(result, inputs, concurrency, options.get("on_queue"))
+
+    async def _complete(
+        self, prompt: Prompt, max_new_tokens: int, stop: Sequence[str], options: RequestOptions, *, is_streamed: bool
+    ) -> AsyncGenerator[Chunk | Result, None]:
+        request = check_request(max_new_tokens, stop, options)
+        prompt, deadline = raw_prompt(prompt), Deadline(request.timeout)
+
+        def attempt(swarm: SwarmClient) -> AsyncGenerator[Chunk | Result, None]:
+            return swarm.complete(prompt, max_new_tokens, request.stop, options, deadline)
+
+        async with aclosing(self._request(attempt, deadline, is_streamed=is_streamed)) as items:
+            async for item in items:
+                yield item
+
+    async def score(
+        self,
+        prompt: Prompt,
+        *,
+        logprobs: int = 0,
+        start: int = 1,
+        caller: str = "",
+        on_prefill: Callable[[int, int], None] | None = None,
+        on_wait: Callable[[str | None], None] | None = None,
+    ) -> PromptScores:
+        """Return the log-probability and the `logprobs` likeliest alternatives of each prompt token from index `start` on.
+
+        Nothing is generated. Tokens before `start` may come from the prefix cache, and the prompt enters it.
+        """
+        return await self._call(
+            lambda swarm: swarm.score(
+                prompt, logprobs=logprobs, start=start, caller=caller, on_prefill=on_prefill, on_wait=on_wait
+            )
+        )
+
+    @asynccontextmanager
+    async def conversation(
+        self, *, positions: int, at_once: bool = False, answer_at: int | None = None, beginning: Sequence[int] = (),
+        **options: Unpack[SessionOptions],
+    ) -> AsyncIterator[AnswerStream]:  # fmt: skip
+        """Open a session of up to `positions` tokens for repeated requests in token ids. For chats, see `History`."""
+        await self.connect()
+        swarm = await self._connected(Deadline(None))
+        session = swarm.conversation(positions=positions, at_once=at_once, answer_at=answer_at, beginning=beginning, **options)
+        with self._wording():
+            async with session as answers:
+                yield answers
+
+    # -- embeddings, which need no swarm -------------------------------------------------------------------------------
+
+    async def embed(
+        self,
+        texts: str | Sequence[str],
+        *,
+        model: str | os.PathLike[str] | None = None,
+        dimensions: int | None = None,
+        truncate: bool | None = None,
+    ) -> NDArray[np.float32]:
+        """Return the embeddings [texts, width] of several texts, or the embedding [width] of one. Each has length 1.
+
+        The model, by default all-MiniLM-L6-v2, is downloaded at its first use and runs on this machine. `dimensions` keeps
+        only the first values. A text beyond the model's context raises PromptTooLong, unless `truncate` drops its end.
+        With `truncate`, it reads only the model's `max_seq_length`, like sentence-transformers.
+        """
+        require(WHOLE, dimensions=dimensions)
+        name, inputs = encoder_name(model, truncate), texts_of("texts", texts)
+        if not any(inputs):
+            raise UsageError("there is nothing to embed", "pass at least one text that is not empty")
+        async with self._embedding() as embedder:
+            embedded = await embedder.embed(inputs, name, truncate=truncate, dimensions=dimensions)
+        vectors: NDArray[np.float32] = embedded.vectors[0] if isinstance(texts, str) else embedded.vectors
+        return vectors
+
+    async def rerank(
+        self,
+        query: str,
+        documents: Sequence[str],
+        *,
+        model: str | os.PathLike[str] | None = None,
+        top_n: int | None = None,
+        truncate: bool | None = None,
+    ) -> list[RankedDocument]:
+        """Return the `top_n` documents that answer `query` best, the best first. The model runs like that of `embed`."""
+        require(TEXT, query=query)
+        require(WHOLE, top_n=top_n)
+        name, texts = encoder_name(model, truncate), texts_of("documents", documents)
+        async with self._embedding() as embedder:
+            return (await embedder.rerank(query, texts, name, top_n=top_n, truncate=truncate)).documents
+
+    @asynccontextmanager
+    async def _embedding(self) -> AsyncIterator["Embedder"]:
+        self._require_not_closed()
+        self._swarm.require_own_loop()
+        with self._wording():
+            yield await self._embedder.get()
+
+    # -- the swarm and its model ---------------------------------------------------------------------------------------
+
+    @property
+    def target(self) -> TargetModel:
+        """The model's tokenizer and configuration. Reading it before the client has connected raises UsageError."""
+        return self._open_swarm.target
+
+    async def peers(self) -> list[PeerView]:
+        """Query every known peer of the model and return its status."""
+        return await self._call(SwarmClient.peers)
+
+    async def context_length(self) -> int:
+        """Return the most tokens that a prompt and its completion may have together. It changes as nodes come and go."""
+        return await self._call(SwarmClient.context_length)
+
+    async def default_max_tokens(self, prompt_tokens: int) -> int:
+        """Return the token limit of a chat that sets none: the rest of the context length."""
+        return await self._call(lambda swarm: swarm.default_max_tokens(prompt_tokens))
+
+    async def takes_images(self) -> bool:
+        """Return whether the model has a projector. Otherwise a note takes the place of each image."""
+        return await self._call(SwarmClient.takes_images)
+
+    async def missing_drafter(self) -> str:
+        """Return the draft model that `drafter="auto"` would download, or "" if one is loaded, cached, or of no use."""
+        return await self._call(SwarmClient.missing_drafter)
+
+    async def successor(self) -> SwarmModel | None:
+        """Return the model that has replaced this client's as the swarm's default, or None. `Client(model=...)` takes it."""
+        return await self._call(SwarmClient.successor)
+
+    # -- what all calls share ------------------------------------------------------------------------------------------
+
+    def _require_not_closed(self) -> None:
+        if self._is_closed:
+            raise UsageError(CLOSED)
+
+    @property
+    def _open_swarm(self) -> SwarmClient:
+        swarm = self._swarm.current or self._closed_swarm
+        if swarm is None:
+            raise UsageError("the client is not connected", "call `await client.connect()` first")
+        return swarm
+
+    async def _abandon(self) -> None:
+        """Close without finishing audits. At the exit, unloading a model fails for lack of threads, but its worker ends."""
+        self._is_closed = True
+        await asyncio.gather(self._embedder.close(at_once=True), self._swarm.close(at_once=True), return_exceptions=True)
+
+    async def _connected(self, deadline: Deadline) -> SwarmClient:
+        self._require_not_closed()
+        with self._wording():
+            return await deadline.wait(self._swarm.get)
+
+    async def _call(self, call: Callable[[SwarmClient], Awaitable[Value]]) -> Value:
+        deadline = Deadline(None)
+
+        async def attempt() -> Value:
+            swarm = await self._connected(deadline)
+            with self._wording():
+                return await call(swarm)
+
+        return await Retries(self._retries, deadline).call(attempt)
+
+    def _request(
+        self, request: Callable[[SwarmClient], AsyncGenerator[Value, None]], deadline: Deadline, *, is_streamed: bool
+    ) -> AsyncGenerator[Value, None]:
+        """Connect if that is needed, and yield the items of a request, with retries."""
+
+        async def attempt() -> AsyncGenerator[Value, None]:
+            swarm = await self._connected(deadline)
+            with self._wording():
+                async with aclosing(request(swarm)) as items:
+                    async for item in items:
+                        yield item
+
+        return Retries(self._retries, deadline).stream(attempt, is_streamed=is_streamed)
+
+    def _batch(
+        self,
+        request: Callable[[Input, OnQueue], Coroutine[Any, Any, Value]],
+        inputs: Iterable[Input] | AsyncIterable[Input],
+        concurrency: int | None,
+        on_queue: OnQueue | None,
+    ) -> Stream[Value | DsdError]:
+        async def outcome(value: Input, tell_batch: OnQueue) -> Value | DsdError:
+            def report(position: int | None) -> None:
+                tell_batch(position)
+                if on_queue:
+                    on_queue(position)
+
+            try:
+                return await request(value, report)
+            except DsdError as error:
+                if self._is_closed or (isinstance(error, InvalidRequest) and error.param != "messages"):
+                    raise  # No other input would fare better.
+                return error
+
+        return Stream(map_in_order(outcome, inputs, concurrency))
+
+
+@asynccontextmanager
+async def _open_embedder() -> AsyncIterator["Embedder"]:
+    from dsd_client.embeddings.embedder import Embedder  # Imported late: most programs do not need it.
+
+    embedder = Embedder()
+    try:
+        yield embedder
+    finally:
+        await embedder.close()

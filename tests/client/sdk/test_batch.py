@@ -1,0 +1,150 @@
+"""Batches are lazy, ordered and bounded, and follow the swarm's queue."""
+
+import asyncio
+import itertools
+import threading
+import tracemalloc
+
+import pytest
+
+from dsd_client import Client, PeerLost, SyncClient, UsageError
+from dsd_client.chat.messages import InvalidRequest
+from dsd_client.sdk.batch import INITIAL_CONCURRENCY, MAX_CONCURRENCY, READ_AHEAD, map_in_order
+from tests.client.sdk.stand_in import RESULT, forever
+
+
+def test_outputs_keep_the_order_of_the_inputs_and_a_failure_is_a_value(client, swarm):
+    lost = PeerLost("gone")
+    client.connect()
+    swarm.script = [[lambda: asyncio.sleep(0.02), "slow"], [lost]]
+    slow, failed, wrong, last = client.chat_many(["a", "b", 7, [{"role": "user", "content": "d"}]], system="Be brief.")
+    assert (slow.text, failed, type(wrong), last.text) == ("slow", lost, UsageError, "d")
+    assert list(client.generate_many(["a"])) == [RESULT]
+    assert list(client.chat_many([])) == []
+
+
+def test_an_endless_input_is_read_only_a_little_ahead(client):
+    numbers = itertools.count()
+    with client.chat_many(map(str, numbers), concurrency=2) as answers:
+        assert next(numbers) == 0
+        assert [answer.text for answer in itertools.islice(answers, 20)] == list(map(str, range(1, 21)))
+    assert next(numbers) <= 21 + 2 * READ_AHEAD
+
+
+def test_leaving_a_batch_cancels_its_requests(client, swarm):
+    client.connect()
+    swarm.script = [[lambda: asyncio.sleep(0.02), "a"], *[[forever]] * 99]
+    with client.chat_many(["a"] * 100) as answers:
+        next(answers)
+        assert swarm.running > 0
+    client.connect()  # A SyncClient's next call waits for the cancellation.
+    assert swarm.running == 0
+
+
+def test_an_exception_of_the_input_comes_after_the_earlier_answers(client):
+    def inputs():
+        yield from "ab"
+        raise OSError("the disk is gone")
+
+    answers = client.chat_many(inputs())
+    assert [next(answers).text, next(answers).text] == ["a", "b"]
+    with pytest.raises(OSError, match="disk"):
+        next(answers)
+
+
+@pytest.mark.parametrize(
+    ("inputs", "options", "cause"),
+    [
+        ("abc", {}, "inputs is of type str"),
+        (None, {}, "inputs is of type NoneType"),
+        (["a"], {"concurrency": 0}, "concurrency is 0"),
+        (["a"], {"temprature": 1}, "did you mean temperature"),
+        (["a"], {"speculation": "of"}, "no speculation 'of'"),
+        (["a"], {"acceptance": "adaptiv"}, "no acceptance 'adaptiv'"),
+        (["a"], {"history": []}, "cannot share a history"),
+    ],
+)
+def test_a_wrong_argument_is_raised_instead_of_failing_every_record(client, inputs, options, cause):
+    with pytest.raises(UsageError, match=cause):
+        list(client.chat_many(inputs, **options))
+
+
+def test_a_schema_that_cannot_be_enforced_ends_the_batch(client, swarm):
+    swarm.script = [[InvalidRequest("uniqueItems cannot be enforced", "response_format")]]
+    with pytest.raises(UsageError, match="uniqueItems"):
+        list(client.chat_many(["a", "b"]))
+
+
+def test_a_sync_batch_reads_its_input_on_the_callers_thread_so_batches_chain(swarm):
+    threads = set()
+
+    def inputs():
+        for answer in client.chat_many(list("abc")):
+            threads.add(threading.current_thread())
+            yield answer.text * 2
+
+    with SyncClient() as client:
+        assert [answer.text for answer in client.chat_many(inputs())] == ["aa", "bb", "cc"]
+    assert threads == {threading.current_thread()}
+
+
+async def test_an_input_that_waits_for_the_last_answer_does_not_block_it(swarm):
+    answered = asyncio.Event()
+
+    async def inputs():
+        yield "a"
+        await answered.wait()
+        yield "b"
+
+    async with Client() as client:
+        assert [answered.set() or answer.text async for answer in client.chat_many(inputs())] == ["a", "b"]
+
+
+async def test_closing_the_client_ends_a_batch(swarm):
+    client = Client()
+    answers = client.chat_many(itertools.repeat("a"))
+    await anext(answers)
+    await client.close()
+    with pytest.raises(UsageError, match="is closed"):
+        [answer async for answer in answers]
+
+
+@pytest.mark.parametrize(("slots", "concurrency"), [(1, None), (3, None), (40, None), (500, None), (3, 10)])
+async def test_the_concurrency_settles_at_what_the_swarm_admits(slots, concurrency):
+    admitted, present, seen = asyncio.Semaphore(slots), set(), []
+
+    async def request(index, on_queue):
+        present.add(index)
+        seen.append(len(present))
+        if admitted.locked():
+            on_queue(1)
+        async with admitted:
+            on_queue(None)
+            for _ in range(min(4 * slots, 500) + index % 7):  # A request takes far longer than starting one.
+                await asyncio.sleep(0)
+        present.remove(index)
+
+    count = 60 + 3 * min(slots, MAX_CONCURRENCY)
+    assert len([output async for output in map_in_order(request, range(count), concurrency)]) == count
+    settled = seen[-count // 4 :]
+    expected = concurrency or min(slots, MAX_CONCURRENCY)
+    assert expected <= max(settled) <= expected + 2
+    assert max(seen) <= max(INITIAL_CONCURRENCY, expected + 2)
+
+
+@pytest.mark.faults("sessions")
+async def test_a_hundred_thousand_inputs_take_no_more_memory_than_a_thousand():
+    async def request(text, on_queue):
+        await asyncio.sleep(0)
+        return text
+
+    async def peak_bytes(count):
+        tracemalloc.start()
+        try:
+            async for _ in map_in_order(request, (f"{number:1000}" for number in range(count)), None):
+                pass
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    assert await peak_bytes(100_000) < 1.2 * await peak_bytes(1_000)

@@ -188,7 +188,8 @@ class Progress:
                     self._output.say(f"page: {state.describe_page()}")
                     self._on_page(state.url)
             case {"event": "waiting", "reason": reason, "message": message}:
-                is_news = reason in (Reason.LAYERS, Reason.HUB) or (reason == Reason.PEERS and state.phase == Phase.USING)
+                is_news = reason in (Reason.LAYERS, Reason.HUB, Reason.UPGRADE)
+                is_news |= reason == Reason.PEERS and state.phase == Phase.USING
                 self._gateway_wait = for_up(message) if is_news else ""
                 self._say_gateway_wait()
             case {"event": "ready", "model": model}:

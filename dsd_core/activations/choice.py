@@ -10,8 +10,8 @@ from dsd_core.activations.formats import Activations, NumberType
 AUTO, EXACT = "auto", "exact"
 """What a peer record says if the format follows the link, and for `--activations fp32`."""
 
-LADDER = (Activations.FP32, Activations.BF16, Activations.ROT8, Activations.ROT6, Activations.ROT5, Activations.ROT4)
-"""The formats that are chosen without being asked for. `int8` is not, since `rot8` is smaller and more precise."""
+LADDER = tuple(Activations)
+"""The formats among which a link's is chosen."""
 AMPLE_BANDWIDTH = 50e6
 """The bytes per second (400 Mbit/s) from which a link counts as free. Beyond it, a probe mostly times the two processors."""
 LAN_ROUND_TRIP, MIN_LAN_BANDWIDTH = 0.010, 6e6

@@ -6,9 +6,6 @@ from typing import Protocol
 
 from dsd_core.activations import rotated
 
-INT8_BLOCK_VALUES = 32
-"""The values that share an int8 scale. A few channels are far larger than the rest, and coarsen only their own block."""
-
 
 class NumberType(Protocol):
     @property
@@ -22,7 +19,6 @@ class Activations(StrEnum):
     """Uncompressed: stages that compute in a 16-bit type send that type."""
     BF16 = "bf16"
     ROT8 = "rot8"
-    INT8 = "int8"
     ROT6 = "rot6"
     ROT5 = "rot5"
     ROT4 = "rot4"
@@ -36,8 +32,6 @@ class Activations(StrEnum):
         """Return the encoded size of a row of `width` values."""
         if self.rotated_bits:
             return rotated.row_bytes(width, self.rotated_bits)
-        if self is Activations.INT8:
-            return -(-width // INT8_BLOCK_VALUES) * (2 + INT8_BLOCK_VALUES)
         return width * (2 if self is Activations.BF16 else dtype.itemsize)
 
 

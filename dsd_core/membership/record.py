@@ -97,7 +97,7 @@ class Holding:
     drafter_is_inherited: bool = False
     """The recommendation was taken from other peers."""
     activations: str = ""
-    """The activation format, such as "int8"; "" until the peer knows its swarm's."""
+    """The activation format, such as "rot8"; "" until the peer knows its swarm's."""
     settings: str = ""
     """The model's settings as they follow its name, such as "+yarn=4" (`dsd_core/model_settings.py`)."""
 
@@ -179,8 +179,6 @@ class PlacementInfo:
     """The node is about to stop, and serves only until others have taken over its layers."""
     profile: Profile | None = None
     """The speed and the context that the spans within `reach` would have; never None unless `reach` is empty."""
-    is_provisional: bool = False
-    """The node has not timed its loaded layers yet or, up to 0.5.0, only briefly."""
     traffic: Traffic | None = None
     """What the node's links and its prefix cache cost; None until it has reported them."""
     is_estimated: bool = False

@@ -7,18 +7,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.activations import rotated
-from dsd_core.activations.formats import INT8_BLOCK_VALUES as BLOCK_VALUES
 from dsd_core.activations.formats import Activations as Activations
 from dsd_core.errors import ProtocolError
 from dsd_core.wire.hidden import DType, HiddenStates, checked_data, dtype_to_wire, hidden_from_wire, hidden_to_wire
 from dsd_core.wire.v1 import stage_pb2
 
-_BLOCK = np.dtype([("scale", "<u2"), ("values", "i1", BLOCK_VALUES)])
-"""A block of `int8`. The scale is a bfloat16, which has the range of a float32."""
 _TO_WIRE = {
     Activations.FP32: stage_pb2.ACTIVATIONS_UNSPECIFIED,
     Activations.BF16: stage_pb2.ACTIVATIONS_BF16,
-    Activations.INT8: stage_pb2.ACTIVATIONS_INT8,
     Activations.ROT4: stage_pb2.ACTIVATIONS_ROT4,
     Activations.ROT5: stage_pb2.ACTIVATIONS_ROT5,
     Activations.ROT6: stage_pb2.ACTIVATIONS_ROT6,
@@ -50,7 +46,7 @@ def compress(hidden: HiddenStates, activations: Activations) -> stage_pb2.Tensor
     if activations.rotated_bits:
         data = rotated.encode(values.reshape(shape), activations.rotated_bits)
     else:
-        data = _to_bf16(values).tobytes() if activations is Activations.BF16 else _quantise(values.reshape(shape))
+        data = _to_bf16(values).tobytes()
     return stage_pb2.Tensor(dtype=dtype_to_wire(hidden.dtype), shape=shape, data=data, activations=_TO_WIRE[activations])
 
 
@@ -64,32 +60,12 @@ def decompress(tensor: stage_pb2.Tensor, activations: Activations, *, rows: int,
     with np.errstate(all="ignore"):  # Values that are not finite pass, as they do uncompressed.
         if activations.rotated_bits:
             values = rotated.decode(data, rows, width, activations.rotated_bits)
-        elif activations is Activations.BF16:
-            values = _from_bf16(np.frombuffer(data, "<u2"))
         else:
-            values = _dequantise(data, rows, width)
+            values = _from_bf16(np.frombuffer(data, "<u2"))
         if dtype is DType.FLOAT16:  # Rounding up must not turn the largest values into infinity.
             values = values.clip(np.finfo(np.float16).min, np.finfo(np.float16).max)
         converted = _to_bf16(values) if dtype is DType.BFLOAT16 else values.astype(dtype.value, copy=False)
     return HiddenStates(dtype, rows, width, converted.tobytes())
-
-
-def _quantise(values: NDArray[np.float32]) -> bytes:
-    if padding := -values.shape[1] % BLOCK_VALUES:
-        values = np.pad(values, ((0, 0), (0, padding)))
-    values = values.reshape(-1, BLOCK_VALUES)
-    blocks = np.empty(len(values), _BLOCK)
-    with np.errstate(all="ignore"):
-        blocks["scale"] = _to_bf16(np.abs(values).max(axis=1) / np.float32(127))
-        scales = np.maximum(_from_bf16(blocks["scale"]), np.finfo(np.float32).tiny)
-        blocks["values"] = np.rint(values / scales[:, None]).clip(-127, 127)
-    return blocks.tobytes()
-
-
-def _dequantise(data: bytes, rows: int, width: int) -> NDArray[np.float32]:
-    blocks = np.frombuffer(data, _BLOCK)
-    values: NDArray[np.float32] = blocks["values"] * _from_bf16(blocks["scale"])[:, None]
-    return values.reshape(rows, width + -width % BLOCK_VALUES)[:, :width]
 
 
 def _to_bf16(values: NDArray[np.float32]) -> NDArray[np.uint16]:

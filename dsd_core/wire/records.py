@@ -136,7 +136,6 @@ def _placement_fields(placement: PlacementInfo) -> peer_pb2.PeerRecord:
         end_bytes=placement.end_bytes,
         model_bytes=placement.model_bytes,
         is_leaving=placement.is_leaving,
-        is_speed_provisional=placement.is_provisional,
         is_speed_estimated=placement.is_estimated,
         draft_layers=placement.draft_layers,
     )
@@ -382,7 +381,6 @@ def _placement(said: peer_pb2.PeerRecord) -> PlacementInfo:
         model_bytes=said.model_bytes,
         is_leaving=said.is_leaving,
         profile=profile,
-        is_provisional=said.is_speed_provisional,
         is_estimated=said.is_speed_estimated,
         traffic=traffic_from_bytes(said.traffic),
         draft_layers=said.draft_layers if 0 <= said.draft_layers <= num_layers else 0.0,

@@ -23,6 +23,7 @@ CONVERSIONS: dict[str, Callable[[Any], object]] = {
     "layers": lambda text: None if text == "auto" else text,
     "role": Role,
     "listen": Address.parse,
+    "activations": lambda name: "rot8" if name == "int8" else name,
     "relay_nodes": parse_nodes,
     "hours": lambda text: Hours.parse(text) if text else None,
     "recommend_drafter": lambda name: name and expand_short_name(strip_hub_url(name)),

@@ -60,9 +60,9 @@ async def measured_bandwidth(client: Client) -> float:
 async def test_a_swarm_measures_its_link_and_gives_the_same_text_in_every_mode(tmp_path):
     model, prompt = str(tmp_path), [100 + index % 50 for index in range(300)]
     save_wide_model(model, 1024)
-    async with slow_swarm(model, Activations.INT8, TEN_MBITS) as swarm, Client(swarm.joins, model, "ngram") as client:
+    async with slow_swarm(model, Activations.ROT8, TEN_MBITS) as swarm, Client(swarm.joins, model, "ngram") as client:
         assert await measured_bandwidth(client) == pytest.approx(TEN_MBITS, rel=0.5)
-        assert [peer.activations for peer in await client.peers()] == ["int8", "int8"], "the second node adopts the format"
+        assert [peer.activations for peer in await client.peers()] == ["rot8", "rot8"], "the second node adopts the format"
         modes = ("off", "blocking", "streaming")
         texts = [(await client.generate(prompt, max_new_tokens=24, speculation=mode)).token_ids for mode in modes]
     assert len(texts[0]) == 24

@@ -73,7 +73,7 @@ in fp16, on 384 tokens of Granite 3.1 1B-A400M. The rest is headroom for other m
 llama.cpp's backends also choose other experts than each other. That moved logits of tiny random mixtures by up to 4.4, and
 their choices stayed within the tolerance of a mixture (tests/faults/gguf/test_vulkan_outliers.py).
 """
-ACTIVATION_TOLERANCE_NATS = {"fp32": 0.0, "bf16": 0.25, "rot8": 0.5, "int8": 2.0, "rot6": 2.0, "rot5": 2.5, "rot4": 4.0}
+ACTIVATION_TOLERANCE_NATS = {"fp32": 0.0, "bf16": 0.25, "rot8": 0.5, "rot6": 2.0, "rot5": 2.5, "rot4": 4.0}
 """The minimum audit tolerance by the format of hidden states between stages (`python -m benchmarks activations`).
 
 Each exceeds the largest change in the gap between two likely tokens of SmolLM2-1.7B on four stages, though for bf16 barely.

@@ -144,7 +144,6 @@ class PeerRecord(google.protobuf.message.Message):
     FOLLOWS_ORDERS_FIELD_NUMBER: builtins.int
     SWITCH_INFO_FIELD_NUMBER: builtins.int
     PROFILE_FIELD_NUMBER: builtins.int
-    IS_SPEED_PROVISIONAL_FIELD_NUMBER: builtins.int
     IS_LEAVING_FIELD_NUMBER: builtins.int
     LINKS_FIELD_NUMBER: builtins.int
     TRAFFIC_FIELD_NUMBER: builtins.int
@@ -230,8 +229,6 @@ class PeerRecord(google.protobuf.message.Message):
     """A serialised SwitchInfo."""
     profile: builtins.bytes
     """A serialised Profile: what the spans in `reach` cost."""
-    is_speed_provisional: builtins.bool
-    """The peer has not timed its layers for long enough to rule out that it was only busy."""
     is_leaving: builtins.bool
     """The peer is about to stop, and serves only until others have taken over its layers."""
     links: builtins.bytes
@@ -322,7 +319,6 @@ class PeerRecord(google.protobuf.message.Message):
         follows_orders: builtins.bool = ...,
         switch_info: builtins.bytes = ...,
         profile: builtins.bytes = ...,
-        is_speed_provisional: builtins.bool = ...,
         is_leaving: builtins.bool = ...,
         links: builtins.bytes = ...,
         traffic: builtins.bytes = ...,
@@ -336,7 +332,7 @@ class PeerRecord(google.protobuf.message.Message):
         link_problem: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["capacity", b"capacity", "holding", b"holding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "computed_tokens", b"computed_tokens", "credential", b"credential", "draft_layers", b"draft_layers", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_estimated", b"is_speed_estimated", "is_speed_provisional", b"is_speed_provisional", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "link_problem", b"link_problem", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "release", b"release", "resources", b"resources", "role", b"role", "round_trip_micros", b"round_trip_micros", "second_model", b"second_model", "sequence", b"sequence", "served_requests", b"served_requests", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "voucher", b"voucher", "weights_root", b"weights_root"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "computed_tokens", b"computed_tokens", "credential", b"credential", "draft_layers", b"draft_layers", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_estimated", b"is_speed_estimated", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "link_problem", b"link_problem", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "release", b"release", "resources", b"resources", "role", b"role", "round_trip_micros", b"round_trip_micros", "second_model", b"second_model", "sequence", b"sequence", "served_requests", b"served_requests", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "voucher", b"voucher", "weights_root", b"weights_root"]) -> None: ...
 
 global___PeerRecord = PeerRecord
 
@@ -486,15 +482,9 @@ class Profile(google.protobuf.message.Message):
     FIRST_FIELD_NUMBER: builtins.int
     MIDDLE_FIELD_NUMBER: builtins.int
     LAST_FIELD_NUMBER: builtins.int
-    VALUED_CONTEXT_FIELD_NUMBER: builtins.int
     HEADLESS_LENGTHS_FIELD_NUMBER: builtins.int
-    RULE_FIELD_NUMBER: builtins.int
-    valued_context: builtins.int
-    """The longest context for which the peer accepts a much slower split. It also tells by which rule the peer splits."""
     headless_lengths: builtins.bytes
     """The last spans for which the peer lacks the memory for the model's draft head: a little-endian bit set of their lengths."""
-    rule: builtins.int
-    """The newest rule by which the peer can split; 0 up to 0.10.0. All members follow the oldest among them."""
     @property
     def first(self) -> global___Profile.Curve:
         """Spans from the first layer, between the ends, and up to the last layer."""
@@ -509,12 +499,10 @@ class Profile(google.protobuf.message.Message):
         first: global___Profile.Curve | None = ...,
         middle: global___Profile.Curve | None = ...,
         last: global___Profile.Curve | None = ...,
-        valued_context: builtins.int = ...,
         headless_lengths: builtins.bytes = ...,
-        rule: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["first", b"first", "last", b"last", "middle", b"middle"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["first", b"first", "headless_lengths", b"headless_lengths", "last", b"last", "middle", b"middle", "rule", b"rule", "valued_context", b"valued_context"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["first", b"first", "headless_lengths", b"headless_lengths", "last", b"last", "middle", b"middle"]) -> None: ...
 
 global___Profile = Profile
 
@@ -801,7 +789,7 @@ class Holding(google.protobuf.message.Message):
     drafter_is_inherited: builtins.bool
     """The peer passes on another peer's recommendation."""
     activations: builtins.str
-    """The swarm's activation format, such as "int8", which joining nodes adopt. Absent until the peer knows it."""
+    """The swarm's activation format, such as "rot8", which joining nodes adopt. Absent until the peer knows it."""
     settings: builtins.bytes
     """The model's settings in ASCII, such as "+yarn=4". They are mixed into `manifest_hash`, so a peer that ignores them finds no
     such model. See dsd_core/model_settings.py.

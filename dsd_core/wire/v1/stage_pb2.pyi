@@ -53,8 +53,6 @@ class _ActivationsEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._En
     ACTIVATIONS_UNSPECIFIED: _Activations.ValueType  # 0
     """Uncompressed, in the type that the stages compute in."""
     ACTIVATIONS_BF16: _Activations.ValueType  # 1
-    ACTIVATIONS_INT8: _Activations.ValueType  # 2
-    """Rows are padded with zeros to blocks of 32 values. A block is a bfloat16 scale followed by 32 signed bytes."""
     ACTIVATIONS_ROT4: _Activations.ValueType  # 4
     """The rotated codes of that many bits per value, which dsd_core/activations/rotated.py specifies."""
     ACTIVATIONS_ROT5: _Activations.ValueType  # 5
@@ -67,8 +65,6 @@ class Activations(_Activations, metaclass=_ActivationsEnumTypeWrapper):
 ACTIVATIONS_UNSPECIFIED: Activations.ValueType  # 0
 """Uncompressed, in the type that the stages compute in."""
 ACTIVATIONS_BF16: Activations.ValueType  # 1
-ACTIVATIONS_INT8: Activations.ValueType  # 2
-"""Rows are padded with zeros to blocks of 32 values. A block is a bfloat16 scale followed by 32 signed bytes."""
 ACTIVATIONS_ROT4: Activations.ValueType  # 4
 """The rotated codes of that many bits per value, which dsd_core/activations/rotated.py specifies."""
 ACTIVATIONS_ROT5: Activations.ValueType  # 5

@@ -52,7 +52,7 @@ def costs_at(bandwidth, activations="fp32"):
 
 @pytest.mark.parametrize(
     ("formats", "agreed"),
-    [(["int8", "int8"], "int8"), (["int8", "bf16"], "bf16"), (["int8", "fp32"], "fp32"), (["int8"], "fp32")],
+    [(["rot8", "rot8"], "rot8"), (["rot8", "bf16"], "bf16"), (["rot8", "fp32"], "fp32"), (["rot8"], "fp32")],
 )
 def test_a_pipeline_uses_the_most_precise_format_of_its_stages(formats, agreed):
     assert activations_of([wide_stage(range(index, index + 1), each) for index, each in enumerate(formats)]) == agreed
@@ -60,7 +60,7 @@ def test_a_pipeline_uses_the_most_precise_format_of_its_stages(formats, agreed):
 
 def test_the_transfer_time_follows_bandwidth_and_format():
     assert costs_at(TEN_MBITS).transfer_seconds(1000) == pytest.approx(13.1, abs=0.05)
-    assert costs_at(TEN_MBITS, "int8").transfer_seconds(1000) == pytest.approx(3.48, abs=0.01)
+    assert costs_at(TEN_MBITS, "rot8").transfer_seconds(1000) == pytest.approx(3.38, abs=0.01)
     assert costs_at(100 * TEN_MBITS).transfer_seconds(1000) == 0
 
 
@@ -91,7 +91,7 @@ def test_the_controller_drafts_less_on_a_slow_link():
     assert lengths[1] <= 1 < 3 <= lengths[0]
 
 
-@pytest.mark.parametrize(("finer", "coarser"), [("fp32", "bf16"), ("bf16", "int8"), ("rot8", "rot6"), ("rot5", "rot4")])
+@pytest.mark.parametrize(("finer", "coarser"), [("fp32", "bf16"), ("bf16", "rot8"), ("rot8", "rot6"), ("rot5", "rot4")])
 def test_one_link_with_a_coarser_format_widens_the_audit_tolerance(finer, coarser):
     def tolerance(*activations):
         return tolerance_nats(["float32"], SamplingParams(), activations)

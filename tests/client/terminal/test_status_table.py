@@ -97,8 +97,8 @@ def test_reachability_is_shown_in_words(reachability, shown):
 
 
 def test_a_slow_uplink_is_shown_with_its_activation_format():
-    slow = replace(FIRST, activations="int8", uplink_bytes_per_second=1_250_000)
-    assert table(slow)[2].endswith("int8 activations, 10.0 Mbit/s uplink")
+    slow = replace(FIRST, activations="rot8", uplink_bytes_per_second=1_250_000)
+    assert table(slow)[2].endswith("rot8 activations, 10.0 Mbit/s uplink")
 
 
 @pytest.mark.parametrize("model", ["organisation/" + "Long-Model-Name-" * 12, "模型" * 60])

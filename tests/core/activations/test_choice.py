@@ -56,6 +56,6 @@ def test_only_fp32_weights_and_narrow_unquantised_ones_allow_no_compression(hidd
     assert {name for name in ("", *FILE_TYPES.values()) if not weight_bits(name, hidden_size)} == uncompressed
 
 
-@pytest.mark.parametrize(("setting", "nbytes"), [("auto", 4352), ("", 4352), ("exact", 32768), ("fp32", 32768), ("int8", 8704)])
+@pytest.mark.parametrize(("setting", "nbytes"), [("auto", 4352), ("", 4352), ("exact", 32768), ("fp32", 32768), ("rot8", 8448)])
 def test_planning_respects_a_nodes_setting(setting, nbytes):
     assert link_row_bytes(8192, "Q4_K_M", 20 * MBIT, 0.05, 0.001, setting=setting) == nbytes

@@ -7,11 +7,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dsd_core.errors import ProtocolError
-from dsd_core.wire.activations import BLOCK_VALUES, Activations, compress, decompress
+from dsd_core.wire.activations import Activations, compress, decompress
 from dsd_core.wire.hidden import DType, HiddenStates
 from dsd_core.wire.v1 import stage_pb2
 
-COMPRESSED = (Activations.BF16, Activations.INT8, Activations.ROT8)
+COMPRESSED = (Activations.BF16, Activations.ROT8)
 
 
 def round_trip(values, activations):
@@ -27,22 +27,13 @@ def normal(rows, width):
 
 
 def test_a_row_of_4096_values_has_the_expected_size_in_each_format():
-    assert [each.row_bytes(4096, DType.FLOAT32) for each in Activations] == [16384, 8192, 4224, 4352, 3200, 2688, 2176]
+    assert [each.row_bytes(4096, DType.FLOAT32) for each in Activations] == [16384, 8192, 4224, 3200, 2688, 2176]
 
 
 def test_fp32_is_exact_and_bf16_rounds_like_pytorch():
     values = normal(5, 70) * 100
     assert np.array_equal(round_trip(values, Activations.FP32), values)
     assert np.array_equal(round_trip(values, Activations.BF16), torch.tensor(values).bfloat16().float().numpy())
-
-
-@pytest.mark.parametrize("width", [33, 64, 100])
-def test_an_outlier_channel_coarsens_only_its_own_block(width):
-    values = normal(4, width)
-    values[:, 3] = 30_000
-    error = np.abs(round_trip(values, Activations.INT8) - values)
-    assert error[:, BLOCK_VALUES:].max() <= np.abs(values[:, BLOCK_VALUES:]).max() / 127
-    assert error[:, 3].max() <= 30_000 / 127
 
 
 @pytest.mark.parametrize("activations", COMPRESSED)
@@ -52,7 +43,7 @@ def test_a_row_does_not_depend_on_its_frame(activations):
     assert np.array_equal(round_trip(values, activations), np.concatenate(alone))
 
 
-@pytest.mark.parametrize("activations", COMPRESSED[:2])
+@pytest.mark.parametrize("activations", COMPRESSED[:1])
 def test_zeros_stay_zero_and_the_largest_half_stays_finite(activations):
     values = np.array([[0.0] * 32, [65504.0] * 32], dtype=np.float16)
     received = round_trip(values, activations)
@@ -61,8 +52,8 @@ def test_zeros_stay_zero_and_the_largest_half_stays_finite(activations):
 
 
 def test_another_format_than_the_sessions_is_refused():
-    sent = compress(HiddenStates(DType.FLOAT32, 1, 32, bytes(128)), Activations.INT8)
-    with pytest.raises(ProtocolError, match="came as int8, but the session uses fp32"):
+    sent = compress(HiddenStates(DType.FLOAT32, 1, 32, bytes(128)), Activations.ROT8)
+    with pytest.raises(ProtocolError, match="came as rot8, but the session uses fp32"):
         decompress(sent, Activations.FP32, rows=1, width=32, dtype=DType.FLOAT32)
 
 

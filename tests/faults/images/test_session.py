@@ -250,11 +250,9 @@ async def test_audits_recompute_the_image_and_pass_honest_stages(rig, monkeypatc
     await rig.assert_as_llama_cpp((SHAPES, "What?"), honest)
 
 
-@pytest.mark.parametrize("activations", [Activations.INT8, Activations.ROT8])
-async def test_compressed_activations_keep_the_answer(rig, monkeypatch, activations):
-    parts = (SIGN, "Compressed")
-    if activations.rotated_bits:
-        monkeypatch.setattr("dsd_client.session.lane_link.image_format", lambda _: activations)
+async def test_compressed_activations_keep_the_answer(rig, monkeypatch):
+    parts, activations = (SIGN, "Compressed"), Activations.ROT8
+    monkeypatch.setattr("dsd_client.session.lane_link.image_format", lambda _: activations)
     for node in rig.swarm.nodes:
         monkeypatch.setattr(node.service, "_activations", lambda: activations)
     async with Client(rig.swarm.addresses, str(rig.model), audit=None) as client:

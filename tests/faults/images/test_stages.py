@@ -79,7 +79,7 @@ def error_of(verdict, logits):
 
 
 @pytest.mark.parametrize("name", ["main", "tall"])
-@pytest.mark.parametrize(("activations", "tolerance"), [(Activations.FP32, ROUNDING), (Activations.INT8, 0.1)])
+@pytest.mark.parametrize(("activations", "tolerance"), [(Activations.FP32, ROUNDING), (Activations.ROT8, 0.1)])
 async def test_two_stages_give_llama_cpps_logits_in_small_chunks(stages, monkeypatch, name, activations, tolerance):
     model, nodes = stages
     monkeypatch.setattr(Scheduler, "chunk_tokens_for", lambda *_: 19)

@@ -254,6 +254,10 @@ def test_the_format_of_activations_outlasts_a_restart_and_another_swarm(start):
     assert start().activations == start("--join", "127.0.0.1:4200").activations == "fp32"
 
 
+def test_int8_is_another_name_for_rot8_also_after_a_restart(start):
+    assert start("--activations", "int8").activations == start().activations == "rot8"
+
+
 def test_options_that_end_with_their_swarm_are_named(start):
     start("--listen", "192.0.2.1:4100", "--deterministic", "--memory", "2")
     assert start("--join", "server.example.org").listen.is_unspecified

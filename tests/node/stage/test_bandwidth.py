@@ -117,15 +117,15 @@ def test_a_joining_node_adopts_the_swarms_format_once():
     swarm = []
     choice = ActivationsChoice(None, HOLDING, lambda: swarm, joins=True)
     assert choice.current() is None
-    swarm += records("bf16", "bf16", "int8", "")
+    swarm += records("bf16", "bf16", "rot8", "")
     assert choice.current() == "bf16"
-    swarm += records("int8", "int8")
+    swarm += records("rot8", "rot8")
     assert choice.current() == "bf16"
 
 
 def test_the_operators_format_wins_with_a_warning(caplog):
-    assert ActivationsChoice("fp32", HOLDING, lambda: records("int8"), joins=True).current() == "exact"
-    assert "the swarm uses --activations int8" in caplog.text
+    assert ActivationsChoice("fp32", HOLDING, lambda: records("rot8"), joins=True).current() == "exact"
+    assert "the swarm uses --activations rot8" in caplog.text
 
 
 @pytest.mark.parametrize("said", ["auto", "exact", "rot5"])

@@ -10,6 +10,7 @@ from typing import Any
 from dsd_client.chat.answer_reserve import keeps_reserve
 from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.history import ChatHistory
+from dsd_client.chat.inline_reasoning import with_inline_reasoning_split
 from dsd_client.chat.messages import FunctionTool, InvalidRequest, Message, has_image, to_template_messages
 from dsd_client.chat.old_reasoning import TokenLimits, shorten, without_old_reasoning
 from dsd_client.chat.output_format import OutputFormat, tag_ids
@@ -143,6 +144,7 @@ async def prepare_chat(
     turns = await asyncio.to_thread(to_template_messages, messages, with_images=images is not None)
     answer, variables = replace_surrogates(answer), replace_surrogates(dict(template or {}))
     turns = await asyncio.to_thread(with_schema_descriptions, turns, answer) if answer is not None else turns
+    turns = await asyncio.to_thread(with_inline_reasoning_split, turns, target.tokenizer, ending)
     history = ChatHistory(target, messages=turns, tools=tools, variables=variables, ending=ending, images=images)
     history.token_cache = token_cache or history.token_cache
     try:
@@ -154,6 +156,7 @@ async def prepare_chat(
     except UsageError as error:
         raise InvalidRequest(ErrorText.of(error), "messages") from None
     form = await asyncio.to_thread(lambda: history.output_format)  # Detecting a format renders the template.
+    form = replace(form, is_json=answer is not None)
     grammar: str | None
     schemas: Mapping[str, Schema] = {}
     own = await asyncio.to_thread(detect_tool_format, target.tokenizer) if choice.told or choice.tools else None

@@ -14,9 +14,11 @@ from dsd_client.chat.messages import Body, Message, Text
 from dsd_client.chat.reasoning_effort import reasoning_variables
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
+from dsd_client.gateway.protocol.bounds import require_bounded
 from dsd_client.gateway.protocol.extension import DsdOptions
 from dsd_client.gateway.protocol.inference import MAX_STOPS, Chat, InferenceRequest, Infill, RawPrompts
 from dsd_client.gateway.protocol.numbers import NumericBody
+from dsd_client.gateway.protocol.prompt_options import with_current_reasoning
 from dsd_client.gateway.protocol.unsupported import is_reasoning_disabled, refusal, refuse_unsupported, refused
 from dsd_client.surrogates import replace_surrogates
 from dsd_core.decoding.choice.sampling import MAX_LOGIT_BIAS
@@ -44,6 +46,8 @@ Effort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"]
 
 WRAPPER_FIELDS = frozenset({"name", "description", "schema", "strict"})
 """The fields of OpenAI's object around a schema."""
+KEEPS_REASONING = {"preserve_thinking": True, "clear_thinking": False, "truncate_history_thinking": False}
+"""The variables by which the templates of Qwen, GLM and Nemotron keep the reasoning of earlier turns."""
 
 
 class JsonSchema(Body):
@@ -114,14 +118,15 @@ ReasoningBudget = Annotated[int, Field(le=2**31 - 1, description="Extension. The
 class Reasoning(Body):
     effort: Effort | None = None
     enabled: StrictBool | None = Field(default=None, description="Extension. Switches reasoning on or off.")
+    context: Literal["auto", "current_turn", "all_turns"] | None = None
     max_tokens: ReasoningBudget | None = None
 
     @model_validator(mode="before")
     @classmethod
-    def _refuse_to_exclude(cls, body: Any) -> Any:
+    def _refuse_unsupported_fields(cls, body: Any) -> Any:
         if is_reasoning_disabled(body):
             return body
-        return refused({"exclude": (False,)}, body, "reasoning.")
+        return refused({"exclude": (False,), "mode": ("standard",)}, body, "reasoning.")
 
 
 class ThinkingSwitch(Body):
@@ -248,12 +253,15 @@ def _summed_biases(given: BiasObject | BiasPairs) -> tuple[tuple[int, float], ..
 def _bare_schema(name: str, given: Any) -> Schema:
     """Read the schema in the field `name`. vLLM also takes one as a JSON string."""
     try:
-        schema = replace_surrogates(json.loads(given)) if isinstance(given, str) else given
+        schema = json.loads(given) if isinstance(given, str) else given
     except (ValueError, RecursionError):
         schema = None
     # Read as a schema, OpenAI's wrapper would allow any JSON.
     if not isinstance(schema, dict) or ("schema" in schema and schema.keys() <= WRAPPER_FIELDS):
         raise refusal(name, "is not a JSON schema; send the schema itself")
+    if isinstance(given, str):  # The checks of the body have not seen into the string.
+        require_bounded({name: schema})
+        schema = dict(replace_surrogates(schema))
     return schema
 
 
@@ -296,7 +304,8 @@ class TemplateFields(Body):
         switches = (is_thinking, self.enable_thinking, reasoning.enabled, effort != "none" if effort else None)
         enabled = next((bool(switch) for switch in switches if switch is not None), None)
         budget = min((each for each in self._budgets if each >= 0), default=-1 if self._budgets else None)
-        return reasoning_variables(enabled, effort, budget) | (self.chat_template_kwargs or {})
+        kept = KEEPS_REASONING if reasoning.context == "all_turns" else {}
+        return reasoning_variables(enabled, effort, budget) | kept | (self.chat_template_kwargs or {})
 
     @property
     def _budgets(self) -> list[int]:
@@ -306,8 +315,9 @@ class TemplateFields(Body):
         return [budget for budget in budgets if budget is not None]
 
     def _chat(self, messages: Sequence[Message], tools: ToolChoice) -> Chat:
+        is_current = self.reasoning is not None and self.reasoning.context == "current_turn"
         return Chat(
-            messages,
+            with_current_reasoning(messages) if is_current else messages,
             tools,
             self.template_variables,
             self.ending,

@@ -2,33 +2,41 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import Field, StrictBool, model_validator
 
 from dsd_client.chat.messages import Body, InvalidRequest, Message, Text
-from dsd_client.gateway.openai.fields import GenerationFields, JsonSchema, TemplateFields, TokenLimit
-from dsd_client.gateway.openai_responses.items import InputItem, Item, MessageItem, Reference, ToolsItem, as_messages
+from dsd_client.gateway.openai.fields import GenerationFields, Reasoning, TemplateFields, TokenLimit
+from dsd_client.gateway.openai_responses.items import (
+    ConfigurationItem,
+    InputItem,
+    Item,
+    MessageItem,
+    Reference,
+    ToolsItem,
+    as_messages,
+)
+from dsd_client.gateway.openai_responses.text_options import TextOptions
 from dsd_client.gateway.openai_responses.tools import DeclaredTool, NamedChoice, Tool, choose_tools, declared_tools
 from dsd_client.gateway.protocol.inference import MAX_TOOLS, InferenceRequest
+from dsd_client.gateway.protocol.prompt_options import with_verbosity
+from dsd_client.gateway.protocol.unsupported import refused
 from dsd_core.decoding.frames import MAX_TOP_COUNT
 from dsd_core.grammar.schema import ANY_OBJECT, Schema
 
 LOGPROBS = "message.output_text.logprobs"
 
 
-class TextFormat(JsonSchema):
-    type: Literal["text", "json_object", "json_schema"]
-
-    @model_validator(mode="after")
-    def _require_a_schema(self) -> "TextFormat":
-        if self.type == "json_schema" and self.definition is None:
-            raise ValueError("a format of type json_schema needs a schema")
-        return self
+class CacheOptions(Body):
+    prewarm: StrictBool | None = Field(None, description="Only fill the prefix cache.")
 
 
-class TextOptions(Body):
-    format: TextFormat | None = None
+class ImageOptions(Body):
+    @model_validator(mode="before")
+    @classmethod
+    def _refuse_compression(cls, body: Any) -> Any:
+        return refused({"context_compression": ("auto", "disabled")}, body, "image.")
 
 
 class ResponseRequest(GenerationFields, TemplateFields):
@@ -45,11 +53,15 @@ class ResponseRequest(GenerationFields, TemplateFields):
     include: list[Text] | None = Field(None, description=f"{LOGPROBS} adds log-probabilities; other values are ignored.")
     top_logprobs: int | None = Field(None, ge=0, le=MAX_TOP_COUNT)
     stream: StrictBool | None = None
+    prompt_cache_options: CacheOptions | None = None
+    image: ImageOptions | None = None
 
     unsupported: ClassVar[Mapping[str, tuple[Any, ...]]] = {
         **GenerationFields.unsupported,
         "background": (False,),
+        "context_management": ([],),
         "conversation": (),
+        "personality": (),
         "prompt": (),
     }
 
@@ -60,6 +72,8 @@ class ResponseRequest(GenerationFields, TemplateFields):
         return {"text.format": ANY_OBJECT if form.described is None else form.described} | super()._schemas()
 
     def _token_limits(self) -> tuple[int | None, ...]:
+        if self.prompt_cache_options and self.prompt_cache_options.prewarm:
+            return (0,)
         return self.max_output_tokens or self.max_completion_tokens or self.max_tokens, self.n_predict
 
     @property
@@ -70,6 +84,17 @@ class ResponseRequest(GenerationFields, TemplateFields):
     @property
     def items(self) -> Sequence[Item | Reference]:
         return [MessageItem(role="user", content=self.input)] if isinstance(self.input, str) else self.input
+
+    def as_updated_by(self, items: Sequence[Item]) -> Self:
+        """Return this request with the latest effort and format of the conversation's `configuration_update` items."""
+        changed: dict[str, Any] = {}
+        for item in (item for item in items if isinstance(item, ConfigurationItem)):
+            if item.reasoning and item.reasoning.effort:
+                reasoning = (self.reasoning or Reasoning()).model_copy(update={"effort": item.reasoning.effort})
+                changed |= {"reasoning": reasoning, "reasoning_effort": None}
+            if item.text and item.text.format:
+                changed["text"] = (self.text or TextOptions()).model_copy(update={"format": item.text.format})
+        return self.model_copy(update=changed)
 
     def callable_tools(self, items: Sequence[Item] = ()) -> list[DeclaredTool]:
         """Return the request's tools, followed by any others that the conversation `items` added."""
@@ -92,7 +117,7 @@ class ResponseRequest(GenerationFields, TemplateFields):
 
     def as_inference(self, items: Sequence[Item]) -> InferenceRequest:
         """Return the internal request for the conversation `items`, which ends with `input`. Raises InvalidRequest."""
-        messages = self.messages(items)
+        messages = with_verbosity(self.messages(items), self.text.verbosity if self.text else None)
         tools = choose_tools(self.callable_tools(items), self.tool_choice, self.parallel_tool_calls)
         request = self._inference(self._chat(messages, tools), {"messages": "input"})
         return replace(request, logprobs=self.best_tokens)

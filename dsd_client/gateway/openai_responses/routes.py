@@ -34,7 +34,8 @@ def responses_routes(gateway: Gateway) -> APIRouter:
     async def input_tokens(body: ResponseRequest, request: Request) -> InputTokens:
         """Count the tokens of the prompt that /v1/responses would build."""
         items = _conversation(gateway, body, caller_of(request))
-        prompt = await gateway.tokenize(await asyncio.to_thread(body.as_inference, items), caller_of(request))
+        inference = await asyncio.to_thread(body.as_updated_by(items).as_inference, items)
+        prompt = await gateway.tokenize(inference, caller_of(request))
         return {"object": "response.input_tokens", "input_tokens": len(prompt)}
 
     @routes.get("/v1/responses/{response_id}", response_model=ResponseBody)
@@ -54,6 +55,7 @@ async def translate_response(
 ) -> tuple[GenerationRequest, OutputItemsWriter]:
     """Return a response's tokenised request and its writer. Raises DsdError if the request is invalid."""
     items = _conversation(gateway, body, caller)
+    body = body.as_updated_by(items)
     generation = await gateway.prepare(await asyncio.to_thread(body.as_inference, items), caller)
 
     def store(response: dict[str, Any]) -> None:

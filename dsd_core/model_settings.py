@@ -1,7 +1,7 @@
 """What an owner changes about a model for a whole swarm: its position scaling and its chat template.
 
 Wherever a model's name is saved or passed on as text, its settings follow it, as in `qwen3-8b+yarn=4+template=SHA256`. They are
-also mixed into its manifest hash. So to every peer, released ones included, a model with other settings is another model.
+also mixed into its manifest hash. So to every peer, a model with other settings is another model.
 Its span files stay the same.
 """
 

@@ -82,7 +82,7 @@ def devices(flag: str, value: str) -> str:
 
 
 def tokens(flag: str, value: str) -> str:
-    """It is saved in plain digits, which earlier releases read too."""
+    """It is saved in plain digits."""
     if not 0 < (count := parse_tokens(value) or 0) < MAX_TOKENS:
         raise _invalid(flag, value, HOW_TO_WRITE)
     return str(count)

@@ -31,7 +31,7 @@ REFUSAL_SECONDS = 2.0
 class UnloadedStage:
     """Describes the span as it was, so that clients still choose this node, and neither `status` nor a health check wakes it.
 
-    A session gets the refusal of a loading node, after which clients of every release wait and try again.
+    A session gets the refusal of a loading node, after which clients wait and try again.
     """
 
     def __init__(self, loaded: Loaded, transport: Transport, quotas: Quotas, load_seconds: float) -> None:

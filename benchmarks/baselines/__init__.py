@@ -1,1 +1,1 @@
-"""Baselines for comparison: transformers, llama.cpp and DSD's first release."""
+"""Baselines for comparison: llama.cpp in one process, and with its RPC."""

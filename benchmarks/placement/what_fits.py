@@ -193,7 +193,6 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--home", default="", help="only the machines whose names contain this")
     parser.add_argument("--model", default="", help="the same for models")
     parser.add_argument("--write", action="store_true", help="update the pages")
-    parser.add_argument("--predict", action="store_true", help=argparse.SUPPRESS)  # 0.9.0 documents it.
     given = parser.parse_args(arguments)
     with hub_of_this_process():
         await (asyncio.to_thread(write_pages) if given.write else asyncio.to_thread(print_tables, given.home, given.model))

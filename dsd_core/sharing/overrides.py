@@ -1,6 +1,6 @@
 """Shares the metadata that overrides a model's own, such as an Ollama model's template, so that all gateways answer alike.
 
-It travels as a GGUF file without tensors, under a role that earlier releases ignore.
+It travels as a GGUF file without tensors, under a role of its own.
 """
 
 import hashlib

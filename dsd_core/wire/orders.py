@@ -13,7 +13,7 @@ from dsd_core.wire.hidden import DType
 from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
 from dsd_core.wire.v1 import peer_pb2
 
-# These limits keep a record with an order and an answer below the size that every release accepts.
+# These limits keep a record with an order and an answer below the size that peers accept.
 MAX_NAME_BYTES = 128
 MAX_ERROR_BYTES = 300
 MAX_REACH_LAYERS = 128

@@ -99,7 +99,7 @@ def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
         peer_pb2.PeerRecord(link_problem=one_line(record.machine.link_problem, MAX_LINE_BYTES).encode()),
     )
     for optional in by_importance:
-        # Every release refuses a larger record, and long addresses may leave no space.
+        # Every peer refuses a larger record, and long addresses may leave no space.
         if message.ByteSize() + optional.ByteSize() <= MAX_RECORD_BYTES:
             message.MergeFrom(optional)
     return message

@@ -23,7 +23,7 @@ class Change:
 
     context_length: tuple[str, ...]
     quantised_kv: tuple[str, ...] = ()
-    """Those whose planner may not choose q8_0, because of their settings or their release."""
+    """Those whose planner may not choose q8_0, because of their settings."""
     all_memory: tuple[str, ...] = ()
     """Those whose `--memory` is lifted."""
 

@@ -35,7 +35,7 @@ class SwarmMachine:
     assumed_memory: str = ""
     """The assumptions about its memory, for display; "" if all of it is known."""
     states_ram: bool = True
-    """False for a node with a GPU that says nothing of its RAM, as up to 0.9.0."""
+    """False for a node with a GPU that says nothing of its RAM, as in a public swarm."""
     holding: Holding | None = None
     """The layers that it has in the swarm's fastest pipeline."""
     follows_switches: bool = True

@@ -1,6 +1,6 @@
 """Sessions whose OpenSession call is answered before they are open, because of a long pass, copy or load, or a grammar.
 
-Clients of every release give that call ten seconds, but wait a minute for their prompt's progress or a keepalive.
+Clients give that call ten seconds, but wait a minute for their prompt's progress or a keepalive.
 """
 
 import asyncio

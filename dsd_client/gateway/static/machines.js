@@ -27,7 +27,7 @@ export function heading(peer) {
   return create("div", "title", create("span", "who", label(peer), own), create("span", "state", state));
 }
 
-/** Return a peer's GPU and memory as a list of elements. Earlier releases state neither. */
+/** Return a peer's GPU and memory as a list of elements. A node may state neither. */
 export function hardware(peer) {
   if (!peer.memory_bytes) return [];
   const memory = Object.assign(create("span", "", size(peer.memory_bytes)), { title: "Memory for layers and KV cache" });

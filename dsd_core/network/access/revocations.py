@@ -3,7 +3,7 @@
     the founder's signature (64)  version (1)  founder's key (32)  founder's proof (16)  sequence (8)  is retired (1)  handle*
 
 A handle is the first 10 bytes of an invitation's key. A restored founder cannot know the random keys that 0.5.0 gave out, so it
-adds two kinds, which 0.5.0 passes on but ignores: one revokes a whole name, and one exempts that person's next invitation.
+adds two kinds: one revokes a whole name, and one exempts that person's next invitation.
 """
 
 import hashlib

@@ -3,8 +3,7 @@
     "dsd1" base64url( field* checksum )        field = kind (1 byte)  length (2 bytes)  value
 
 Later releases may add fields. A reader skips an unknown field of an odd kind, and refuses one of an even kind. A seed's further
-addresses follow it in fields of an odd kind, so earlier releases see each peer at its first address. An invitation is of an
-even kind, so they ask for an update.
+addresses follow it in fields of an odd kind, and an invitation is of an even kind.
 """
 
 import base64

@@ -8,7 +8,7 @@ from dsd_core.address import Address
 from dsd_core.errors import ProtocolError
 
 REQUEST_PREFIX = b"DSD2"
-"""The first bytes of a caller's request to a relay, followed by a `name_hash`. An older relay closes the connection."""
+"""The first bytes of a caller's request to a relay, followed by a `name_hash`."""
 NAME_HASH_BYTES = 16
 INTRODUCTION_BYTES = len(REQUEST_PREFIX) + 16 + 2
 """The relay's answer has the prefix, an IPv6 or IPv4-mapped address, and a port."""

@@ -40,7 +40,9 @@ class EnvironmentCopy:
     def install(self, url: str) -> Distribution:
         """Install DSD with the extras that it has now. A dependency changes only if the new version requires that."""
         python, torch = self._directory / "bin/python", _version_of("torch")
-        options = [f"dsd[{','.join(installed_extras())}] @ {url}", "--quiet"]
+        # The URL may have a password, which an argument would show in the process list.
+        (self.source_dir / "wanted.txt").write_text(f"dsd[{','.join(installed_extras())}] @ {url}\n", "utf-8")
+        options = ["--requirement=wanted.txt", "--quiet"]
         if self._original.match(INSTALLERS_ENVIRONMENT) and (self.source_dir / "constraints.txt").exists():
             options += ["--constraint=constraints.txt", "--only-binary=:all:", "--no-binary=dsd"]
         # pip has settings of its own, such as an index, but it cannot leave PyTorch out.

@@ -4,14 +4,16 @@ pip and uv record that in the package's direct_url.json (PEP 610). The installer
 they correct the record afterwards. install.sh runs this module for that, with the source and the copy as arguments.
 """
 
+import base64
 import json
+import os
 import shutil
 import sys
 from dataclasses import dataclass
 from enum import StrEnum
 from importlib.metadata import Distribution, distribution
 from pathlib import Path
-from urllib.parse import urlsplit
+from urllib.parse import unquote_to_bytes, urlsplit
 from urllib.request import url2pathname
 
 from dsd_core.errors import UsageError
@@ -88,9 +90,17 @@ class Source:
             for package in self.path.glob("dsd_*/"):
                 shutil.copytree(package, copy / package.name, ignore=shutil.ignore_patterns("__pycache__"))
         else:
-            fetch = ["fetch", "--quiet", "--depth=1", "--", self.url, self.revision or "HEAD"]
+            login = _git_login(self.url)
+            fetch = [
+                "fetch",
+                "--quiet",
+                "--depth=1",
+                "--",
+                without_credentials(self.url) if login else self.url,
+                self.revision or "HEAD",
+            ]
             for words in (["init"], fetch, ["checkout", "FETCH_HEAD"]):
-                run_step(f"fetch {self}", "git", *words, directory=copy)
+                run_step(f"fetch {self}", "git", *words, directory=copy, variables=login)
         return copy.as_uri()
 
     def record(self, installed: Distribution, copy: Path) -> None:
@@ -101,6 +111,19 @@ class Source:
             details |= {"requested_revision": self.revision} if self.revision else {}
         file = next(file for file in installed.files or () if file.name == RECORD)
         Path(file.locate()).write_text(json.dumps({"url": without_credentials(self.url), self.kind: details}), "utf-8")
+
+
+def _git_login(url: str) -> dict[str, str]:
+    """Return the variables that give git a URL's user and password. As arguments they would be in the process list."""
+    if not url.startswith(("http://", "https://")) or (parts := urlsplit(url)).password is None:
+        return {}
+    index = int(os.environ.get("GIT_CONFIG_COUNT") or 0)
+    login = base64.b64encode(unquote_to_bytes(f"{parts.username}:{parts.password}")).decode()
+    return {
+        "GIT_CONFIG_COUNT": str(index + 1),
+        f"GIT_CONFIG_KEY_{index}": f"http.{without_credentials(url)}.extraHeader",
+        f"GIT_CONFIG_VALUE_{index}": f"Authorization: Basic {login}",
+    }
 
 
 def _pull(checkout: Path) -> None:

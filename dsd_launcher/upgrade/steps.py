@@ -2,6 +2,7 @@
 
 import re
 import subprocess
+from collections.abc import Mapping
 from pathlib import Path
 
 from dsd_core.errors import DsdError
@@ -18,11 +19,12 @@ class UpgradeFailed(DsdError):
         super().__init__(f"cannot {what}: {without_credentials(cause)}", "the installed version is unchanged")
 
 
-def run_step(what: str, *command: str | Path, directory: Path | None = None) -> str:
+def run_step(what: str, *command: str | Path, directory: Path | None = None, variables: Mapping[str, str] | None = None) -> str:
     """Run a program and return its stdout. Raises UpgradeFailed with the first and the last line of its error."""
+    environment = {**environment_for_tools(), **(variables or {})}
     try:
         done = subprocess.run(
-            command, cwd=directory, env=environment_for_tools(), input="", capture_output=True, text=True, errors="replace",
+            command, cwd=directory, env=environment, input="", capture_output=True, text=True, errors="replace",
             timeout=STEP_SECONDS,
         )  # fmt: skip
     except FileNotFoundError:

@@ -1,8 +1,12 @@
 """Which source `dsd upgrade` takes, and when it refuses. tests/faults/install upgrades a real installation."""
 
+import base64
 import json
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from importlib.metadata import Distribution
 
+import psutil
 import pytest
 
 from dsd_core.errors import UsageError
@@ -11,6 +15,7 @@ from dsd_launcher.service.installation import manager_of
 from dsd_launcher.upgrade.command import upgrade
 from dsd_launcher.upgrade.environment import installed_extras
 from dsd_launcher.upgrade.source import Kind, Source
+from dsd_launcher.upgrade.steps import UpgradeFailed
 from dsd_node.directory_lock import DirectoryLock
 
 URL = "https://git.example.org/dsd"
@@ -38,6 +43,26 @@ def test_urls_are_read_as_git_and_pip_write_them(text, source):
 def test_a_name_is_never_looked_up_in_an_index(text):
     with pytest.raises(UsageError, match="is not a source of DSD"):
         Source.parse(text)
+
+
+@pytest.mark.faults("install")
+def test_git_gets_a_password_but_not_as_an_argument(tmp_path, monkeypatch):
+    seen = []
+
+    class Missing(BaseHTTPRequestHandler):
+        def do_GET(self):
+            arguments = [word for child in psutil.Process().children(recursive=True) for word in child.cmdline()]
+            seen.append((self.headers["Authorization"], any("sesame" in word for word in arguments)))
+            self.send_error(404)
+
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with HTTPServer(("127.0.0.1", 0), Missing) as server:
+        server.timeout = 30
+        (serving := threading.Thread(target=server.handle_request)).start()
+        with pytest.raises(UpgradeFailed, match="not found"):
+            Source.parse(f"http://me:sesame%21@127.0.0.1:{server.server_port}/dsd").fetch(tmp_path)
+        serving.join()
+    assert seen == [(f"Basic {base64.b64encode(b'me:sesame!').decode()}", False)]
 
 
 def test_an_installation_stays_on_its_branch(tmp_path):

@@ -147,7 +147,7 @@ cli.command_class = GroupedCommand
     "--upload-limit", "upload_megabits", type=float, metavar="MBITS", help="Cap on the weights sent to peers, in Mbit/s."
 )
 @click.option("--no-port-mapping", "port_mapping", is_flag=True, help="Never ask the router to open a port by UPnP.")
-@click.option("--no-lan", "lan", is_flag=True, help="Disable mDNS discovery and announcements on the LAN.")
+@click.option("--no-lan", "lan", is_flag=True, help="Disable mDNS, by which a private swarm meets on a LAN.")
 @click.option(
     "--data-dir",
     type=UserPath(),

@@ -98,6 +98,10 @@ class NodeConfig:
     def discovers_on_lan(self) -> bool:
         return self.lan and not self.listen.is_loopback
 
+    def for_swarm(self, *, is_private: bool) -> "NodeConfig":
+        """Return the settings in a swarm. mDNS would join a public node to strangers, who could then read its prompts."""
+        return replace(self, lan=self.lan and is_private)
+
     def for_planning(self, *, is_private: bool) -> "NodeConfig":
         """Return the settings to plan with. The planner must not quantise a KV cache where others compare the logits."""
         options = self.sizing.options

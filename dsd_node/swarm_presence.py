@@ -97,6 +97,7 @@ class SwarmPresence(Presence):
         metrics: Metrics,
         is_busy: Callable[[], bool],
     ) -> None:
+        config = config.for_swarm(is_private=seeds.secret is not None)
         super().__init__(config, transport, status)
         self._transport = transport
         self._seeds = seeds

@@ -1,7 +1,7 @@
-"""Announces and finds a swarm's nodes on the LAN by multicast DNS (mDNS), over IPv4 and IPv6.
+"""Announces and finds a private swarm's nodes on the LAN by multicast DNS (mDNS), over IPv4 and IPv6.
 
-A TXT record has the node's peer id, its swarm id and its addresses. Anybody on the LAN can copy a swarm id, so a private
-swarm's nodes add their membership proof. The addresses remain hints: whoever answers there must have the peer's key.
+A TXT record has the node's peer id, its swarm id and its addresses. Anybody on the LAN can copy a swarm id, so nodes add
+their membership proof. The addresses remain hints: whoever answers there must have the peer's key.
 """
 
 import asyncio
@@ -67,8 +67,7 @@ def announcement(peer: PeerId, addresses: Sequence[Address], seeds: Seeds) -> As
     if seeds.secret:
         properties[PROOF] = membership_proof(seeds.secret, peer).encode()
     name = f"{peer[:16]}-{secrets.token_hex(4)}"
-    # Earlier releases read only the A record, and expect a single one.
-    first = next((address for address in addresses if address.is_ipv4), addresses[0])
+    first = addresses[0]  # A service resolves only with an address record.
     return AsyncServiceInfo(
         SERVICE,
         f"{name}.{SERVICE}",
@@ -80,18 +79,17 @@ def announcement(peer: PeerId, addresses: Sequence[Address], seeds: Seeds) -> As
 
 
 def member_in(info: AsyncServiceInfo, seeds: Seeds) -> tuple[PeerId, tuple[Address, ...]] | None:
-    """Return the id and addresses of an announced node, or None if it is malformed or not of the swarm of `seeds`."""
+    """Return the id and addresses of an announced node, or None if it is malformed or proves no membership."""
     said: Mapping[bytes, str] = {key: (value or b"").decode("ascii", "replace") for key, value in info.properties.items()}
     try:
         peer = parse_peer_id(said.get(PEER, ""))
-        listed = tuple(map(Address.parse, said.get(ADDRESSES, "").split()))
-        addresses = listed or tuple(Address(host, info.port or 0) for host in info.parsed_addresses(IPVersion.V4Only))
+        addresses = tuple(map(Address.parse, said.get(ADDRESSES, "").split()))
         is_diallable = all(address.port and not ip_address(address.host).is_unspecified for address in addresses)
     except (UsageError, ValueError):
         return None
     if not (addresses and is_diallable) or said.get(SWARM, "") != (seeds.swarm or b"").hex():
         return None
-    if seeds.secret and not is_member(seeds.secret, peer, said.get(PROOF)):
+    if not (seeds.secret and is_member(seeds.secret, peer, said.get(PROOF))):
         return None
     return peer, addresses[:MAX_ADDRESSES]
 

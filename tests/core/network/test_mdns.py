@@ -7,7 +7,7 @@ from zeroconf.asyncio import AsyncServiceInfo
 from dsd_core.address import Address
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode
-from dsd_core.network.joining.mdns import MAX_ADDRESSES, PEER, PROOF, SERVICE, SWARM, announcement, member_in
+from dsd_core.network.joining.mdns import MAX_ADDRESSES, PEER, PROOF, SERVICE, announcement, member_in
 from dsd_core.network.seeds import Seeds
 
 CODE = JoinCode.generate()
@@ -20,11 +20,11 @@ def announced(properties):
     return AsyncServiceInfo(SERVICE, f"any.{SERVICE}", 4100, properties=properties, parsed_addresses=["192.168.1.2"])
 
 
-def test_a_node_is_found_only_by_its_own_swarm():
+def test_a_node_is_found_only_by_its_own_private_swarm():
     for own in (OURS, THEIRS, PUBLIC):
         info = announcement(ALICE, ADDRESSES, own)
         for seeds in (OURS, THEIRS, PUBLIC):
-            assert member_in(info, seeds) == ((ALICE, ADDRESSES) if seeds is own else None)
+            assert member_in(info, seeds) == ((ALICE, ADDRESSES) if seeds is own is not PUBLIC else None)
 
 
 def test_a_record_reveals_neither_the_code_nor_the_secret():
@@ -37,11 +37,6 @@ def test_a_copied_swarm_id_or_proof_admits_nobody():
     assert member_in(announced(copied), OURS)
     assert member_in(announced(copied | {PEER: BOB.encode()}), OURS) is None
     assert member_in(announced({key: value for key, value in copied.items() if key != PROOF}), OURS) is None
-
-
-def test_public_records_work_with_earlier_releases_in_both_directions():
-    assert member_in(announced({PEER: ALICE.encode(), SWARM: b""}), PUBLIC) == (ALICE, (ADDRESSES[1],))
-    assert announcement(ALICE, ADDRESSES, PUBLIC).parsed_addresses() == ["192.168.1.2"]
 
 
 def test_the_longest_addresses_fit():

@@ -47,7 +47,11 @@ def test_swarms_on_one_lan_stay_apart(internet, programs):
     lan, ours, theirs = Link(internet), JoinCode.generate().encode(), JoinCode.generate().encode()
     a, b, c, d = (lan.host(f"192.168.7.{number}/24") for number in range(2, 6))
     first, other = programs.node(a, "--join", ours, *MODEL), programs.node(b, "--join", theirs, *MODEL)
-    public = [programs.node(c, *FIRST_HALF, *EVERYWHERE), programs.node(d, *MODEL, *SECOND_HALF, *EVERYWHERE)]
+    public = [
+        programs.node(c, *FIRST_HALF, *EVERYWHERE),
+        programs.node(d, "--join=192.168.7.4", *MODEL, *SECOND_HALF, *EVERYWHERE),
+    ]
+    unnamed_id = programs.node(lan.host("192.168.7.6/24"), *MODEL, *EVERYWHERE).ready["peer_id"]
     ids = [node.ready["peer_id"] for node in (first, other, *public)]
     wait_until(lambda: members(programs, a, "192.168.7.4") == set(ids[2:]))
     assert (members(programs, c, ours), members(programs, c, theirs)) == ({ids[0]}, {ids[1]})
@@ -55,6 +59,7 @@ def test_swarms_on_one_lan_stay_apart(internet, programs):
         refused = programs.run(d, "dsd_client", "generate", "--join", f"{ours}@{stranger}", *MODEL, "Hello")
         assert refused.returncode != 0
         assert "does not prove that it has this join code" in refused.stderr
+    assert members(programs, a, "192.168.7.6") == {unnamed_id}, "a public node joins nobody whom its owner has not named"
 
 
 def test_a_client_whose_code_is_retired_is_told_so_by_a_node_on_the_lan(internet, programs, tmp_path):

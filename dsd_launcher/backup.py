@@ -48,7 +48,7 @@ def back_up(home: Home, target: Path, *, is_default_home: bool) -> None:
             target /= time.strftime("dsd-backup-%Y-%m-%d-%H%M%S.json")
         if target.exists():  # Checked here, since the file system of a USB stick lacks the links for an exclusive write.
             raise UsageError(f"{target} exists, and is not overwritten", "name a new file")
-        with atomic_file.writing(target, is_private=True) as file:
+        with atomic_file.noting(target.parent, plain or home.directory), atomic_file.writing(target, is_private=True) as file:
             file.write(backup.encode())
     except OSError as error:
         kind = StorageFull if error.errno in StorageFull.NUMBERS else UsageError

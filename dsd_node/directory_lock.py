@@ -8,6 +8,7 @@ import os
 from pathlib import Path
 from types import TracebackType
 
+from dsd_core.atomic_file import remove_leftovers
 from dsd_core.errors import UsageError
 from dsd_core.file_lock import try_lock
 
@@ -28,9 +29,10 @@ class DirectoryLock:
         self._descriptor: int | None = None
 
     def take(self) -> None:
-        """Acquire the lock unless it is already ours. Raises UsageError if another node holds it."""
+        """Acquire the lock unless it is already ours, and clean up after a kill. Raises UsageError if another node holds it."""
         if self._path is None or self._descriptor is not None:
             return
+        remove_leftovers(self._path.parent)
         try:
             descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
         except FileNotFoundError:  # A node without TLS has no key, so the directory may not exist.
@@ -46,9 +48,7 @@ class DirectoryLock:
     def __enter__(self) -> "DirectoryLock":
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None

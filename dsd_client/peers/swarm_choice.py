@@ -7,6 +7,7 @@ from pathlib import Path
 from dsd_client.peers.model_choice import find_target, open_served
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.trust_list import trusted_nodes
+from dsd_core.atomic_file import remove_leftovers
 from dsd_core.errors import UsageError
 from dsd_core.home_files import HomeFiles
 from dsd_core.model.interface import Model
@@ -32,6 +33,8 @@ class SwarmChoice:
             join, data_dir, model = found["join"], found["data_dir"], model or found["model"]
             trust = found.get("trust") if trust is None else trust
         self.data_dir = Path(data_dir).expanduser() if data_dir else None
+        if self.data_dir:
+            remove_leftovers(self.data_dir)
         self.banned = BannedPeers(self.data_dir)
         self._last = LastSwarm(self.data_dir)
         self._seeds = self._last.seeds(join)

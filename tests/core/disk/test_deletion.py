@@ -9,7 +9,7 @@ from tests.test_layers import ROOT, modules
 
 DELETING = {"unlink", "rmtree", "rmdir", "removedirs", "delete_revisions"}
 EXEMPT = {
-    "dsd_core/atomic_file.py": (1, "the draft that the same call has created"),
+    "dsd_core/atomic_file.py": (1, "a write's own draft, and what a killed write has left"),
     "dsd_core/backends/llama_cpp/runtime.py": (1, "the temporary folder of a speed test"),
     "dsd_core/backends/llama_cpp/worker/cpu_turns.py": (2, "the workers' sockets"),
     "dsd_launcher/home.py": (1, "a request to the running `dsd up`"),

@@ -4,18 +4,20 @@ The owner's wishes are marker files, and the launcher publishes its state as a f
 no port, and they work while the gateway is down. docs/FORMATS.md lists the files.
 """
 
+import hashlib
 import time
+from contextlib import suppress
 from dataclasses import asdict
 from enum import StrEnum
 from pathlib import Path
 
-from dsd_core.errors import UsageError
+from dsd_core.errors import StorageFull, UsageError
 from dsd_core.home_files import SETUP_VERSION, HomeFiles, Setup, State
 from dsd_core.network import private_file
 from dsd_core.network.access.founder import RESTORED_FILE, create_swarm
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode
-from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_core.network.joining.last_swarm import SWARMS_FOLDER, LastSwarm, swarm_file_stem
 from dsd_core.network.private_json import write_json
 from dsd_node import control
 
@@ -78,6 +80,36 @@ class Home(HomeFiles):
 
     def save_setup(self, setup: Setup, file: Path | None = None) -> None:
         write_json(file or self.setup_file, {"version": SETUP_VERSION, **asdict(setup)})
+
+    def swarm_file(self, setup: Setup) -> Path:
+        """Return the file that keeps the code of a setup's swarm for good."""
+        return self.directory / SWARMS_FOLDER / f"{swarm_file_stem(setup.seeds)}.json"
+
+    def replace_setup(self, setup: Setup, previous: Setup | None) -> None:
+        """Save `setup` in place of `previous`, and lose no swarm's code. Raises StorageFull or UsageError."""
+        if previous and previous.join != setup.join:
+            self.save_setup(previous, self.swarm_file(previous))
+        if previous and not previous.is_same_swarm(setup):
+            self._keep_previous_setup_file()
+            self.save_setup(previous, self.previous_setup_file)
+        if setup != previous:
+            self.save_setup(setup)
+        if not self.swarm_file(setup).exists():  # To go back to another swarm, the user overwrites setup.json.
+            with suppress(StorageFull):  # A full disk is no reason not to serve.
+                self.save_setup(setup, self.swarm_file(setup))
+
+    def _keep_previous_setup_file(self) -> None:
+        """Up to 0.12.0 it was the only copy of its code. It is not parsed, since a damaged one may still show the code."""
+        folder = self.directory / SWARMS_FOLDER
+        try:
+            content = self.previous_setup_file.read_bytes()
+            is_kept = any(path.read_bytes() == content for path in folder.glob("*.json"))
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            raise UsageError(f"cannot read {error.filename}: {error.strerror}", "move it away") from None
+        if not is_kept:
+            private_file.create(folder / f"{hashlib.sha256(content).hexdigest()[:12]}.json", content)
 
     def publish(self, state: State) -> None:
         write_json(self.state_file, asdict(state))

@@ -76,7 +76,7 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
         for wish in (Wish.STOP, Wish.RESTART, Wish.AT_ONCE):
             home.set_wish(wish, False)
         ports = choose_ports(setup)
-        _save(home, setup, previous)
+        home.replace_setup(setup, previous)
         apply_auto_switch(home, setup)
         state = State(listen=str(ports.node), environment=live_variables(), release=RELEASE)
         home.publish(state)
@@ -154,13 +154,6 @@ def _wait_for_orphans(home: Home) -> None:
                 time.sleep(0.05)
 
 
-def _save(home: Home, setup: Setup, previous: Setup | None) -> None:
-    if previous and not previous.is_same_swarm(setup):
-        home.save_setup(previous, home.previous_setup_file)
-    if setup != previous:
-        home.save_setup(setup)
-
-
 class _Programs:
     """Builds a child's command anew for each start, since `dsd use` and a second `dsd up` change the saved setup."""
 
@@ -227,7 +220,7 @@ def _show_invitation(home: Home, setup: Setup, state: State) -> None:
 
 def _say_notes(output: Output, home: Home, setup: Setup, previous: Setup | None, ports: Ports) -> None:
     if previous and not previous.is_same_swarm(setup):
-        output.say(f"note: this machine has left its last swarm, whose code is kept in {home.previous_setup_file}")
+        output.say(f"note: this machine has left its last swarm, whose code is kept in {home.swarm_file(previous)}")
     if setup.model and not setup.is_founder:
         output.say("note: this machine keeps the model that you named, whatever `dsd use` orders; `dsd up --model=` ends that")
     if unknown := sorted(setup.options.keys() - SAVED_OPTIONS.keys()):

@@ -13,6 +13,7 @@ from dsd_core.home_files import Setup
 from dsd_core.membership.ids import peer_id_of
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_launcher.__main__ import cli
 from dsd_launcher.home import Home
 from dsd_launcher.invitation import invitation
@@ -24,7 +25,8 @@ from dsd_node.__main__ import cli as node_cli
 
 CODE, OTHER_CODE = JoinCode.generate().encode(), JoinCode.generate().encode()
 MISTYPED = CODE[:-1] + ("0" if CODE[-1] != "0" else "1")
-TOKEN = JoinToken(((Address("192.0.2.1", 4100), peer_id_of(bytes(range(32)))),), b"swarm", bytes(32)).encode()
+PEERS = ((Address("192.0.2.1", 4100), peer_id_of(bytes(range(32)))),)
+TOKEN = JoinToken(PEERS, b"swarm", bytes(32)).encode()
 FOUNDER = Setup((CODE,), "smollm2", is_founder=True, options={"memory": "8"})
 
 
@@ -253,6 +255,39 @@ def test_renaming_the_previous_setup_returns_to_its_swarm(tmp_path):
     assert home.read_setup() == FOUNDER
 
 
+def kept_codes(home):
+    return sorted(json.loads(path.read_text())["join"][0] for path in (home.directory / "swarms").iterdir())
+
+
+def test_leaving_swarms_again_and_again_keeps_every_code(tmp_path):
+    home, codes = Home(tmp_path), [JoinCode.generate().encode() for _ in range(5)]
+    home.save_setup(Setup((codes[0],)), home.previous_setup_file)  # as 0.12.0 has left them
+    home.save_setup(Setup((codes[1],)))
+    for code in codes[2:]:
+        home.replace_setup(Setup((code,)), home.read_setup())
+    home.previous_setup_file.replace(home.setup_file)
+    assert (home.read_setup().join, kept_codes(home)) == ((codes[3],), sorted(codes))
+
+
+def test_neither_a_token_of_the_same_swarm_nor_a_damaged_previous_setup_costs_a_code(tmp_path):
+    home, seeds = Home(tmp_path), FOUNDER.seeds
+    home.save_setup(FOUNDER)
+    home.previous_setup_file.write_text(json.dumps({"join": ["damaged"]}))
+    for join in (token := JoinToken(PEERS, seeds.swarm, seeds.secret).encode()), OTHER_CODE:
+        home.replace_setup(Setup((join,)), home.read_setup())
+    assert kept_codes(home) == sorted([CODE, token, OTHER_CODE, "damaged"])
+
+
+def test_a_node_or_client_keeps_the_token_of_each_private_swarm_that_it_leaves(tmp_path):
+    swarms = [Setup((code,)).seeds for code in (CODE, OTHER_CODE)]
+    tokens = [JoinToken(PEERS, seeds.swarm, seeds.secret) for seeds in swarms]
+    for token in (tokens[0], *tokens, JoinToken(PEERS)):
+        LastSwarm(tmp_path).keep(token)
+    assert sorted(path.read_text().strip() for path in (tmp_path / "swarms").iterdir()) == sorted(
+        each.encode() for each in tokens
+    )
+
+
 def test_a_damaged_file_is_reported_or_still_names_the_same_swarm(tmp_path):
     home, seeded, refused = Home(tmp_path / "home"), random.Random(0), 0
     home.save_setup(FOUNDER)
@@ -263,7 +298,7 @@ def test_a_damaged_file_is_reported_or_still_names_the_same_swarm(tmp_path):
         try:
             assert home.read_setup().is_same_swarm(FOUNDER)
         except UsageError as error:
-            refused += "is damaged" in str(error)
+            refused += "is damaged" in str(error) or "cannot be read" in str(error)
     assert refused > 100
 
 

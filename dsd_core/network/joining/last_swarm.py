@@ -1,5 +1,6 @@
 """Saves the most recently joined swarm as a join token, so that `--join` is needed only once."""
 
+import hashlib
 import os
 from collections.abc import Sequence
 from contextlib import suppress
@@ -12,6 +13,14 @@ from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
 
 FILE = "swarm.token"
+SWARMS_FOLDER = "swarms"
+"""In a data directory: a file for each private swarm, so that joining another destroys no code."""
+
+
+def swarm_file_stem(seeds: Seeds) -> str:
+    """Return a private swarm's name in SWARMS_FOLDER. A token or an invitation, which admits less, never replaces a code."""
+    admission = seeds.swarm, seeds.anchor, seeds.code is None, seeds.invitation is None
+    return hashlib.sha256(repr(admission).encode()).hexdigest()[:12]
 
 
 class LastSwarm:
@@ -54,8 +63,14 @@ class LastSwarm:
 
     def keep(self, token: JoinToken, model: str | None = None) -> None:
         """Save the join token and the served model. Raises StorageFull or UsageError if the write fails."""
-        if self._path is not None:
-            private_file.replace(self._path, os.fsencode(f"{token.encode()}\n{model or ''}"))
+        if self._path is None:
+            return
+        left, left_model = None, None
+        with suppress(UsageError):  # A damaged token admits nobody.
+            left, left_model = self._read()
+        if left and (seeds := Seeds.of(left)).anchor and seeds.anchor != Seeds.of(token).anchor:
+            _write(self._path.parent / SWARMS_FOLDER / f"{swarm_file_stem(seeds)}.token", left, left_model)
+        _write(self._path, token, model)
 
     def _read(self) -> tuple[JoinToken | None, str | None]:
         kept = private_file.read_text(self._path) if self._path else None
@@ -64,3 +79,7 @@ class LastSwarm:
             return JoinToken.decode(text) if text else None, model or None
         except UsageError:
             raise UsageError(f"{self._path} is damaged", "delete it, and join again with --join") from None
+
+
+def _write(path: Path, token: JoinToken, model: str | None) -> None:
+    private_file.replace(path, os.fsencode(f"{token.encode()}\n{model or ''}"))

@@ -25,7 +25,7 @@ def test_the_saved_token_is_read_back_and_can_be_replaced(tmp_path: Path) -> Non
     for token in (PRIVATE, JoinToken(((THERE, BOB),))):
         last.keep(token)
         assert LastSwarm(tmp_path).read() == token
-    assert os.listdir(tmp_path) == [FILE]
+    assert sorted(os.listdir(tmp_path)) == [FILE, "swarms"]
     assert (tmp_path / FILE).stat().st_mode & 0o777 == 0o600
 
 

@@ -7,31 +7,34 @@ import pytest
 from dsd_client.capacity import prompt_too_long
 from dsd_client.client import Client
 from dsd_client.peers.peer_view import PeerView, Survey
+from tests.client.gateway.answer_script import FAILURE
 from tests.client.gateway.chat_page import (
     IS_IDLE,
     ask,
+    begin,
     browser,
     change_setting,
+    delete_chat,
     exchange,
     last_messages,
+    last_request,
     next_frames,
+    open_chat,
     page,
     ready_page,
     screenshot,
     script_answers,
     send,
+    stop,
     stream,
 )
 from tests.client.gateway.conftest import client, served, served_gateway
-from tests.client.gateway.page_storage import saved_turns, until_saved, version_1_keys
+from tests.client.gateway.page_storage import open_stored, stored_keys
 from tests.client.gateway.test_page import MARKDOWN
 
 pytestmark = pytest.mark.faults("web")
 
 __all__ = ["browser", "client", "page", "served_gateway"]
-
-FAILURE = {"error": {"message": "the swarm is gone", "code": "no_peers"}}
-
 
 
 # -- conversations -------------------------------------------------------------------------------------------------------
@@ -47,15 +50,13 @@ async def test_conversations_can_be_created_reopened_and_deleted(page):
     assert await page.texts("#conversations a") == ["second", "first"]
     assert await page.texts(".user, .content p") == ["second", "two"]
 
-    await page.click("#conversations a")
-    await page.until("document.querySelector('.user').textContent === 'first'")
+    await open_chat(page, "first")
     await exchange(page, "more", "three")
     assert await last_messages(page) == [("user", "first"), ("assistant", "one"), ("user", "more")]
 
-    await page.click("#conversations [aria-current]")
-    await page.evaluate("window.confirm = () => true")
-    await page.click("#conversations li:first-child .delete")
+    await delete_chat(page, "first")
     await page.until("!document.querySelector('.turn')")
+    assert await page.texts("#notice") == [""]
     await page.reload()
     assert await page.texts("#conversations a") == ["second"]
 
@@ -92,7 +93,7 @@ async def test_the_system_prompt_belongs_to_its_conversation(page):
     await page.until("document.getElementById('system-preview').textContent === 'Be brief.'")
 
 
-async def test_regenerate_replaces_the_last_answer_unless_it_fails(page):
+async def test_regenerate_shows_another_answer_unless_it_fails(page):
     await exchange(page, "first", "one")
     await exchange(page, "second", "two")
     assert len(await page.texts(".regenerate")) == 1
@@ -119,21 +120,10 @@ async def test_copy_buttons_put_the_answer_or_code_on_the_clipboard(page, has_cl
         assert await page.evaluate("realClipboard.readText()") == text
 
 
-@pytest.mark.parametrize("how", ["stop", "reload", "broken connection"])
-async def test_an_interrupted_answer_is_kept(page, how):
-    await script_answers(page)
-    await send(page, "first")
-    await stream(page, "half of", end=False)
-    match how:
-        case "stop":
-            await page.click("#send")
-        case "reload":
-            await page.reload()
-        case _:
-            await page.evaluate("answer.error(new TypeError('network error'))")
-    await page.until(f"{IS_IDLE} && document.querySelector('.actions')")
-    broke = "the connection to the gateway broke before the answer ended"
-    ending = {"stop": "Stopped", "reload": "Interrupted", "broken connection": broke}[how]
+@pytest.mark.parametrize("ending", ["Stopped", "the swarm is gone"])
+async def test_an_unfinished_answer_is_kept(page, ending):
+    await begin(page, "first", "half of")
+    await (stop(page) if ending == "Stopped" else stream(page, FAILURE))
     assert await page.texts(".content p, .error, .stats span") == ["half of", ending]
     await exchange(page, "go on", "the rest")
     assert await last_messages(page) == [("user", "first"), ("assistant", "half of"), ("user", "go on")]
@@ -144,18 +134,6 @@ async def test_a_failed_turn_is_left_out_of_later_requests(page):
     assert await page.texts(".regenerate") == ["Try again"]
     await exchange(page, "second", "two")
     assert await last_messages(page) == [("user", "second")]
-
-
-async def test_two_tabs_share_their_conversations(browser, page, served_gateway):
-    await exchange(page, "first", "one")
-    await until_saved(page, "one")
-    other = await browser.tab(await page.evaluate("location.href"), page.context)
-    await exchange(other, "second", "two")
-    await page.until("document.querySelectorAll('.content p').length === 2")
-    await other.click("#new-chat")
-    await exchange(other, "third", "three")
-    await page.until("document.querySelectorAll('#conversations a').length === 2")
-    assert await page.texts(".user") == ["first", "second"]
 
 
 VERSION_1 = """{"version": 1, "id": "a1", "updated": 1, "system": "Be brief.", "firstTurn": 0, "turns": [{"prompt": "hi",
@@ -169,11 +147,11 @@ async def test_version_1_conversations_open_beside_damaged_and_newer_entries(pag
         await page.evaluate(f"localStorage.setItem('dsd.conversation.{name}', {text!r})")
     await page.reload()
     assert await page.texts("#conversations a") == ["hi"]
-    await page.click("#conversations a")
+    await open_chat(page, "hi")
     await page.click("#colours")
     await page.until("document.querySelector('.content .accepted')")
     assert await page.texts("#system-preview, .content span") == ["Be brief.", "He", "llo"]
-    assert len(await version_1_keys(page)) == 4
+    assert {f"dsd.conversation.{name}" for name in "bcd"} <= set(await stored_keys(page))
 
 
 async def test_a_full_conversation_names_the_setting_that_would_fit(page):
@@ -181,6 +159,7 @@ async def test_a_full_conversation_names_the_setting_that_would_fit(page):
     refusal = {"message": str(error), "code": "context_length_exceeded", "longer_context": error.longer_context}
     await exchange(page, "first", "one")
     await exchange(page, "second", {"error": refusal})
+    await page.until("document.querySelector('.truncate')")
     [notice] = await page.texts(".error")
     assert notice.startswith("This conversation is full")
     assert "dsd up --context-length 12288" in notice
@@ -189,22 +168,15 @@ async def test_a_full_conversation_names_the_setting_that_would_fit(page):
 @pytest.mark.parametrize("fills_context", [True, False])
 async def test_a_first_answer_that_the_context_cuts_says_so(page, client, fills_context):
     stats = {"prompt_tokens": await client.context_length() - 10, "new_tokens": 10 if fills_context else 9}
-    await script_answers(page)
-    await send(page, "first")
-    await stream(page, "half of", {"choices": [{"delta": {}, "finish_reason": "length"}], "dsd": stats}, end=False)
-    await page.evaluate("answer.enqueue('data: [DONE]\\n\\n')")
-    await page.until(IS_IDLE)
+    await begin(page, "first", "half of")
+    await stream(page, {"choices": [], "dsd": stats}, finish="length")
     [status] = await page.texts(".turn")
     assert ("the context is full" in status, "Reached the token limit" in status) == (fills_context, not fills_context)
 
 
 async def test_an_answer_says_why_it_missed_the_prefix_cache(page):
     stats = {"prompt_tokens": 900, "new_tokens": 2, "cache_note": "the prompt changed at token 12"}
-    await script_answers(page)
-    await send(page, "first")
-    await stream(page, "half of", {"choices": [{"delta": {}, "finish_reason": "stop"}], "dsd": stats}, end=False)
-    await page.evaluate("answer.enqueue('data: [DONE]\\n\\n')")
-    await page.until(IS_IDLE)
+    await exchange(page, "first", "half of", {"choices": [], "dsd": stats})
     assert "cache miss: the prompt changed at token 12" in await page.texts(".stats span")
 
 
@@ -213,25 +185,10 @@ async def test_an_answer_shows_the_speed_of_decoding_and_an_older_one_says_that_
     await exchange(page, "first", "one", {"choices": [], "dsd": stats})
     await page.reload()
     assert await page.texts(".stats span") == ["101\xa0tokens", "50.0 tokens/s"]
-    assert [turn["stats"] for turn in await saved_turns(page)] == [stats]
 
     older = VERSION_1.replace('{"new_tokens": 2}', '{"new_tokens": 2, "tokens_per_second": 4}')
-    await page.evaluate(f"localStorage.setItem('dsd.conversation.a1', {older!r})")
-    await page.reload()
-    await page.click("#conversations li:last-child a")
-    await page.until("document.querySelector('.user').textContent === 'hi'")
+    await open_stored(page, {"localStorage": {"dsd.conversation.a1": older}}, "a1")
     assert await page.texts(".stats span") == ["2\xa0tokens", "4.0 tokens/s with prefill"]
-
-
-async def test_a_running_answer_counts_its_speed_from_the_first_token(page):
-    await script_answers(page)
-    await page.evaluate("window.seconds = 0; performance.now = () => 1000 * seconds")
-    await send(page, "first")
-    for seconds, tokens in ((18, 1), (20, 100)):
-        await page.evaluate(f"window.seconds = {seconds}")
-        await stream(page, {"choices": [], "dsd": {"tokens": [{"text": "a", "origin": "bonus"}] * tokens}}, end=False)
-    await page.until("document.querySelector('.stats')?.textContent.startsWith('101')")
-    assert await page.texts(".stats span") == ["101\xa0tokens", "50.0 tokens/s"]
 
 
 async def test_the_projectors_download_is_shown_beside_the_chat(browser, client, monkeypatch):
@@ -250,6 +207,7 @@ async def test_a_full_conversation_continues_after_truncation(browser, client):
             await ask(page, "hi " * 20)
             if await page.texts(".error"):
                 break
+        await page.until("document.querySelector('.truncate')")
         assert "This conversation is full" in (await page.texts(".error"))[0]
         await screenshot(page, "full")
         turns = len(await page.texts(".turn"))
@@ -265,7 +223,7 @@ async def test_settings_reach_the_request(page):
     for field, value in (("temperature", "0.25"), ("max-tokens", "9"), ("seed", "0")):
         await change_setting(page, field, value)
     await exchange(page, "first", "one")
-    request = await page.evaluate("requests[0]")
+    request = await last_request(page)
     assert (request["temperature"], request["max_tokens"], request["seed"]) == (0.25, 9, 0)
 
 
@@ -288,7 +246,7 @@ async def test_the_page_asks_for_the_api_key(browser, client):
 async def test_prefill_progress_shows_until_the_answer_begins(page):
     await script_answers(page)
     await send(page, "first")
-    await page.evaluate(r"answer.enqueue(': prefill 16/64\n\n')")
+    await stream(page, b": prefill 16/64\n\n", end=False)
     await page.until("document.querySelector('.prefill')?.textContent === 'Prefill: 16 of 64 tokens'")
     await stream(page, "one")
     assert await page.texts(".prefill") == []
@@ -298,10 +256,10 @@ async def test_a_stalled_answer_names_the_missing_machine_until_it_goes_on(page)
     await script_answers(page)
     await send(page, "first")
     await stream(page, "one", end=False)
-    await page.evaluate(r"answer.enqueue(': waiting: <b>laptop</b> stopped answering\n\n: keep-alive\n\n')")
+    await stream(page, b": waiting: <b>laptop</b> stopped answering\n\n: keep-alive\n\n", end=False)
     await page.until("document.querySelector('.stall')?.textContent === 'Waiting: <b>laptop</b> stopped answering'")
     await screenshot(page, "stalled")
-    await page.evaluate(r"answer.enqueue(': resumed\n\n')")
+    await stream(page, b": resumed\n\n", end=False)
     await page.until("!document.querySelector('.stall')")
     await stream(page, " two")
 
@@ -372,7 +330,7 @@ def homes(client, monkeypatch):
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-@pytest.mark.parametrize(("width", "height"), [(1366, 850), (900, 700), (390, 844), (320, 568)])
+@pytest.mark.parametrize(("width", "height"), [(1366, 850), (900, 700), (390, 844), (320, 568), (800, 360)])
 async def test_the_layout_fits_every_screen_size_in_both_colour_schemes(homes, page, width, height, scheme):
     await page.resize(width, height)
     await page.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
@@ -386,7 +344,7 @@ async def test_the_layout_fits_every_screen_size_in_both_colour_schemes(homes, p
     assert (sum(map(int, paper[4:-1].split(","))) < 200) == (scheme == "dark")
 
     await page.click("#new-chat")
-    if width < 500:
+    if width < 832:
         await page.click("#open-swarm")
         await screenshot(page, f"{width}-{scheme}-swarm")
         assert await page.evaluate(OVERFLOWING) == []
@@ -394,7 +352,7 @@ async def test_the_layout_fits_every_screen_size_in_both_colour_schemes(homes, p
     if width < 1000:
         await page.click("#open-history")
         await screenshot(page, f"{width}-{scheme}-history")
-    await page.click("#conversations a")
+    await open_chat(page, "Something wide")
     await page.click("#message")  # The drawer has closed.
     await page.until("document.querySelectorAll('.turn').length === 2")
 

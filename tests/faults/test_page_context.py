@@ -4,17 +4,32 @@ import pytest
 import pytest_asyncio
 
 from dsd_client.chat import answer_reserve
-from tests.client.gateway.chat_page import ask, browser, change_setting, exchange, page, screenshot, stream
+from tests.client.gateway.answer_script import thought
+from tests.client.gateway.chat_page import (
+    ask,
+    begin,
+    browser,
+    change_setting,
+    end_script,
+    exchange,
+    last_request,
+    page,
+    screenshot,
+    stream,
+)
 from tests.client.gateway.conftest import served
-from tests.client.gateway.page_storage import saved_turns
 from tests.client.gateway.reasoner import reasoner, reasoning_swarm
 from tests.faults.test_page import OVERFLOWING
-from tests.faults.test_page_answers import begin, thought
-from tests.faults.test_page_reasoning import choose, end_with
+from tests.faults.test_page_reasoning import choose
 
 pytestmark = pytest.mark.faults("web")
 
 __all__ = ["browser", "page", "reasoner", "reasoning_swarm"]
+
+LAST_TURN = """import('./page/chats.js').then(async ({watchChat}) => {
+    const {value} = await watchChat(location.hash.slice(1), new AbortController().signal).next();
+    return value.chat.turns.at(-1);
+})"""
 
 
 @pytest_asyncio.fixture(loop_scope="session")
@@ -24,17 +39,17 @@ async def served_gateway(reasoner):
 
 
 async def ask_for(page, reasoner, message):
-    """Send a message that the swarm answers after a short thought, and return the turn that the browser has saved."""
+    """Send a message that the swarm answers after a short thought, and return the turn that the gateway has saved."""
     reasoner.script[:] = [["hm", reasoner.target.tokenizer.convert_tokens_to_ids("</think>"), "yes"]]
     await ask(page, message)
     await page.reload()
-    return (await saved_turns(page))[-1]
+    return await page.evaluate(LAST_TURN)
 
 
 async def test_old_reasoning_leaves_a_full_context_and_the_next_turn_is_cached(page, reasoner):
     await page.resize(390, 844)
     await exchange(page, "which ferry?", thought("7" * (await reasoner.context_length() - 60)), "the early one")
-    await page.reload()  # which ends the scripted answers
+    end_script()
     second = await ask_for(page, reasoner, "and back?")
     assert reasoner.prompts[-1].endswith("[user]which ferry?[assistant]the early one[user]and back?[assistant]<think>")
     assert await page.texts(".content p, .error") == ["the early one", "yes"]
@@ -53,17 +68,19 @@ async def test_an_answer_that_the_context_cuts_costs_the_earlier_reasoning_befor
     await exchange(page, "first", thought("7" * (context // 3)), "one")
     stats = {"prompt_tokens": context // 2, "new_tokens": context - context // 2}
     await begin(page, "second", "half of", {"choices": [], "dsd": stats})
-    await end_with(page, "length")
+    await stream(page, finish="length")
+    await page.until("document.querySelector('.truncate')")
     assert await page.texts(".truncate") == ["Forget its earlier reasoning and ask again"]
     await screenshot(page, "context-offer")
     await page.click(".truncate")
     await stream(page, "half of", {"choices": [], "dsd": stats}, end=False)
-    assert await page.evaluate("requests.at(-1).messages.map(Object.values)") == [
+    assert [list(message.values()) for message in (await last_request(page))["messages"]] == [
         ["user", "first"],
         ["assistant", "one"],
         ["user", "second"],
     ]
-    await end_with(page, "length")
+    await stream(page, finish="length")
+    await page.until("document.querySelector('.truncate')")
     assert await page.texts(".truncate") == ["Forget its oldest turn and ask again"]
     await page.reload()
     assert (await page.texts(".reasoning summary"))[0] == "Reasoning (the model no longer sees it)"

@@ -28,6 +28,7 @@ from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig
 from tests.client.gateway.chat_page import ask, browser, exchange, ready_page, screenshot, send
 from tests.client.gateway.conftest import client, served
+from tests.client.gateway.page_storage import open_stored
 from tests.conftest import eventually
 from tests.core.membership.conftest import HOLDING, record_of
 from tests.end_to_end.conftest import commands
@@ -216,8 +217,7 @@ async def test_the_page_shows_each_waiting_state_and_then_chats_without_a_reload
 async def test_a_stored_conversation_opens_while_the_gateway_waits(browser):
     async with waiting_page(browser) as (_, page):
         saved = VERSION_1.replace('"new_tokens": 2', '"new_tokens": 2, "prompt_tokens": 9')
-        await page.evaluate(f"localStorage.setItem('dsd.conversation.a1', {saved!r}); location.hash = 'a1'")
-        await page.reload()
+        await open_stored(page, {"localStorage": {"dsd.conversation.a1": saved}}, "a1")
         await until_text(page, "#waiting-title", "Looking for the swarm")
         assert await page.texts(".user, .content p, .error") == ["hi", "Hello"]
         await assert_fits(page, "stored")

@@ -9,7 +9,7 @@ from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.errors import UsageError
 from tests.client.gateway.browser import SECONDS
-from tests.client.gateway.chat_page import browser, exchange, ready_page
+from tests.client.gateway.chat_page import browser, exchange, last_request, ready_page
 from tests.client.gateway.conftest import client, served
 from tests.faults.test_page import plain_texts
 from tests.faults.test_page_machines import (
@@ -189,12 +189,12 @@ async def test_without_controls_the_picker_only_chooses_among_the_served_models(
         await page.reload()
         await until_text(page, "#model", MODEL)
         await exchange(page, "Hello", "Hi")
-        assert await page.evaluate("requests.at(-1).model") == MODEL
+        assert (await last_request(page))["model"] == MODEL
 
         router.listing, other.is_retired = SwarmListing(), True
         await until_text(page, "#model", gateway.model)
         await exchange(page, "Again", "Hi")
-        assert await page.evaluate("'model' in requests.at(-1)") is False
+        assert "model" not in await last_request(page)
         assert page.complaints == []
 
 
@@ -237,4 +237,4 @@ async def test_a_message_names_the_stored_model_that_the_user_has_picked(browser
             await page.click("#served-list li:last-child button")
             await until_text(page, "#model", "earlier")
             await exchange(page, "Hello", "Hi")
-            assert await page.evaluate("requests.at(-1).model") == "earlier"
+            assert (await last_request(page))["model"] == "earlier"

@@ -6,23 +6,26 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
+from dsd_client.chat import answer_reserve
+from tests.client.gateway.answer_script import FAILURE
 from tests.client.gateway.chat_page import (
-    IS_IDLE,
     ask,
     browser,
     change_setting,
     exchange,
     last_messages,
+    last_request,
     page,
     ready_page,
     screenshot,
     script_answers,
     send,
+    stop,
     stream,
 )
 from tests.client.gateway.conftest import client, served
 from tests.client.gateway.reasoner import reasoner, reasoning_swarm
-from tests.faults.test_page import FAILURE, OVERFLOWING
+from tests.faults.test_page import OVERFLOWING
 from tests.faults.test_page_documents import attach, until_text, written
 
 pytestmark = pytest.mark.faults("web")
@@ -52,18 +55,12 @@ async def reload_with(page, settings):
 async def reasoning_fields(page):
     """Send a message, and return the fields of its request that concern reasoning."""
     await exchange(page, "Hi", "Hello")
-    request = await page.evaluate("requests.at(-1)")
+    request = await last_request(page)
     return {name: value for name, value in request.items() if name not in ("messages", "stream", "truncation", "dsd")}
 
 
-async def end_with(page, reason):
-    ending = {"choices": [{"delta": {}, "finish_reason": reason}]}
-    await stream(page, ending, end=False)
-    await page.evaluate(r"answer.enqueue('data: [DONE]\n\n')")
-    await page.until(IS_IDLE)
-
-
-async def test_the_control_offers_the_templates_efforts_and_they_reach_the_prompt(page, reasoner):
+async def test_the_control_offers_the_templates_efforts_and_they_reach_the_prompt(page, reasoner, monkeypatch):
+    monkeypatch.setattr(answer_reserve, "MIN_RESERVE", 1)  # so that 8 tokens have any reasoning
     assert await page.texts("#reasoning option") == ["Default (extra high)", "Off", "Low", "Medium", "Extra high"]
     await choose(page, "low")
     await ask(page, "one")
@@ -106,13 +103,11 @@ async def test_a_turn_that_ends_within_its_reasoning_is_sent_with_its_file(page,
     await attach(page, written(tmp_path / "ports.txt", b"Oban"))
     await until_text(page, "#attachments .hint", "Text")
     await send(page, "Plan a trip.")
-    await page.until("requests.length")
     await stream(page, THOUGHT, end=False)
-    await (page.click("#send") if ending == "Stop" else end_with(page, ending))
+    await (stop(page) if ending == "Stop" else stream(page, finish=ending))
     assert [explanation in text for text in await page.texts(".no-answer")] == ([True] if explanation else [])
     await send(page, "Briefly, please.")
-    await page.until("requests.length === 2")
-    assert await page.evaluate("requests.at(-1).messages") == [
+    assert (await last_request(page))["messages"] == [
         {"role": "user", "content": "[File: ports.txt]\nOban\n[End of file]\nPlan a trip."},
         {"role": "assistant", "content": "", **THOUGHT["choices"][0]["delta"]},
         {"role": "user", "content": "Briefly, please."},
@@ -122,10 +117,15 @@ async def test_a_turn_that_ends_within_its_reasoning_is_sent_with_its_file(page,
 async def test_a_message_stopped_before_its_first_token_is_sent_and_a_failed_one_is_marked(page):
     await exchange(page, "failed", FAILURE)
     await send(page, "stopped")
-    await page.click("#send")
+    await stop(page)
     await exchange(page, "next", "Yes.")
     assert await last_messages(page) == [("user", "stopped"), ("user", "next")]
     assert await page.texts(".user:has(+ .left-out:not([hidden]))") == ["failed"]
+
+
+async def test_an_empty_answer_without_reasoning_says_so(page):
+    await exchange(page, "Hello?", " ")
+    assert await page.texts(".no-answer") == ["The model ended its turn without an answer. Try again."]
 
 
 @pytest.mark.parametrize(("width", "height", "scheme"), [(1366, 850, "light"), (390, 844, "dark"), (320, 568, "light")])
@@ -135,7 +135,7 @@ async def test_the_control_can_be_reached_on_every_screen(page, width, height, s
     await exchange(page, "Hello?", FAILURE)
     await send(page, "Plan a trip.")
     await stream(page, THOUGHT, end=False)
-    await end_with(page, "length")
+    await stream(page, finish="length")
     await screenshot(page, f"reasoning-{width}")
     assert await page.evaluate(OVERFLOWING) == []
     await page.click("#open-settings")

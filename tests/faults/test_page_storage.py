@@ -1,15 +1,41 @@
-"""The page's storage in Chromium: its capacity, the formats of all releases, and a full or blocked one."""
+"""Where the page's chats are, in Chromium: for two people, after restarts, and after an import from the browser."""
 
+import asyncio
 import json
-import random
+import sys
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
 
-from tests.client.gateway.browser import Browser
-from tests.client.gateway.chat_page import browser, exchange, page, screenshot, script_answers, stream
-from tests.client.gateway.conftest import client, served_gateway
-from tests.client.gateway.page_storage import records, restore, saved_turns, until_saved, version_1_keys
+from dsd_client.chat_store import store as store_module
+from dsd_client.chat_store.records import Answer, Chat, ChatHeader, Output, Turn
+from dsd_client.chat_store.store import ChatStore
+from dsd_client.gateway.chats import people
+from testbed.processes import KILL, spawn_async
+from tests.client.gateway import halting_gateway
+from tests.client.gateway.answer_script import thought
+from tests.client.gateway.browser import SECONDS, Browser
+from tests.client.gateway.chat_page import (
+    begin,
+    browser,
+    delete_chat,
+    end_script,
+    exchange,
+    last_messages,
+    last_request,
+    open_chat,
+    page,
+    ready_page,
+    screenshot,
+    script_answers,
+    send,
+    stream,
+    until_listed,
+)
+from tests.client.gateway.conftest import OWNER_KEY, client, served, served_gateway
+from tests.client.gateway.page_storage import open_stored, restore, stored_keys
+from tests.conftest import eventually
 from tests.faults.images.test_page_images import start
 from tests.faults.test_page import OVERFLOWING, VERSION_1
 from tests.faults.test_page_machines import until_text
@@ -22,195 +48,217 @@ FORMATS = Path(__file__).parents[1] / "stored_formats"
 RELEASED = FORMATS / "71a823b3" / "browser.json"
 VERSION_2 = FORMATS / "conversations" / "browser.json"
 OLD_CHAT = {"localStorage": {"dsd.conversation.a1": VERSION_1}}
-NOT_SAVED = "is not saved: the browser's storage is full or blocked. Delete old conversations."
-# Words and origins are random, so that the browser cannot compress them away.
-LONG_CHAT = """async (number, tokens) => {
-    const {newConversation, newTurn} = await import('./page/conversation.js');
-    const {writeRecords} = await import('./page/conversation_records.js');
-    const turn = newTurn({prompt: `Case ${number}`});
-    for (let token = 0; token < tokens; token++) {
-        const text = ` ${Math.random().toString(36).slice(2, 6).padEnd(4, '0')}`;
-        turn.reasoning.text += text;
-        turn.reasoning.origins.push([['accepted', 'recovered', 'bonus'][Math.floor(3 * Math.random())], text.length]);
-    }
-    await writeRecords({...newConversation(''), turns: [turn]}, () => true);
-}"""
-LENGTHS = """async (index) => {
-    const store = await import('./page/conversation_store.js');
-    const {text, origins} = (await store.loadConversation(store.listConversations()[index].id)).turns[0].reasoning;
-    return [text.length, origins.length];
-}"""
-ABORT_WRITES = """{
-    const put = IDBObjectStore.prototype.put;
-    IDBObjectStore.prototype.put = function (...given) {
-        const request = put.apply(this, given);
-        if (this.name === 'headers') this.transaction.abort();
-        return request;
-    };
-}"""
+FULL = "your chats have reached their limit"
 
 
-async def open_frozen(page, frozen):
-    await restore(page, frozen)
-    await page.reload()
-    await page.click("#conversations a")
-    await page.until("document.querySelector('.turn') && document.querySelector('#ready.yes')")
+@pytest.fixture(autouse=True)
+def settled_cookies(monkeypatch):
+    monkeypatch.setattr(people, "SETTLE_SECONDS", 0)
+    yield
+    end_script()
 
 
-async def set_quota(page, size):
-    await page.call("Storage.overrideQuotaForOrigin", origin=await page.evaluate("origin"), quotaSize=size)
-
-
-async def test_200_chats_of_30000_tokens_outlast_a_restart_of_the_browser(browser, served_gateway, tmp_path):
-    async with Browser(tmp_path) as first:
-        page = await first.tab(served_gateway.url)
-        for number in range(200):
-            await page.evaluate(f"({LONG_CHAT})({number}, 30000)")
-        await exchange(page, "One more", "It fits.")
-        await page.reload()
-        assert len(await records(page, "headers")) == 201
-        assert await page.texts("#unsaved") == [""]
-    async with Browser(tmp_path) as second:
-        page = await second.tab(served_gateway.url)
-        assert await page.texts("#conversations a") == ["One more", *(f"Case {number}" for number in reversed(range(200)))]
-        for index in range(1, 201):
-            assert await page.evaluate(f"({LENGTHS})({index})") == [150_000, 30_000]
-        await page.resize(390, 844)
-        await page.click("#open-history")
-        await screenshot(page, "storage-200")
-        await page.click("#conversations a")
-        await until_text(page, ".user", "Case 0")
-
-
-@pytest.mark.parametrize("folder", ["documents", "51a1bf0e", "8752fe44", "71a823b3"])
-async def test_a_conversation_of_version_1_migrates_whole_when_it_changes(page, folder):
-    frozen = json.loads((FORMATS / folder / "browser.json").read_text("utf-8"))
-    await open_frozen(page, frozen)
-    [key] = await version_1_keys(page)
-    assert await records(page, "headers") == []
-    old, shown = json.loads(frozen["localStorage"][key]), await page.texts(".user, .document b, .reasoning p, .content p")
-    [first, *_] = await start(page, "More?")
-    assert all(text in first for text in frozen["indexedDB"].values())
-    await stream(page, "Yes.")
-    await until_saved(page, *(turn["content"]["text"] for turn in old["turns"]), "Yes.")
-    await page.until(f"localStorage.getItem({key!r}) === null")
-    [(_, header)] = await records(page, "headers")
-    assert (header["version"], header["system"], header["firstTurn"]) == (2, old["system"], old["firstTurn"])
-    assert (await saved_turns(page))[:-1] == old["turns"]
-    await page.reload()
-    assert await page.texts(".user, .document b, .reasoning p, .content p") == [*shown, "More?", "Yes."]
-
-
-@pytest.mark.parametrize(
-    ("file", "is_unloaded", "thought"),
-    [(RELEASED, False, "The last one"), (VERSION_2, False, "The last one"), (VERSION_2, True, "The last one is at six")],
-    ids=["0.11.0", "version 2", "version 2 with an unsaved end"],
-)
-async def test_a_frozen_conversation_opens_with_its_reasoning_and_can_be_continued(page, file, is_unloaded, thought):
-    frozen = json.loads(file.read_text("utf-8"))
-    await open_frozen(page, frozen if is_unloaded else frozen | {"sessionStorage": {}})
-    await script_answers(page)
-    await page.click(".resume")
-    await page.until("requests.length")
-    assert await page.evaluate("requests[0].messages") == [
-        {"role": "system", "content": "Be brief."},
-        {"role": "user", "content": "[File: ports.txt]\nOban\n[End of file]\nWhich ferry?"},
-        {"role": "assistant", "content": "take the early ferry.", "reasoning_content": "it leaves at dawn."},
-        {"role": "user", "content": "And back?"},
-        {"role": "assistant", "content": "", "reasoning_content": thought},
+def conversations_in(frozen):
+    stores = frozen.get("dsd.conversations", {"headers": []})
+    found = [json.loads(text) for key, text in frozen.get("localStorage", {}).items() if key.startswith("dsd.conversation.")]
+    return found + [
+        header | {"turns": [turn for key, turn in stores["turns"] if key[0] == name]} for name, header in stores["headers"]
     ]
 
 
-async def test_a_migration_that_is_interrupted_within_its_transaction_leaves_the_old_conversation(page):
-    await open_frozen(page, OLD_CHAT)
-    await page.evaluate(ABORT_WRITES)
-    await exchange(page, "more", "Yes.")
-    await until_text(page, "#unsaved", f"This conversation {NOT_SAVED}")
-    assert (await saved_turns(page), await page.evaluate("localStorage['dsd.conversation.a1']")) == ([], VERSION_1)
-    await page.reload()  # The tab has kept the rest, and tries again.
-    await until_saved(page, "Hello", "Yes.")
-    assert await page.texts(".content p, #unsaved") == ["Hello", "Yes.", ""]
+# -- people and restarts -------------------------------------------------------------------------------------------------
 
 
-async def test_a_migration_that_is_interrupted_after_its_transaction_shows_the_new_conversation_once(page):
-    await open_frozen(page, OLD_CHAT)
-    await page.evaluate("void (Storage.prototype.removeItem = () => {})")
-    await exchange(page, "more", "Yes.")
-    await until_saved(page, "Hello", "Yes.")
-    await page.reload()
-    assert await version_1_keys(page) == ["dsd.conversation.a1"]
-    assert await page.texts("#conversations a, .content p") == ["hi", "Hello", "Yes."]
-    await page.evaluate("window.confirm = () => true; document.querySelector('#conversations .delete').click()")
-    await until_saved(page)
-    assert (await version_1_keys(page), await records(page, "headers")) == ([], [])
+async def test_two_people_see_only_their_own_chats_and_the_owners_key_brings_them_along(browser, client, tmp_path):
+    turn = Turn("t", None, "from the terminal", answer=Answer(Output("🐚 one"), finish="stop"))
+    ChatStore(tmp_path).add(Chat(ChatHeader("c", turn.prompt, 1, "t"), (turn,)))
+    async with (
+        served(client, data_dir=tmp_path) as gateway,
+        ready_page(browser, gateway) as ada,
+        ready_page(browser, gateway) as bo,
+    ):
+        await exchange(bo, "okapi", "one")
+        await exchange(ada, "quagga", "two")
+        assert await bo.evaluate("[document.cookie, localStorage.length, sessionStorage.length]") == ["", 0, 0]
+        await ada.evaluate(f"location.hash = {await bo.evaluate('location.hash')!r}")
+        await until_text(ada, "#notice", "This conversation has been deleted, or belongs to somebody else.")
+        await until_listed(ada, "quagga")
+
+        await begin(ada, "running", "half")
+        await ada.evaluate(f"location.hash = 'owner={OWNER_KEY}'")
+        await until_listed(ada, "running", "quagga", "from the terminal")
+        await open_chat(ada, "running")
+        await stream(ada, " of it")
+        assert await ada.texts(".content p") == ["half of it"]
+        await open_chat(ada, "from the terminal")
+        await ada.click("#colours")
+        await exchange(ada, "more", "three")
+        assert await ada.texts(".content") == ["🐚 one", "three"]
+        await bo.reload()
+        assert await bo.texts("#conversations a") == ["okapi"]
+    assert [header.title for header in ChatStore(tmp_path).headers()] == ["from the terminal", "running", "quagga"]
+    assert b"okapi" not in b"".join(path.read_bytes() for path in tmp_path.iterdir())
 
 
-async def test_what_a_tab_of_an_older_release_saves_is_shown(browser, page, served_gateway):
-    older = await browser.tab(f"{served_gateway.url}/page/icon.svg", page.context)
-    await restore(older, OLD_CHAT)
-    await older.evaluate("void (indexedDB.open('dsd', 1).onsuccess = ({target}) => (window.held = target.result))")
-    await page.call("Page.bringToFront")
-    await until_text(page, "#conversations a", "hi")
-    await exchange(page, "new", "Saved.")
-    await until_saved(page, "Saved.")
+async def test_chats_outlast_the_browsers_process_and_the_gateways_port(browser, client, tmp_path):
+    async with served(client, data_dir=tmp_path / "data") as first:
+        async with Browser(tmp_path / "profile") as own:
+            page = await own.tab(first.url)
+            await begin(page, "Plan my trip.", thought("By ferry"), "Go to")
+            [completion] = (await script_answers(page)).completions
+        await completion.send(" Oban.", finish="stop")
+        async with served(client, data_dir=tmp_path / "data") as second, Browser(tmp_path / "profile") as own:
+            page = await own.tab(second.url)
+            await open_chat(page, "Plan my trip.")
+            assert await page.texts(".reasoning p, .content p") == ["By ferry", "Go to Oban."]
 
 
-async def test_records_that_are_damaged_or_from_a_later_release_are_ignored_and_kept(page):
-    headers = [["b", 7], ["c", {"version": 3, "id": "c", "title": "later"}]]
-    await open_frozen(page, OLD_CHAT | {"dsd.conversations": {"headers": headers, "turns": [[["c", 0], "?"]]}})
-    assert await page.texts("#conversations a") == ["hi"]
-    await page.evaluate("location.hash = 'c'")
-    await page.until("!document.querySelector('.turn')")
-    assert await records(page, "headers") == headers
+@asynccontextmanager
+async def gateway_process(data_dir, port):
+    """Yield the port of a gateway whose answers stop in the middle, and kill it at the end of the block."""
+    command = sys.executable, "-m", halting_gateway.__name__, str(data_dir), str(port)
+    async with spawn_async(*command, stop=KILL, stdout=asyncio.subprocess.PIPE, cwd=FORMATS.parents[1]) as process:
+        yield int(await asyncio.wait_for(process.stdout.readline(), SECONDS))
 
 
-async def test_a_full_storage_says_so_keeps_older_chats_and_saves_after_a_deletion(browser, served_gateway, tmp_path):
-    async with Browser(tmp_path) as own:
-        page = await own.tab(served_gateway.url)
-        await set_quota(page, 1_000_000)
-        await open_frozen(page, OLD_CHAT)
-        await page.click("#new-chat")
-        await exchange(page, "small", "one")
-        await until_saved(page, "one")
-        await page.click("#new-chat")
-        noise = random.Random(0).randbytes(1_200_000).hex()
-        await exchange(page, "large", {"choices": [{"delta": {"content": "two", "reasoning_content": noise}}]})
-        await until_text(page, "#unsaved", f"This conversation {NOT_SAVED}")
-        await page.resize(390, 844)
-        await screenshot(page, "storage-full")
-        assert await page.evaluate(OVERFLOWING) == []
-        await page.click("#new-chat")
-        assert await page.texts("#unsaved") == [f'"large" {NOT_SAVED}']
-        await until_saved(page, "one", "")
-        assert await page.evaluate("localStorage['dsd.conversation.a1']") == VERSION_1
-
-        await set_quota(page, 100_000_000)
-        await page.evaluate("window.confirm = () => true; conversations.lastChild.querySelector('.delete').click()")
-        await until_saved(page, "one", "two")
-        await until_text(page, "#unsaved", "")
+async def test_what_has_arrived_survives_a_killed_gateway_and_can_be_continued(browser, tmp_path):
+    async with AsyncExitStack() as cleanup:
+        async with gateway_process(tmp_path, 0) as port:
+            page = await cleanup.enter_async_context(
+                browser.page(f"http://127.0.0.1:{port}/#owner={halting_gateway.OWNER_KEY}")
+            )
+            # Without a swarm, the page disables Send.
+            await page.evaluate("import('./page/chats.js').then((chats) => chats.sendMessage({prompt: 'first', options: {}}))")
+            await open_chat(page, "first")
+            await until_text(page, ".content p", "half of")
+            store = ChatStore(tmp_path)
+            await eventually(lambda: store.read(store.headers()[0].id).path[-1].answer.content.text == "half of")
+        await page.until("document.querySelector('.stall')?.textContent.includes('the gateway does not respond')")
+        async with gateway_process(tmp_path, port):
+            await until_text(page, ".stats span", "Interrupted")
+            await page.click(".resume")
+            await until_text(page, ".content p", "half of it")
 
 
-async def test_blocked_site_data_is_reported_and_chats_last_as_long_as_the_page(browser, served_gateway, tmp_path):
+async def test_blocked_cookies_are_reported_and_the_message_stays(browser, served_gateway, tmp_path):
     (tmp_path / "Default").mkdir()
     (tmp_path / "Default" / "Preferences").write_text('{"profile": {"default_content_setting_values": {"cookies": 2}}}')
     async with Browser(tmp_path) as own:
         page = await own.tab(served_gateway.url)
-        assert "storage is blocked" in (await page.texts("#unsaved"))[0]
-        await exchange(page, "first", "one")
-        await page.click("#new-chat")
-        await exchange(page, "second", "two")
-        await page.click("#conversations a")
-        await until_text(page, ".content p", "one")
-        await page.resize(390, 844)
-        await screenshot(page, "storage-blocked")
-        assert "storage is blocked" in (await page.texts("#unsaved"))[0]
+        assert "allow cookies for this site" in (await page.texts("#unsaved"))[0]
+        await send(page, "first")
+        await page.until("notice.textContent.includes('allow cookies') && message.value === 'first'")
+        await page.evaluate(f"location.hash = 'owner={OWNER_KEY}'")  # The owner needs no cookie.
+        await until_text(page, "#unsaved", "")
+        await exchange(page, "", "one")
+        await delete_chat(page, "first")
+
+
+async def test_a_full_quota_says_so_keeps_older_chats_and_saves_after_a_deletion(page, monkeypatch):
+    await exchange(page, "old", "o" * 90_000)
+    await page.click("#new-chat")
+    monkeypatch.setattr(store_module, "MAX_PERSON_BYTES", 140_000)
+    await exchange(page, "large", thought("a" * 90_000), "two")
+    await page.until(f"unsaved.textContent.startsWith('The answer in \"large\" is not saved yet: {FULL}')")
+    await page.reload()
+    assert await page.texts(".content p") == ["two"]
+    await send(page, "more")
+    await page.until(f"notice.textContent.includes('{FULL}') && message.value === 'more'")
+    await page.resize(390, 844)
+    await screenshot(page, "storage-full")
+    assert await page.evaluate(OVERFLOWING) == []
+    await delete_chat(page, "old")
+    await until_text(page, "#unsaved", "")
+    await exchange(page, "", "three")
+    assert await page.texts(".content p") == ["two", "three"]
+    assert ["400" in complaint for complaint in page.complaints] == [True]
+    page.complaints.clear()
+
+
+# -- the conversations of earlier releases -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("folder", ["documents", "51a1bf0e", "8752fe44", "71a823b3", "a438dea2"])
+async def test_a_browsers_conversations_are_imported_whole_and_then_leave_it(browser, client, tmp_path, folder):
+    frozen = json.loads((FORMATS / folder / "browser.json").read_text("utf-8"))
+    store, conversations = ChatStore(tmp_path), conversations_in(frozen)
+    async with served(client, data_dir=tmp_path) as gateway, ready_page(browser, gateway) as page:
+        await page.evaluate(f"location.hash = 'owner={OWNER_KEY}'")
+        await open_stored(page, frozen, conversations[0]["id"])
+        assert (await stored_keys(page), len(store.headers())) == ([], len(conversations))
+        for old in conversations:
+            chat = store.read(old["id"])
+            assert (chat.header.system, chat.header.updated) == (old["system"], old["updated"])
+            for turn, old_turn in zip(chat.path, old["turns"], strict=True):
+                answer = turn.answer
+                assert (turn.prompt, answer.finish, answer.stats) == (old_turn["prompt"], old_turn["finish"], old_turn["stats"])
+                for output, name in (answer.content, "content"), (answer.reasoning, "reasoning"):
+                    assert {"text": output.text, "origins": list(map(list, output.origins))} == old_turn[name]
+                files = [(each.name, store.attachment(old["id"], each.key).decode()) for each in turn.attachments]
+                assert files == [(each["name"], frozen["indexedDB"][each["key"]]) for each in old_turn.get("documents", ())]
+        assert await page.texts(".user") == [turn["prompt"] for turn in conversations[0]["turns"] if turn["prompt"]]
+        assert (await start(page, "More?"))[-1] == "More?"
         assert page.complaints == []
 
 
-async def test_a_conversation_is_saved_whole_after_the_browser_has_cleared_its_storage(page):
-    await exchange(page, "first", "one")
-    await exchange(page, "second", "two")
-    await until_saved(page, "one", "two")
-    await page.call("Storage.clearDataForOrigin", origin=await page.evaluate("origin"), storageTypes="indexeddb")
-    await exchange(page, "third", "three")
-    await until_saved(page, "one", "two", "three")
+@pytest.mark.parametrize(
+    ("file", "is_unloaded", "reasoning"),
+    [(RELEASED, False, "The last one"), (VERSION_2, False, "The last one"), (VERSION_2, True, "The last one is at six")],
+    ids=["0.11.0", "version 2", "version 2 with an unsaved end"],
+)
+async def test_a_frozen_conversation_opens_with_its_reasoning_and_can_be_continued(page, file, is_unloaded, reasoning):
+    frozen = json.loads(file.read_text("utf-8"))
+    await open_stored(page, frozen if is_unloaded else frozen | {"sessionStorage": {}}, conversations_in(frozen)[0]["id"])
+    await script_answers(page)
+    await page.click(".resume")
+    assert (await last_request(page))["messages"] == [
+        {"role": "system", "content": "Be brief."},
+        {"role": "user", "content": "[File: ports.txt]\nOban\n[End of file]\nWhich ferry?"},
+        {"role": "assistant", "content": "take the early ferry.", "reasoning_content": "it leaves at dawn."},
+        {"role": "user", "content": "And back?"},
+        {"role": "assistant", "content": "", "reasoning_content": reasoning},
+    ]
+    assert await stored_keys(page) == []
+
+
+async def test_a_conversation_that_the_gateway_cannot_store_stays_in_the_browser_until_it_can(page, monkeypatch):
+    frozen = json.loads(VERSION_2.read_text("utf-8"))
+    await restore(page, frozen)
+    before = await stored_keys(page)
+    with monkeypatch.context() as full:
+        full.setattr(store_module, "MAX_PERSON_BYTES", 100)
+        await page.reload()
+        assert (await page.texts("#unsaved"))[0].startswith(
+            f"An earlier conversation is kept in this browser, and cannot be shown yet: {FULL}"
+        )
+        assert (len(before), await stored_keys(page)) == (5, before)
+    page.complaints.clear()
+    await page.reload()
+    assert (await page.texts("#conversations a, #unsaved"), await stored_keys(page)) == (["Which ferry?", ""], [])
+
+
+async def test_the_old_copy_stays_while_a_crash_could_lose_the_cookie_and_returns_no_deleted_chat(page, monkeypatch):
+    monkeypatch.setattr(people, "SETTLE_SECONDS", 3600)
+    await open_stored(page, OLD_CHAT, "a1")
+    await page.call("Network.clearBrowserCookies")
+    page.complaints.clear()
+    await page.reload()
+    await exchange(page, "more", "Yes.")
+    await page.reload()
+    assert (await page.texts("#conversations a, .content p"), await stored_keys(page)) == (
+        ["hi", "Hello", "Yes."],
+        ["dsd.conversation.a1"],
+    )
+    assert await last_messages(page) == [("system", "Be brief."), ("user", "hi"), ("assistant", "Hello"), ("user", "more")]
+    await delete_chat(page, "hi")
+    monkeypatch.setattr(people, "SETTLE_SECONDS", 0)
+    await page.reload()
+    assert (await page.texts("#conversations a"), await stored_keys(page)) == ([], [])
+    page.complaints[:] = [each for each in page.complaints if "400" not in each]  # of a poll that had no cookie
+
+
+async def test_records_that_are_damaged_or_of_an_unknown_version_are_ignored_and_kept(page):
+    headers = [["b", 7], ["c", {"version": 3, "id": "c", "title": "later"}]]
+    await open_stored(page, OLD_CHAT | {"dsd.conversations": {"headers": headers, "turns": [[["c", 0], "?"]]}}, "c")
+    assert await page.texts("#conversations a, #unsaved") == ["hi", ""]
+    assert await stored_keys(page) == ["b", "c", ["c", 0]]

@@ -21,8 +21,14 @@ from dsd_core.errors import OutOfCapacity
 
 MAX_HELD_BYTES = 2 * MAX_UPLOAD_BYTES
 """The most bytes of all uploads that are being read or stored."""
+MAX_SEPARATORS = 1 << 23
+"""The most commas and opening brackets of an upload, which bounds the memory of its parsed values before they are parsed.
+
+An imported conversation has three for each token.
+"""
 MAX_TITLE_CHARACTERS = 200
 MAX_QUERY_CHARACTERS = 1000
+MAX_ATTACHMENTS = 1024
 
 Parsed = TypeVar("Parsed", bound=Body)
 
@@ -68,7 +74,7 @@ class NewMessage(Body):
     chat: Text | None = None
     system: LongText = ""
     prompt: LongText
-    attachments: list[NewAttachment] = Field(default_factory=list)
+    attachments: list[NewAttachment] = Field(default_factory=list, max_length=MAX_ATTACHMENTS)
     options: Options
 
     @model_validator(mode="after")
@@ -138,6 +144,8 @@ class Uploads:
 
 
 def _parse(content: bytearray, model: type[Parsed]) -> Parsed:
+    if sum(map(content.count, (b",", b"[", b"{"))) > MAX_SEPARATORS:
+        raise InvalidRequest(f"the request has more than {MAX_SEPARATORS} JSON values", None, "send less")
     try:
         return model.model_validate(json.loads(content))
     except ValidationError as error:

@@ -1,99 +1,121 @@
 // The images and documents of the message that is being written: attached, pasted or dropped.
 
-import { documentCard, extractDocument, warningsOf } from "./documents.js";
-import { button, byId, create, picture } from "./dom.js";
+import { base64, documentCard, extractDocument, warningsOf } from "./documents.js";
+import { button, byId, create, picture, sentence } from "./dom.js";
 
-export const MAX_IMAGES = 16; // the gateway's limit for a prompt
+const MAX_IMAGES = 16; // the gateway's limit for a prompt
 const FORMATS = ["image/png", "image/jpeg", "image/webp", "image/gif"];
-// Every request repeats the conversation's images, so a larger one is scaled down. Models see fewer pixels than this.
+// Every answer reads the conversation's images again, so a larger one is scaled down. Models see fewer pixels than this.
 const MAX_BYTES = 2 ** 20;
 const MAX_PIXELS = 2 ** 22;
 const JPEG_QUALITY = 0.9;
 
-// Each is {image} with a Blob, or {document} as `extractDocument` returns it. One that is being read also has a `controller`.
-let attached = [];
+let shown = null; // the attachments of the open chat's draft
 let takesImages = false;
-let reading = Promise.resolve(); // files are read one at a time, in order
-let failures = 0; // the files that were refused, or removed while they were read
 
 export function setTakesImages(takes) {
   takesImages = takes;
   byId("attach").ariaLabel = byId("attach").title = takes ? "Attach images, PDFs or text files" : "Attach PDFs or text files";
 }
 
-/** Resolve once all files have been read, with false if one has failed meanwhile: the message would go without it. */
-export async function whenAttached() {
-  const failuresBefore = failures;
-  for (let awaited = null; awaited !== reading; ) {
-    awaited = reading; // more files may be added meanwhile
-    await awaited;
+/** The attachments of one draft. */
+export class Attachments {
+  // Each is {image} with a Blob, or {document} as `extractDocument` returns it. One that is being read also has a `controller`.
+  #attached = [];
+  #reading = Promise.resolve(); // files are read one at a time, in order
+  #failures = 0; // the files that were refused, or removed while they were read
+
+  get isEmpty() {
+    return this.#attached.length === 0;
   }
-  return failures === failuresBefore;
-}
 
-/** Return the attached `images` and `documents`, and remove them from the message field. */
-export function takeAttachments() {
-  const taken = attached;
-  show([]);
-  return { images: taken.flatMap((each) => each.image ?? []), documents: taken.flatMap((each) => each.document ?? []) };
-}
-
-function show(attachments) {
-  attached = attachments;
-  const items = attachments.map((attachment) => {
-    const { image, document, controller } = attachment;
-    const removal = button("remove", "close", "", () => remove(attachment));
-    removal.ariaLabel = removal.title = image ? "Remove this image" : `Remove ${document.name}`;
-    return create("li", "", image ? picture(image) : documentCard(document, controller && "Reading…"), removal);
-  });
-  byId("attachments").replaceChildren(...items);
-}
-
-function remove(attachment) {
-  attachment.controller?.abort();
-  show(attached.filter((other) => other !== attachment));
-}
-
-function attach(files) {
-  const complaints = new Set();
-  const complain = (sentences = []) => {
-    for (const sentence of sentences) byId("notice").textContent = [...complaints.add(sentence)].join("\n");
-  };
-  byId("notice").textContent = "";
-  for (const file of files) {
-    const isImage = file.type.startsWith("image/") && file.type !== "image/svg+xml";
-    const read = isImage ? () => attachImage(file) : queueDocument(file);
-    reading = reading.then(read).then(complain, (error) => {
-      failures++;
-      if (error.name !== "AbortError") complain([error.message]);
-    });
+  /** Make these the attachments that the page shows and adds to. */
+  show() {
+    shown = this;
+    this.#set(this.#attached);
   }
-}
 
-async function attachImage(file) {
-  if (!takesImages) throw new Error("This model reads only text.");
-  if (attached.filter((each) => each.image).length >= MAX_IMAGES) throw new Error(`A message can have at most ${MAX_IMAGES} images.`);
-  const image = await fitted(file).catch(() => null);
-  if (!image) throw new Error(`${file.name} is not an image that this browser can read. Use PNG, JPEG, WebP or GIF.`);
-  show([...attached, { image }]);
-}
-
-/** Show a document's card at once, and return the function that reads it and returns its warnings. */
-function queueDocument(file) {
-  const pending = { document: { name: file.name }, controller: new AbortController() };
-  const { signal } = pending.controller;
-  show([...attached, pending]);
-  return async () => {
-    try {
-      const document = await extractDocument(file, signal);
-      show(attached.map((each) => (each === pending ? { document } : each)));
-      return warningsOf(document);
-    } catch (error) {
-      signal.throwIfAborted();
-      remove(pending);
-      throw new Error(`${error.message[0].toUpperCase()}${error.message.slice(1)}.`);
+  /** Resolve once all files have been read, with false if one has failed meanwhile: the message would go without it. */
+  async whenRead() {
+    const failuresBefore = this.#failures;
+    for (let awaited = null; awaited !== this.#reading; ) {
+      awaited = this.#reading; // more files may be added meanwhile
+      await awaited;
     }
-  };
+    return this.#failures === failuresBefore;
+  }
+
+  /** Return the `attachments` as the gateway takes them, and a function to `remove` those from the draft. */
+  async encode() {
+    const taken = this.#attached;
+    const attachments = await Promise.all(taken.map(encoded));
+    return { attachments, remove: () => this.#set(this.#attached.filter((each) => !taken.includes(each))) };
+  }
+
+  add(files) {
+    const complaints = new Set();
+    const complain = (sentences = []) => {
+      for (const each of sentences) byId("notice").textContent = [...complaints.add(each)].join("\n");
+    };
+    byId("notice").textContent = "";
+    for (const file of files) {
+      const isImage = file.type.startsWith("image/") && file.type !== "image/svg+xml";
+      const read = isImage ? () => this.#addImage(file) : this.#queueDocument(file);
+      this.#reading = this.#reading.then(read).then(complain, (error) => {
+        this.#failures++;
+        if (error.name !== "AbortError") complain([error.message]);
+      });
+    }
+  }
+
+  #set(attachments) {
+    this.#attached = attachments;
+    if (shown !== this) return;
+    const items = attachments.map((attachment) => {
+      const { image, document, controller } = attachment;
+      const removal = button("remove", "close", "", () => this.#remove(attachment));
+      removal.ariaLabel = removal.title = image ? "Remove this image" : `Remove ${document.name}`;
+      return create("li", "", image ? picture(image) : documentCard(document, controller && "Reading…"), removal);
+    });
+    byId("attachments").replaceChildren(...items);
+  }
+
+  #remove(attachment) {
+    attachment.controller?.abort();
+    this.#set(this.#attached.filter((other) => other !== attachment));
+  }
+
+  async #addImage(file) {
+    if (!takesImages) throw new Error("This model reads only text.");
+    if (this.#attached.filter((each) => each.image).length >= MAX_IMAGES) throw new Error(`A message can have at most ${MAX_IMAGES} images.`);
+    const image = await fitted(file).catch(() => null);
+    if (!image) throw new Error(`${file.name} is not an image that this browser can read. Use PNG, JPEG, WebP or GIF.`);
+    this.#set([...this.#attached, { image }]);
+  }
+
+  /** Show a document's card at once, and return the function that reads it and returns its warnings. */
+  #queueDocument(file) {
+    const pending = { document: { name: file.name }, controller: new AbortController() };
+    const { signal } = pending.controller;
+    this.#set([...this.#attached, pending]);
+    return async () => {
+      try {
+        const document = await extractDocument(file, signal);
+        this.#set(this.#attached.map((each) => (each === pending ? { document } : each)));
+        return warningsOf(document);
+      } catch (error) {
+        signal.throwIfAborted();
+        this.#remove(pending);
+        throw new Error(sentence(error.message));
+      }
+    };
+  }
+}
+
+async function encoded({ image, document }) {
+  if (image) return { kind: "image", media_type: image.type, content: await base64(image) };
+  const { blob, ...described } = document;
+  return { kind: "document", ...described, content: await base64(blob) };
 }
 
 /** Return a copy of a small file, or else an upright JPEG of at most MAX_PIXELS. Rejects if it is no image. */
@@ -116,7 +138,7 @@ async function fitted(file) {
 
 byId("attach").addEventListener("click", () => byId("files").click());
 byId("files").addEventListener("change", ({ target }) => {
-  attach([...target.files]);
+  shown.add([...target.files]);
   target.value = ""; // the same file can be chosen again
   byId("message").focus();
 });
@@ -126,7 +148,7 @@ byId("message").addEventListener("paste", (event) => {
   // Word and Excel add a picture to the text that they copy.
   if (!files.length || (types.includes("text/plain") && types.includes("text/html"))) return;
   event.preventDefault();
-  attach([...files]);
+  shown.add([...files]);
 });
 
 const hasFiles = (event) => event.dataTransfer?.types.includes("Files");
@@ -140,5 +162,5 @@ document.addEventListener("drop", (event) => {
   if (!hasFiles(event)) return;
   event.preventDefault(); // the browser would leave the page to show the file
   byId("composer").classList.remove("target");
-  attach([...event.dataTransfer.files]);
+  shown.add([...event.dataTransfer.files]);
 });

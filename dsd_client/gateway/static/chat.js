@@ -1,263 +1,294 @@
-// The open conversation: its turns on the screen, and what the user does with them.
+// The open chat. The gateway has the only copy: this tab asks it for each change, and draws what it then reports.
+// The URL's fragment names the chat, so links, reloads and Back all work.
 
-import * as answers from "./answers.js";
-import { saveAttachment } from "./attachment_store.js";
-import { takeAttachments, whenAttached } from "./attachments.js";
-import { canContinue, newConversation, newId } from "./conversation.js";
-import * as store from "./conversation_store.js";
-import { byId } from "./dom.js";
+import { act, options, sendMessage, watchChat } from "./chats.js";
+import * as composer from "./composer.js";
+import { byId, notify } from "./dom.js";
 import { diagnose, fillsContext, needsDiagnosis, noteContextLength, remedyFor } from "./full_context.js";
-import { drawHistory } from "./history.js";
+import { followChats, isBeingDeleted, markOpen } from "./history.js";
 import { showRoute } from "./pipeline.js";
 import { follow, scrollToEnd } from "./scrolling.js";
 import { loadSettings, saveSetting } from "./storage.js";
-import { TurnView } from "./turn_view.js";
+import { canContinue, TurnView } from "./turn_view.js";
 
-const BLOCKED = "The browser's storage is blocked, so conversations are not saved, and saved ones may be missing. Allow this site to store data.";
-const NOT_SAVED = "is not saved: the browser's storage is full or blocked. Delete old conversations.";
-const ATTACHMENT_NOT_SAVED = "An attachment is not saved, and will be gone after a reload: the browser's storage is full or blocked.";
-const TOO_MANY = `${answers.MAX_RUNNING} answers are running in other conversations. Wait for one of them, or stop it.`;
-const IME_KEY_CODE = 229; // of every key that an input method has handled, such as the Enter that confirms a word
-const SILENCE_MILLISECONDS = 5000; // after which another tab's answer counts as interrupted
+const GONE = "this conversation has been deleted, or belongs to somebody else";
+const RECONNECTING = "the gateway does not respond; the answer is shown again when it does";
 
-const message = byId("message");
-let isWaiting = false; // the gateway has not found its swarm yet
-let isBlocked = false; // IndexedDB could not be read, and has not been written since
-let conversation = newConversation(loadSettings().system ?? "");
-let opening = null; // the promise of the conversation that is being loaded
-let views = []; // one for each turn
+const systemPrompt = byId("system-prompt");
+let chat = newChat("");
+let progress = {}; // of the running answer: its `prefill`, or the reason for its `stall`
+let views = new Map(); // by the id of each turn that is shown
 let frame = 0; // the requested animation frame: tokens may arrive faster than the display refreshes
-let elsewhere = 0; // the timer that runs while another tab writes the last turn
+let watching = null; // the AbortController of the request that reports the chat
+let savingSystem = Promise.resolve();
+const unsavedSystems = new Map(); // by chat: the system prompt that is on its way to the gateway
 
-const running = () => answers.runningAnswer(conversation.id);
+/** The id "" stands for a chat that has no message yet. */
+function newChat(id) {
+  return { id, revision: null, answer: null, system: id ? "" : (loadSettings().system ?? ""), turns: [] };
+}
 
 export function setContextLength(tokens) {
-  if (noteContextLength(tokens)) drawLastTurn(); // a redraw at every poll would take the focus from the turn's buttons
+  if (noteContextLength(tokens)) drawLastTurn();
 }
 
-/** While the gateway waits, a message can be written but not sent. */
-export function setWaiting(waits) {
-  isWaiting = waits;
-  drawSend();
-}
+// -- watching ----------------------------------------------------------------------------------------------------------------
 
-// -- opening -----------------------------------------------------------------------------------------------------------------
-
-/** Open the conversation that the URL names, or a new one. An answer in the previous one goes on. */
+/** Open the chat that the URL names, or a new one. An answer in the previous one goes on. */
 async function open() {
-  const id = location.hash.slice(1);
-  const loading = id ? storeOpened.then(() => answers.runningAnswer(id)?.conversation ?? store.loadConversation(id)) : null;
-  opening = loading;
+  chat = newChat(/^#([\w-]+)$/.exec(location.hash)?.[1] ?? "");
+  notify("");
+  markOpen(chat.id);
+  composer.showDraft(chat.id);
   byId("turns").ariaBusy = "true";
-  const saved = loading && (await loading);
-  if (opening !== loading) return;
-  opening = null;
-  conversation = saved ?? newConversation(loadSettings().system ?? "");
-  byId("system-prompt").value = byId("system-preview").textContent = conversation.system;
-  byId("notice").textContent = "";
-  byId("turns").ariaBusy = "false";
-  endElsewhere();
-  drawAll();
+  draw();
+  await watch();
   scrollToEnd();
 }
 
-/** Follow a deletion, or a change in another tab. A running answer is dropped unsaved, or it would undo the change. */
-function onChange(id) {
-  answers.abandon(id);
-  drawList();
-  if (id === location.hash.slice(1)) open();
+/** Follow the open chat until no answer runs in it. Resolves once it has been drawn, or that has failed. */
+function watch() {
+  watching?.abort();
+  watching = null;
+  if (chat.id) return new Promise(readEvents);
+  byId("turns").ariaBusy = "false";
 }
 
-/** Show what another tab has received of its answer. */
-function onProgress(id, index, turn) {
-  if (id !== conversation.id || running()) return;
-  if (index !== conversation.turns.length - 1) return open();
-  Object.assign(conversation.turns[index], turn);
-  endElsewhere();
-  elsewhere = setTimeout(() => {
-    endElsewhere();
-    drawLastTurn();
-  }, SILENCE_MILLISECONDS);
-  drawLastTurn();
+async function readEvents(onDrawn) {
+  const controller = new AbortController();
+  watching = controller;
+  try {
+    for await (const event of watchChat(chat.id, controller.signal)) {
+      if (event.delta) extendAnswer(event);
+      else if (event.chat) showChat(event);
+      else showGone();
+      onDrawn();
+      if (document.hidden && chat.answer) controller.abort(); // a browser opens only six connections for all of its tabs
+    }
+  } catch (error) {
+    if (!controller.signal.aborted) showBroken(error);
+  }
+  if (watching === controller) {
+    watching = null;
+    byId("turns").ariaBusy = "false";
+  }
+  onDrawn();
 }
 
-function endElsewhere() {
-  clearTimeout(elsewhere);
-  elsewhere = 0;
+function showChat(event) {
+  if (chat.isBroken) notify("");
+  ({ chat, progress } = event);
+  byId("turns").ariaBusy = "false";
+  draw();
+}
+
+function extendAnswer({ delta, progress: latest }) {
+  const turn = chat.turns.at(-1);
+  for (const part of ["reasoning", "content"]) {
+    turn[part].text += delta[part].text;
+    turn[part].origins = turn[part].origins.concat(delta[part].origins);
+  }
+  Object.assign(turn, { stats: delta.stats, route: delta.route });
+  progress = latest;
+  cancelAnimationFrame(frame);
+  frame = requestAnimationFrame(drawLastTurn);
+}
+
+function showGone() {
+  if (isBeingDeleted(chat.id)) return;
+  history.replaceState(null, "", location.pathname + location.search);
+  composer.moveDraft(chat.id, "");
+  open();
+  notify(GONE);
+}
+
+function showBroken(error) {
+  Object.assign(chat, { revision: null, isBroken: true });
+  progress = { stall: RECONNECTING };
+  if (chat.answer) drawLastTurn();
+  else if (!chat.turns.length) notify(error.message);
+}
+
+/** Read the open chat again if the list of `chats` shows that it has changed, as in another tab or in a terminal. */
+function onList(chats) {
+  const listed = chats.find(({ id }) => id === chat.id);
+  const isReported = watching && (!chat.answer || listed?.answer !== chat.answer);
+  if (chat.id && !isReported && listed?.revision !== chat.revision) watch();
 }
 
 // -- drawing -----------------------------------------------------------------------------------------------------------------
 
-function drawAll() {
-  drawList();
-  drawSend();
+function draw() {
+  const system = unsavedSystems.get(chat.id) ?? chat.system;
+  if (systemPrompt.value.trim() !== system) systemPrompt.value = system;
+  byId("system-preview").textContent = system;
+  composer.setRunning(Boolean(chat.answer));
   drawTurns();
-}
-
-function drawList() {
-  drawHistory(conversation.id, onChange);
-  drawUnsaved();
-}
-
-function drawUnsaved() {
-  const refused = store.refusedIds();
-  const other = store.listConversations().find(({ id }) => refused.includes(id));
-  const subject = refused.includes(conversation.id) ? "This conversation" : other && `"${other.title}"`;
-  const text = isBlocked ? BLOCKED : subject ? `${subject} ${NOT_SAVED}` : "";
-  if (byId("unsaved").textContent !== text) byId("unsaved").textContent = text; // a screen reader announces every assignment
-}
-
-function drawSend() {
-  byId("send").textContent = running() ? "Stop" : "Send";
-  byId("send").disabled = isWaiting && !running();
 }
 
 function drawTurns() {
   const showsOrigins = byId("colours").checked;
   byId("legend").hidden = !showsOrigins;
-  views = conversation.turns.map((turn) => new TurnView(turn, showsOrigins));
-  for (const view of views.slice(0, -1)) view.drawEnded();
-  for (const view of views.slice(0, conversation.firstReasoning)) view.markReasoningDropped();
-  if (conversation.firstTurn) views[conversation.firstTurn]?.element.classList.add("first-in-context");
-  byId("turns").replaceChildren(...views.map((view) => view.element));
+  byId("turns").classList.toggle("running", Boolean(chat.answer));
+  const earlier = views;
+  views = new Map();
+  for (const [index, turn] of chat.turns.entries()) {
+    const view = earlier.get(turn.id) ?? new TurnView(chat.id, turn, showsOrigins, steering);
+    views.set(turn.id, view);
+    view.turn = turn;
+    view.markContext({ isFirst: index > 0 && index === chat.first_turn, lacksReasoning: index < chat.first_reasoning });
+    if (index < chat.turns.length - 1) view.drawEnded();
+  }
+  // The turns that stay are not moved, so they keep their focus, selection and open editor.
+  for (const [id, view] of earlier) if (!views.has(id)) view.element.remove();
+  byId("turns").append(...[...views.values()].map((view) => view.element).filter((element) => !element.isConnected));
   drawLastTurn();
+}
+
+function forgetViews() {
+  views = new Map();
+  byId("turns").replaceChildren();
 }
 
 function drawLastTurn() {
   cancelAnimationFrame(frame);
-  const turn = conversation.turns.at(-1);
-  showRoute(turn?.route ?? [], Boolean(running()));
+  const turn = chat.turns.at(-1);
+  showRoute(turn?.route ?? [], Boolean(chat.answer));
   if (!turn) return;
-  if (running()) views.at(-1).drawRunning(running().progress);
-  else if (elsewhere) views.at(-1).drawRunning({ isElsewhere: true });
+  if (chat.answer) views.get(turn.id).drawRunning(progress);
   else drawEnded(turn);
   follow();
 }
 
 function drawEnded(turn) {
-  if (needsDiagnosis(turn)) diagnose(conversation).then(drawLastTurn);
+  if (needsDiagnosis(turn)) diagnose(chat).then(drawLastTurn);
   const isFull = fillsContext(turn);
   const { firstTurn, tooLong } = remedyFor(turn);
-  const offer = firstTurn !== undefined && { turns: firstTurn - conversation.firstTurn, accept: () => truncate(firstTurn) };
-  views.at(-1).drawEnded({ regenerate, resume: canContinue(turn) && !isFull && resume, isFull, tooLong, offer });
+  const offer = firstTurn !== undefined && { turns: firstTurn - chat.first_turn, firstTurn };
+  views.get(turn.id).drawEnded({ isLast: true, mayContinue: canContinue(turn) && !isFull, isFull, tooLong, offer });
 }
 
-answers.listen({
-  onProgress(id) {
-    if (id !== conversation.id) return;
-    cancelAnimationFrame(frame);
-    frame = requestAnimationFrame(drawLastTurn);
-  },
-  onEnd(id) {
-    drawList();
-    if (id !== conversation.id) return;
-    drawSend();
-    drawLastTurn();
-  },
-});
+// -- changing ----------------------------------------------------------------------------------------------------------------
 
-// -- generating --------------------------------------------------------------------------------------------------------------
-
-/** Return whether one more answer may start, and otherwise say why not. */
-function mayStart() {
-  byId("notice").textContent = answers.isAtLimit() ? TOO_MANY : "";
-  return !answers.isAtLimit() && !opening;
+/** Ask the gateway for a change of the open chat, and draw the outcome. Resolves with whether it was made. */
+function change(action, body) {
+  const { id } = chat;
+  notify("");
+  return composer.whileBusy(async () => {
+    await savingSystem;
+    const error = await act(id, action, body).then(() => null, (failure) => failure);
+    if (chat.id === id && (!error || error.status)) await watch();
+    if (error) notify(error.message);
+    return !error;
+  });
 }
 
-function showStart() {
-  history.replaceState(null, "", `#${conversation.id}`);
-  endElsewhere();
-  drawAll();
+/** Start an answer for a turn. The button that was pressed goes away, so the focus moves on. */
+async function answer(action, turn, fields) {
+  const isStarted = await change(action, { turn, ...fields, options: options() });
+  if (!isStarted) return false;
   scrollToEnd();
+  composer.takeFocus();
+  return true;
 }
 
-function regenerate() {
-  if (!mayStart()) return;
-  answers.regenerate(conversation);
-  showStart();
+/** What the buttons of a turn do. Each takes the id of the turn. */
+const steering = {
+  /** With `firstTurn`, all earlier reasoning and the turns before that one leave the context. They stay on the page. */
+  regenerate: (turn, firstTurn) => answer("regenerate", turn, { first_turn: firstTurn }),
+  resume: (turn) => answer("continue", turn),
+  edit: (turn, prompt) => answer("edit", turn, { prompt }),
+  async select(turn, direction) {
+    if (await change("select", { turn })) views.get(turn)?.focusVersions(direction);
+  },
+  async remove(turn) {
+    const isLast = turn === chat.turns.at(-1).id;
+    if (!confirm(isLast ? "Remove this message and its answer?" : "Remove this message, and everything after it?")) return;
+    if (!(await change("remove", { turn }))) return;
+    notify("");
+    composer.takeFocus();
+  },
+};
+
+/** Return the function that sends a message to the chat that is open now, with the settings of this moment. */
+function addressMessage() {
+  const { id } = chat;
+  const fields = { chat: id || undefined, system: id ? undefined : chat.system, options: options() };
+  return async (message, onSent) => {
+    await savingSystem;
+    const sent = await sendMessage({ ...fields, ...message });
+    onSent();
+    if (chat.id !== id) return;
+    if (!id) adopt(sent.id);
+    await watch();
+    scrollToEnd();
+  };
 }
 
-function resume() {
-  if (!mayStart()) return;
-  answers.resume(conversation);
-  showStart();
+/** Make the open chat, which was new, the one with this id. */
+function adopt(id) {
+  history.replaceState(null, "", `#${id}`);
+  chat.id = id;
+  composer.moveDraft("", id);
+  composer.showDraft(id);
+  markOpen(id);
 }
 
-/** Leave all earlier reasoning and the turns before `firstTurn` out of the context, and regenerate. They stay on the page. */
-function truncate(firstTurn) {
-  if (!mayStart()) return;
-  Object.assign(conversation, { firstTurn, firstReasoning: conversation.turns.length - 1 });
-  regenerate();
+/** Save a system prompt. Writes follow each other, and each takes the latest text. */
+function saveSystem(id, system) {
+  unsavedSystems.set(id, system);
+  savingSystem = savingSystem.then(async () => {
+    const latest = unsavedSystems.get(id);
+    if (latest === undefined) return;
+    await act(id, "update", { system: latest }).catch((error) => notify(`the system prompt is not saved: ${error.message}`));
+    if (unsavedSystems.get(id) === latest) unsavedSystems.delete(id);
+  });
 }
 
 // -- input -------------------------------------------------------------------------------------------------------------------
 
-function fitMessageField() {
-  message.style.height = "auto";
-  message.style.height = `${message.scrollHeight}px`;
+function openAnother() {
+  forgetViews();
+  return open();
 }
 
-/** Put an attachment into the store, and return its key. */
-function keep(blob) {
-  const key = `${conversation.id}.${newId()}`;
-  saveAttachment(key, blob).then((isSaved) => {
-    if (!isSaved) byId("notice").textContent = ATTACHMENT_NOT_SAVED;
-  });
-  return key;
-}
-
-byId("composer").addEventListener("submit", async (event) => {
-  event.preventDefault();
-  if (running()) return answers.stop(conversation.id);
-  const isComplete = await whenAttached();
-  await opening;
-  if (!isComplete || running() || isWaiting || !mayStart()) return;
-  const [prompt, attached] = [message.value.trim(), takeAttachments()];
-  const images = attached.images.map(keep);
-  const documents = attached.documents.map(({ blob, ...described }) => ({ key: keep(blob), ...described }));
-  if (!prompt && !images.length && !documents.length) return;
-  message.value = "";
-  fitMessageField();
-  answers.ask(conversation, { prompt, images: images.length ? images : undefined, documents: documents.length ? documents : undefined });
-  showStart();
-});
-
-message.addEventListener("input", fitMessageField);
-message.addEventListener("keydown", (event) => {
-  if (event.key !== "Enter" || event.shiftKey) return;
-  if (event.isComposing || event.keyCode === IME_KEY_CODE) return; // Safari ends the composition before this event
-  event.preventDefault();
-  if (!running()) byId("composer").requestSubmit();
-});
+composer.listen({ addressMessage, stop: () => change("stop") });
 
 byId("new-chat").addEventListener("click", () => {
   if (location.hash) history.pushState(null, "", location.pathname);
-  open();
-  message.focus();
+  openAnother();
+  byId("message").focus();
 });
 
-byId("system-prompt").addEventListener("input", ({ target }) => {
-  conversation.system = byId("system-preview").textContent = target.value.trim();
-  saveSetting("system", conversation.system);
-  if (conversation.turns.length) store.saveConversation(conversation);
-  drawList();
+systemPrompt.addEventListener("input", () => {
+  chat.system = byId("system-preview").textContent = systemPrompt.value.trim();
+  saveSetting("system", chat.system);
+  if (chat.id) saveSystem(chat.id, chat.system);
 });
 
 byId("colours").checked = loadSettings().colours === true;
 byId("colours").addEventListener("change", ({ target }) => {
   saveSetting("colours", target.checked);
+  forgetViews();
   drawTurns();
 });
 
-function onWritten() {
-  isBlocked &&= store.refusedIds().length > 0;
-  drawUnsaved();
-}
-
-const storeOpened = store.openStore({ onWritten, onChange, onList: drawList, onProgress }).then((isReadable) => {
-  isBlocked = !isReadable;
-  drawList();
-  byId("conversations").ariaBusy = "false";
+document.addEventListener("visibilitychange", () => {
+  if (!chat.answer) return;
+  if (document.hidden) watching?.abort();
+  else watch();
 });
-addEventListener("hashchange", open);
+addEventListener("hashchange", () => {
+  openAnother();
+  if (!document.querySelector("dialog[open]")) composer.takeFocus();
+});
+followChats({
+  onList,
+  onDelete(id) {
+    composer.forgetDraft(id);
+    if (id !== chat.id) return;
+    history.replaceState(null, "", location.pathname + location.search);
+    openAnother();
+  },
+});
 open();

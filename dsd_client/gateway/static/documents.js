@@ -18,11 +18,16 @@ export async function extractDocument(file, signal) {
 }
 
 /** Return a Blob as a data URL, or null if it cannot be read. */
-export function dataUrl(blob) {
+function dataUrl(blob) {
   return new Promise((resolve) => {
     const reader = Object.assign(new FileReader(), { onloadend: () => resolve(reader.result) });
     reader.readAsDataURL(blob);
   });
+}
+
+/** Return a Blob's bytes in base64, or null if it cannot be read. */
+export async function base64(blob) {
+  return (await dataUrl(blob))?.replace(/^data:([^,]*,)?/, "") ?? null;
 }
 
 /** Return the sentences that say what was not read of a document. */
@@ -32,5 +37,5 @@ export const warningsOf = ({ name, warnings }) => (Array.isArray(warnings) ? war
 export function documentCard({ name, pages, warnings }, status) {
   const title = Object.assign(create("b", "", name), { title: name, dir: "auto" });
   const kind = pages ? `PDF, ${pages} ${pages === 1 ? "page" : "pages"}` : "Text";
-  return create("div", "document", icon("file"), title, create("span", "hint", status ?? (warnings ? `${kind}, partly unread` : kind)));
+  return create("div", "document", icon("file"), title, create("span", "hint", status ?? (warnings?.length ? `${kind}, partly unread` : kind)));
 }

@@ -5,6 +5,14 @@ const FEEDBACK_MILLISECONDS = 1500;
 
 export const byId = (id) => document.getElementById(id);
 
+/** Return one of the gateway's messages as a sentence. */
+export const sentence = (message) => message && `${message[0].toUpperCase()}${message.slice(1)}.`;
+
+/** Show such a message above the text field, or with "" none. */
+export function notify(message) {
+  if (byId("notice").textContent !== sentence(message)) byId("notice").textContent = sentence(message); // a screen reader announces every assignment
+}
+
 /** Create an element. Children that are null, undefined, false or "" are left out. */
 export function create(tag, className, ...children) {
   const element = document.createElement(tag);
@@ -20,6 +28,9 @@ export function button(className, iconName, label, onClick) {
   element.addEventListener("click", onClick);
   return element;
 }
+
+/** Create a button that shows only its icon. */
+export const iconButton = (className, iconName, label, onClick) => Object.assign(button(`quiet ${className}`, iconName, "", onClick), { ariaLabel: label, title: label });
 
 export function icon(name) {
   const svg = document.createElementNS(SVG, "svg");

@@ -18,28 +18,8 @@ export async function post(path, body, headers, signal = AbortSignal.timeout(TIM
   return response.json();
 }
 
-/**
- * Yield the chunks of a streamed chat completion, `{prefill: {step, done, total, note}}` for the progress of "encode" and "prefill", and
- * `{stall}` with the reason why the answer has stalled, which is "" when it goes on.
- */
-export async function* streamChat(body, signal) {
-  const response = await request("v1/chat/completions", { method: "POST", body: JSON.stringify(body), signal });
-  for await (const event of serverSentEvents(response.body)) {
-    const progress = /^: (encode|prefill) (\d+)\/(\d+)(?:\n: (.*))?$/.exec(event);
-    if (progress) yield { prefill: { step: progress[1], done: Number(progress[2]), total: Number(progress[3]), note: progress[4] } };
-    if (event.startsWith(": waiting: ")) yield { stall: event.slice(": waiting: ".length) };
-    if (event === ": resumed") yield { stall: "" };
-    if (!event.startsWith("data: ")) continue;
-    const data = event.slice("data: ".length);
-    if (data === "[DONE]") return;
-    const chunk = JSON.parse(data);
-    if (chunk.error) throw Object.assign(new Error(chunk.error.message), chunk.error);
-    yield chunk;
-  }
-  throw new Error("the connection to the gateway broke before the answer ended");
-}
-
-async function request(path, options) {
+/** Send a request with this browser's keys, and return the response unless it is an error. */
+export async function request(path, options) {
   const keys = { ...(apiKey() && { Authorization: `Bearer ${apiKey()}` }), ...(ownerKey() && { "X-DSD-Owner-Key": ownerKey() }) };
   const headers = { "Content-Type": "application/json", ...keys, ...options.headers };
   const response = await fetch(path, { ...options, headers }).catch(() => {
@@ -48,16 +28,20 @@ async function request(path, options) {
   if (response.ok) return response;
   const error = (await response.json().catch(() => null))?.error;
   const message = error?.message ?? `the gateway responded with status ${response.status}`;
-  throw Object.assign(new Error(message), { code: error?.code, longer_context: error?.longer_context, status: response.status });
+  throw Object.assign(new Error(message), { code: error?.code, status: response.status });
 }
 
 /** Yield the events of a response body until it ends or breaks. */
-async function* serverSentEvents(body) {
+export async function* serverSentEvents(body) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   for (;;) {
     const { done, value } = await reader.read().catch(() => ({ done: true }));
     if (done) return;
+    if (!value.includes("\n")) {
+      rest += value; // splitting a long event again for each of its parts would take quadratic time
+      continue;
+    }
     const events = (rest + value).split("\n\n");
     rest = events.pop();
     yield* events;

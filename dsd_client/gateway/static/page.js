@@ -1,7 +1,8 @@
 // The entry point: polls the swarm, the gateway's readiness and this machine while the page is visible.
 
 import { setTakesImages } from "./attachments.js";
-import { setContextLength, setWaiting } from "./chat.js";
+import { setContextLength } from "./chat.js";
+import { setWaiting } from "./composer.js";
 import { machine, offerControls, onMachineChange, refreshMachine } from "./controls.js";
 import { byId } from "./dom.js";
 import { get } from "./gateway.js";

@@ -1,7 +1,8 @@
 // The reasoning control beside the message field. It offers what the model's template knows.
 
 import { byId, create } from "./dom.js";
-import { loadSettings, saveSetting } from "./storage.js";
+import { bindNumber, numberIn } from "./settings.js";
+import { loadSettings, onSettingsChange, saveSetting } from "./storage.js";
 
 const LABELS = { off: "Off", on: "On", minimal: "Minimal", low: "Low", medium: "Medium", high: "High", xhigh: "Extra high", max: "Max" };
 const RANKS = { off: 0, minimal: 1, low: 2, on: 3, medium: 3, high: 4, xhigh: 5, max: 6 };
@@ -45,8 +46,8 @@ function showChoice() {
 /** Return the request fields for what the page shows. */
 export function reasoningFields() {
   if (select.value === "off") return { reasoning_effort: "none" };
-  const isLimited = offered?.takes_budget && budget.value !== "" && levelInForce() !== "off";
-  const limit = isLimited ? { reasoning_budget_tokens: Number(budget.value) } : {};
+  const isLimited = offered?.takes_budget && numberIn(budget) !== undefined && levelInForce() !== "off";
+  const limit = isLimited ? { reasoning_budget_tokens: numberIn(budget) } : {};
   if (select.value === "on") return { enable_thinking: true, ...limit };
   return select.value ? { reasoning_effort: select.value, ...limit } : limit;
 }
@@ -57,5 +58,9 @@ select.addEventListener("change", () => {
   showChoice();
 });
 
-budget.value = loadSettings().reasoning_budget ?? "";
-budget.addEventListener("change", () => saveSetting("reasoning_budget", budget.value));
+onSettingsChange(() => {
+  wanted = loadSettings().reasoning;
+  select.value = nearest(offered?.choices ?? []);
+  showChoice();
+});
+bindNumber("reasoning_budget", budget);

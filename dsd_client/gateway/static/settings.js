@@ -1,14 +1,26 @@
 // The settings dialog: sampling parameters and the API key.
 
 import { byId } from "./dom.js";
-import { loadKey, loadSettings, saveKey, saveSetting } from "./storage.js";
+import { loadKey, loadSettings, onSettingsChange, saveKey, saveSetting } from "./storage.js";
 
 const FIELDS = { temperature: byId("temperature"), max_tokens: byId("max-tokens"), seed: byId("seed") };
 
-for (const [name, field] of Object.entries(FIELDS)) {
-  field.value = loadSettings()[name] ?? "";
-  field.addEventListener("change", () => saveSetting(name, field.value));
+/** Keep a number's field equal to the setting `name` of all tabs. An invalid number is not saved, and goes when the dialog closes. */
+export function bindNumber(name, field) {
+  const load = () => {
+    field.value = loadSettings()[name] ?? "";
+    if (!field.checkValidity()) field.value = ""; // earlier releases saved anything
+  };
+  load();
+  onSettingsChange(load);
+  field.addEventListener("change", () => field.checkValidity() && saveSetting(name, field.value));
+  byId("settings").addEventListener("close", () => field.checkValidity() || load());
 }
+
+/** Return the number in a field, or undefined if it is empty or invalid. */
+export const numberIn = (field) => (field.value !== "" && field.checkValidity() ? Number(field.value) : undefined);
+
+for (const [name, field] of Object.entries(FIELDS)) bindNumber(name, field);
 
 const keepKey = () => saveKey(byId("key").value, byId("remember-key").checked);
 
@@ -32,10 +44,7 @@ byId("open-settings").addEventListener("click", () => byId("settings").showModal
 byId("settings").addEventListener("close", () => (byId("key-needed").hidden = true));
 
 /** Return the request fields that the user has set. */
-export function sampling() {
-  const given = Object.entries(FIELDS).filter(([, field]) => field.value !== "");
-  return Object.fromEntries(given.map(([name, field]) => [name, Number(field.value)]));
-}
+export const sampling = () => Object.fromEntries(Object.entries(FIELDS).map(([name, field]) => [name, numberIn(field)]));
 
 export const apiKey = () => byId("key").value.trim();
 

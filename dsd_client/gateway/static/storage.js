@@ -10,6 +10,12 @@ export const loadSettings = () => local.read(SETTINGS) ?? {};
 
 export const saveSetting = (name, value) => local.write(SETTINGS, { ...loadSettings(), [name]: value });
 
+/** Call `listener` whenever another tab may have changed the settings. */
+export function onSettingsChange(listener) {
+  addEventListener("storage", ({ key }) => key === SETTINGS && listener());
+  addEventListener("pageshow", ({ persisted }) => persisted && listener()); // the page got no events while it was left
+}
+
 /** Return the API key, and whether it is remembered beyond this tab. */
 export function loadKey() {
   const remembered = local.read(KEY);

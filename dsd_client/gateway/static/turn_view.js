@@ -1,9 +1,9 @@
 // Displays one turn: the user's message, and the answer with its reasoning, statistics and buttons.
 
-import { loadAttachment } from "./attachment_store.js";
-import { isLeftOut } from "./conversation.js";
+import { loadAttachment } from "./chats.js";
+import { isSendKey } from "./composer.js";
 import { documentCard, warningsOf } from "./documents.js";
-import { button, copyButton, create, picture, update } from "./dom.js";
+import { button, copyButton, create, iconButton, picture, update } from "./dom.js";
 import { count, duration } from "./format.js";
 import { renderMarkdown } from "./markdown.js";
 
@@ -12,15 +12,26 @@ const FULL = "This conversation is full: it has reached the context length.";
 const CUT_BY_CONTEXT = "The answer was cut, because the context is full. Shorten the message, or ask for a shorter answer.";
 const ENDINGS = { stopped: "Stopped", interrupted: "Interrupted", length: "Reached the token limit" };
 const NO_ANSWER = {
-  length: "The token limit was reached during the reasoning. Raise Max tokens in the settings, or lower the reasoning.",
-  stop: "The model ended its turn without an answer. Try again, or lower the reasoning.",
+  length: "The token limit was reached before the answer began. Raise Max tokens in the settings, or lower the reasoning.",
+  stop: "The model ended its turn without an answer. Try again.",
 };
 const REASONING_CLOSED = "The reasoning was ended early, to leave room for the answer within Max tokens or the context.";
+const EDIT_HINT = "The earlier version stays, with its answers.";
+const MAX_EDITOR_ROWS = 12;
 const LEFT_OUT = "Later messages are sent without this one.";
 
+const hasOutput = ({ reasoning, content }) => Boolean(reasoning.text || content.text);
+
+/** Return whether later requests leave a turn out. If the gateway has refused its message, it would refuse them too. */
+export const isLeftOut = (turn) => Boolean(turn.error) && !hasOutput(turn);
+
+export const canContinue = (turn) => hasOutput(turn) && turn.finish in ENDINGS;
+
 export class TurnView {
-  /** With `showsOrigins`, the answer is unformatted text coloured by token origin. */
-  constructor(turn, showsOrigins) {
+  /** With `showsOrigins`, the answer is unformatted text coloured by token origin. `steering` has the actions of the buttons. */
+  constructor(chatId, turn, showsOrigins, steering) {
+    this.steering = steering;
+    this.look = null; // all that the status of an ended turn shows
     this.turn = turn;
     this.showsOrigins = showsOrigins;
     this.isReasoning = false;
@@ -31,19 +42,57 @@ export class TurnView {
     this.content = create("div", `content ${style}`);
     this.status = create("div", "status");
     const answer = create("div", "assistant", this.details, this.content, this.status);
-    const question = turn.prompt && create("div", "user", turn.prompt);
-    const warnings = (turn.documents ?? []).flatMap(warningsOf).map((warning) => create("p", "unread", warning));
+    this.question = Object.assign(create("div", turn.prompt && "user", turn.prompt), { hidden: !turn.prompt });
+    const warnings = turn.documents.flatMap(warningsOf).map((warning) => create("p", "unread", warning));
     this.leftOut = Object.assign(create("p", "left-out", LEFT_OUT), { hidden: true });
-    this.element = create("li", "turn", thumbnails(turn.images), documentCards(turn.documents), ...warnings, question, this.leftOut, answer);
+    const edit = iconButton("edit", "edit", "Edit this message", () => this.openEditor());
+    this.tools = create("div", "message-tools", edit, iconButton("remove-turn", "delete", "Remove this message", () => steering.remove(turn.id)));
+    const attached = [thumbnails(chatId, turn.images), documentCards(chatId, turn.documents), ...warnings];
+    this.element = create("li", "turn", ...attached, this.question, this.leftOut, this.tools, answer);
   }
 
-  /** Say that requests no longer carry this turn's reasoning. */
-  markReasoningDropped() {
-    this.details.firstChild.textContent = "Reasoning (the model no longer sees it)";
+  /** Say whether this is the first turn that requests still carry, and whether they lack its reasoning. */
+  markContext({ isFirst, lacksReasoning }) {
+    this.element.classList.toggle("first-in-context", isFirst);
+    this.details.firstChild.textContent = lacksReasoning ? "Reasoning (the model no longer sees it)" : "Reasoning";
+  }
+
+  /** Replace the message by a field, whose text is sent as a new version. */
+  openEditor() {
+    const { id, prompt } = this.turn;
+    const rows = Math.min(MAX_EDITOR_ROWS, prompt.split("\n").length + 1);
+    const field = Object.assign(create("textarea"), { value: prompt, rows, dir: "auto", ariaLabel: "Edited message" });
+    const close = () => {
+      editor.replaceWith(this.question);
+      this.tools.hidden = false;
+      this.tools.firstChild.focus();
+    };
+    const send = button("primary", null, "Send", async () => {
+      send.disabled = true;
+      await this.steering.edit(id, field.value.trim());
+      send.disabled = false;
+    });
+    const editor = create("div", "editor", field, create("p", "hint", EDIT_HINT), button("", null, "Cancel", close), send);
+    field.addEventListener("keydown", (event) => {
+      if (event.key === "Escape" && !event.isComposing) close();
+      if (!isSendKey(event)) return;
+      event.preventDefault();
+      send.click();
+    });
+    this.question.replaceWith(editor);
+    this.tools.hidden = true;
+    field.focus();
+  }
+
+  /** Focus the button that goes on to the "earlier" or "later" version, or at the end the other one. */
+  focusVersions(direction) {
+    (this.status.querySelector(`.${direction}:enabled`) ?? this.status.querySelector(".versions :enabled"))?.focus();
   }
 
   /** Draw a running turn. `prefill` is its progress, if the gateway reports any, and `stall` why it has stopped. */
-  drawRunning({ prefill, stall, isElsewhere } = {}) {
+  drawRunning({ prefill, stall }) {
+    this.look = null;
+    this.leftOut.hidden = true;
     this.drawOutputs();
     Object.assign(this.content, { ariaLive: "polite", ariaBusy: "true" }); // screen readers wait for the whole answer
     // The reasoning is open while it streams. Acting only on a change leaves the user's own choice alone.
@@ -51,8 +100,6 @@ export class TurnView {
     if (isReasoning !== this.isReasoning) this.details.open = this.isReasoning = isReasoning;
     if (stall) {
       this.status.replaceChildren(Object.assign(create("span", "stall", `Waiting: ${stall}`), { role: "status" }));
-    } else if (isElsewhere) {
-      update(this.status, [create("span", "waiting", "Running in another tab")]);
     } else if (prefill) {
       const bar = Object.assign(create("progress"), { max: prefill.total, value: prefill.done });
       const [step, unit] = prefill.step === "encode" ? ["Encoding images", "tiles"] : ["Prefill", "tokens"];
@@ -66,27 +113,34 @@ export class TurnView {
   }
 
   /**
-   * Draw a turn that has ended. Only the last turn has `regenerate` and `isFull`, and `resume` if it can be continued. If the
-   * context is full, `tooLong` may say that this turn alone exceeds it. Or `offer` has the number of `turns` whose loss would help,
-   * which is 0 if that of their reasoning does, and the function to `accept` that.
+   * Draw a turn that has ended. Only the last has the other fields. If the context is full, `tooLong` may say that this turn alone
+   * exceeds it. Or `offer` has the number of `turns` whose loss would help, which is 0 if that of their reasoning does, and the
+   * `firstTurn` that would be left.
    */
-  drawEnded({ regenerate, resume, isFull, tooLong, offer } = {}) {
-    const { content, error, finish, stats } = this.turn;
+  drawEnded(state = {}) {
+    const { isLast, mayContinue, isFull, tooLong, offer } = state;
+    const { id, content, reasoning, finish, stats, versions } = this.turn;
+    // A complete answer has an error only if a later attempt at it has failed. That is over once the conversation goes on.
+    const error = isLast || finish === "interrupted" || !hasOutput(this.turn) ? this.turn.error : null;
+    const look = JSON.stringify([state, content.text, reasoning.text.length, error, finish, stats, versions]);
+    if (look === this.look) return; // a redraw would take the focus from the buttons
+    this.look = look;
     this.drawOutputs();
     this.content.ariaBusy = "false";
     this.leftOut.hidden = !isLeftOut(this.turn);
     const cause = offer ? FULL : tooLong;
     const problem = cause ? withLongerContext(cause, error) : (error?.message ?? (isFull && finish === "length" && CUT_BY_CONTEXT));
-    const lacksAnswer = this.turn.reasoning.text && !content.text.trim() && NO_ANSWER[finish];
+    const lacksAnswer = !content.text.trim() && NO_ANSWER[finish];
     const actions = create(
       "div",
       "actions",
-      resume && button("resume", "play", "Continue", resume),
+      versionSwitch(this.turn, this.steering.select),
+      mayContinue && button("resume", "play", "Continue", () => this.steering.resume(id)),
       content.text && copyButton(content.text),
-      regenerate && button("quiet regenerate", "again", content.text ? "Regenerate" : "Try again", regenerate),
+      isLast && button("quiet regenerate", "again", content.text ? "Regenerate" : "Try again", () => this.steering.regenerate(id)),
       statsLine(stats, !problem && !lacksAnswer && ENDINGS[finish]),
     );
-    const remedy = offer && button("truncate", null, `Forget its ${lossOf(offer)} and ask again`, offer.accept);
+    const remedy = offer && button("truncate", null, `Forget its ${lossOf(offer)} and ask again`, () => this.steering.regenerate(id, offer.firstTurn));
     const note = problem ? create("div", "error", create("p", "", problem), remedy) : lacksAnswer && create("p", "no-answer", lacksAnswer);
     const closed = stats.reasoning_closed && create("p", "reasoning-closed", REASONING_CLOSED);
     this.status.replaceChildren(...[closed, note, actions].filter(Boolean));
@@ -103,28 +157,41 @@ export class TurnView {
   }
 }
 
+/** Return the buttons that go to a turn's other versions, or null if it has none. */
+function versionSwitch({ id, versions }, select) {
+  if (versions.length < 2) return null;
+  const index = versions.indexOf(id);
+  const step = (direction, label, other) => Object.assign(iconButton(direction, "down", label, () => select(other, direction)), { disabled: !other });
+  const [earlier, later] = [step("earlier", "Earlier version", versions[index - 1]), step("later", "Later version", versions[index + 1])];
+  return create("div", "versions", earlier, `${index + 1}/${versions.length}`, later);
+}
+
 function lossOf({ turns }) {
   if (turns === 0) return "earlier reasoning";
   return turns === 1 ? "oldest turn" : `oldest ${turns} turns`;
 }
 
 /** Return a row of a turn's images, or null if it has none. Each has its final height before it loads. */
-function thumbnails(keys) {
-  if (!keys?.length) return null;
+function thumbnails(chatId, keys) {
+  if (!keys.length) return null;
   const items = keys.map((key) => {
     const item = create("li");
-    loadAttachment(key).then((blob) => item.append(blob ? picture(blob) : create("span", "hint", "This image is no longer stored.")));
+    loadAttachment(chatId, key).then(
+      (blob) => item.append(blob ? picture(blob) : create("span", "hint", "This image is no longer stored.")),
+      (error) => item.append(create("span", "hint", `This image cannot be shown: ${error.message}.`)),
+    );
     return item;
   });
   return create("ul", "images", ...items);
 }
 
 /** Return a row of a turn's documents, or null if it has none. */
-function documentCards(documents) {
-  if (!documents?.length) return null;
+function documentCards(chatId, documents) {
+  if (!documents.length) return null;
   const items = documents.map((each) => {
     const item = create("li", "", documentCard(each));
-    loadAttachment(each.key).then((blob) => blob || item.replaceChildren(documentCard(each, "No longer stored")));
+    const markIfLost = (blob) => blob || item.replaceChildren(documentCard(each, "No longer stored"));
+    loadAttachment(chatId, each.key, "HEAD").then(markIfLost, () => {});
     return item;
   });
   return create("ul", "documents", ...items);
@@ -132,7 +199,8 @@ function documentCards(documents) {
 
 function originSpans({ text, origins }) {
   let start = 0;
-  return origins.map(([origin, length]) => {
+  const uncovered = text.length - origins.reduce((sum, [, length]) => sum + length, 0); // the terminal stores no origins
+  return [...origins, ...(uncovered > 0 ? [["", uncovered]] : [])].map(([origin, length]) => {
     const span = create("span", "", text.slice(start, start + length));
     start += length;
     if (ORIGINS.has(origin)) span.className = span.title = origin;
@@ -162,6 +230,6 @@ function statsLine(stats, ending) {
 
 /** The swarm's context may be shorter than the model's. The gateway's refusal then names the setting that would fit. */
 function withLongerContext(cause, error) {
-  const remedy = error?.longerContext;
+  const remedy = error?.longer_context;
   return remedy ? `${cause} For a longer context, ${remedy}.` : cause;
 }

@@ -170,12 +170,14 @@ class Page:
     async def texts(self, selector: str) -> list[str]:
         return await self.evaluate(f"[...document.querySelectorAll({selector!r})].map(one => one.textContent)")
 
-    async def click(self, selector: str) -> None:
+    async def click(self, selector: str, times: int = 1) -> None:
         """Click the last match with the mouse. Fails if it is hidden or covered."""
         point = await self.evaluate(f"({CENTRE})([...document.querySelectorAll({selector!r})].at(-1))")
         assert point, f"{selector} is not visible"
-        for kind in ("mouseMoved", "mousePressed", "mouseReleased"):
-            await self.call("Input.dispatchMouseEvent", type=kind, button="left", clickCount=1, **point)
+        await self.call("Input.dispatchMouseEvent", type="mouseMoved", **point)
+        for count in range(1, times + 1):
+            for kind in ("mousePressed", "mouseReleased"):
+                await self.call("Input.dispatchMouseEvent", type=kind, button="left", clickCount=count, **point)
 
     async def resize(self, width: int, height: int, scale: float = 1) -> None:
         size = {"width": width, "height": height, "deviceScaleFactor": scale}
@@ -193,6 +195,10 @@ class Page:
         key = {"key": "Enter", "code": "Enter", "windowsVirtualKeyCode": 13}
         await self.call("Input.dispatchKeyEvent", type="keyDown", text="\r", **key)
         await self.call("Input.dispatchKeyEvent", type="keyUp", **key)
+
+    async def press_escape(self) -> None:
+        for kind in ("rawKeyDown", "keyUp"):
+            await self.call("Input.dispatchKeyEvent", type=kind, key="Escape", code="Escape", windowsVirtualKeyCode=27)
 
     def on_event(self, method: str, params: dict[str, Any]) -> None:
         if method == "Page.loadEventFired":

@@ -1,22 +1,18 @@
-"""Reads and fills the web page's storage in Chromium, without the page's own code."""
+"""Reads and fills the storage in which the web page of earlier releases kept its conversations, in Chromium."""
 
-import asyncio
 import json
-
-from tests.client.gateway.browser import SECONDS
 
 OPEN = """(name, ...stores) => new Promise((done) => {
     const request = indexedDB.open(name, 1);
     request.onupgradeneeded = () => stores.forEach((store) => request.result.createObjectStore(store));
     request.onsuccess = () => done(request.result);
 })"""
-READ = f"""async (name) => {{
-    const database = await ({OPEN})('dsd.conversations', 'headers', 'turns');
-    const store = database.transaction(name).objectStore(name);
-    const [keys, values] = [store.getAllKeys(), store.getAll()];
-    await new Promise((done) => (values.onsuccess = done));
+READ_KEYS = f"""async (name, store) => {{
+    if (!(await indexedDB.databases()).some((each) => each.name === name)) return [];
+    const database = await ({OPEN})(name);
+    const keys = database.transaction(store).objectStore(store).getAllKeys();
     database.close();
-    return JSON.stringify(keys.result.map((key, index) => [key, values.result[index]]));
+    return new Promise((done) => (keys.onsuccess = () => done(keys.result)));
 }}"""
 WRITE = f"""async (name, stores, convert) => {{
     const database = await ({OPEN})(name, ...Object.keys(stores));
@@ -29,24 +25,13 @@ WRITE = f"""async (name, stores, convert) => {{
 }}"""
 
 
-async def records(page, store):
-    """Return the [key, value] pairs of the store `headers` or `turns`."""
-    return json.loads(await page.evaluate(f"({READ})({store!r})"))
-
-
-async def saved_turns(page):
-    return [turn for _, turn in await records(page, "turns")]
-
-
-async def until_saved(page, *contents):
-    """Wait until the saved turns of all conversations have these answers, in any order."""
-    async with asyncio.timeout(SECONDS):
-        while sorted(turn["content"]["text"] for turn in await saved_turns(page)) != sorted(contents):  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
-
-
-async def version_1_keys(page):
-    return await page.evaluate("Object.keys(localStorage).filter(key => key.startsWith('dsd.conversation.')).sort()")
+async def stored_keys(page):
+    """Return the keys of all that the browser has of conversations."""
+    names = await page.evaluate(
+        "[localStorage, sessionStorage].flatMap(Object.keys).filter(key => /^dsd.(conv|unsaved)/.test(key))"
+    )
+    stores = [("dsd.conversations", "headers"), ("dsd.conversations", "turns"), ("dsd", "images")]
+    return sorted(names) + [key for store in stores for key in await page.evaluate(f"({READ_KEYS})(...{list(store)})")]
 
 
 async def restore(page, frozen):
@@ -59,5 +44,8 @@ async def restore(page, frozen):
         await page.evaluate(f"void Object.assign({name}, {json.dumps(frozen.get(name, {}))})")
 
 
-async def lose_attachments(page):
-    await page.evaluate("new Promise((done) => (indexedDB.deleteDatabase('dsd').onsuccess = () => done()))")
+async def open_stored(page, frozen, chat):
+    """Load the page anew at a conversation of a `browser.json`."""
+    await restore(page, frozen)
+    await page.evaluate(f"history.replaceState(null, '', '#{chat}')")
+    await page.reload()

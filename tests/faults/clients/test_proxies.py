@@ -71,7 +71,7 @@ async def assert_chats_under_the_sub_path(page, proxy):
     assert await page.evaluate("[...document.styleSheets].map(sheet => sheet.cssRules.length > 0)") == [True] * 7
     loaded = await page.evaluate("performance.getEntriesByType('resource').map(entry => entry.name)")
     linked = await page.evaluate("[location, ...document.querySelectorAll('a, link')].map(each => each.href)")
-    assert f"{proxy.origin}/llm/v1/chat/completions" in loaded
+    assert f"{proxy.origin}/llm/v1/dsd/chats/messages" in loaded
     assert [url for url in loaded + linked if not url.startswith(f"{proxy.origin}/llm/")] == []
 
 

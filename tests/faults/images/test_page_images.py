@@ -7,9 +7,20 @@ import pytest_asyncio
 from PIL import Image
 
 from dsd_client.images.files import MAX_IMAGES, file_bytes
-from tests.client.gateway.chat_page import browser, exchange, next_frames, page, ready_page, script_answers, send, stream
+from tests.client.gateway.chat_page import (
+    browser,
+    exchange,
+    last_messages,
+    next_frames,
+    page,
+    ready_page,
+    script_answers,
+    send,
+    stream,
+    until_listed,
+)
 from tests.client.gateway.conftest import client, served, served_gateway
-from tests.client.gateway.page_storage import lose_attachments
+from tests.client.gateway.page_storage import open_stored
 from tests.client.images.test_decoding import BLUE, RED, corners, near, picture, saved
 from tests.faults.test_page import VERSION_1
 from tests.faults.test_page_machines import assert_fits, is_visible, until_text
@@ -17,10 +28,6 @@ from tests.faults.test_page_machines import assert_fits, is_visible, until_text
 __all__ = ["browser", "client", "page", "served_gateway"]
 
 SMALL = saved(picture(), "PNG")
-STORED_KEYS = """new Promise((done) => indexedDB.open('dsd').onsuccess = ({target}) => {
-    target.result.transaction('images').objectStore('images').getAllKeys().onsuccess = ({target}) => done(target.result.length);
-    target.result.close();
-})"""
 
 
 @pytest_asyncio.fixture(loop_scope="session")
@@ -58,12 +65,10 @@ async def until_shown(page, selector, count):
 
 
 async def start(page, message):
-    """Send a message, and return the user messages of its request, whose images are read asynchronously."""
+    """Send a message, and return the user messages of its request."""
     await script_answers(page)
-    before = await page.evaluate("requests.length")
     await send(page, message)
-    await page.until(f"requests.length > {before}")
-    return [each["content"] for each in await page.evaluate("requests.at(-1).messages") if each["role"] == "user"]
+    return [content for role, content in await last_messages(page) if role == "user"]
 
 
 async def test_attached_pasted_and_dropped_images_are_sent_and_survive_a_reload(seeing, tmp_path):
@@ -85,14 +90,13 @@ async def test_attached_pasted_and_dropped_images_are_sent_and_survive_a_reload(
     files = [file_bytes(part["image_url"]["url"]) for part in content[:3]]
     assert corners(files[0]) == ((1773, 2364), near(RED), near(BLUE))
     assert (files[1:], content[3:]) == ([SMALL, dropped.read_bytes()], [{"type": "text", "text": "What differs?"}])
-    await seeing.evaluate(r"answer.enqueue(': encode 1/3\n\n')")
+    await stream(seeing, b": encode 1/3\n\n", end=False)
     await until_text(seeing, ".prefill", "Encoding images: 1 of 3 tiles")
-    await seeing.evaluate(r"answer.enqueue(': encode 2/3\n: the CPU encodes <b>\n\n')")
+    await stream(seeing, b": encode 2/3\n: the CPU encodes <b>\n\n", end=False)
     await until_text(seeing, ".prefill + .hint", "Slow: the CPU encodes <b>.")
     await stream(seeing, "The first one is upright.")
     assert await seeing.texts("#attachments li") == []
 
-    await seeing.until(f"{STORED_KEYS}.then((count) => window.stored = count) && window.stored === 3")
     await seeing.reload()
     await until_shown(seeing, ".images", 3)
     await seeing.until("document.querySelector('#ready.yes')")
@@ -100,22 +104,21 @@ async def test_attached_pasted_and_dropped_images_are_sent_and_survive_a_reload(
     assert await start(seeing, "Why?") == [content, "Why?"]
     await stream(seeing, "EXIF.")
 
-    await seeing.evaluate("window.confirm = () => true; document.querySelector('#conversations .delete').click()")
-    await seeing.until(f"{STORED_KEYS}.then((count) => window.stored = count) && window.stored === 0")
 
-
-async def test_an_image_needs_no_text_and_a_lost_one_becomes_a_note(seeing):
+async def test_an_image_needs_no_text(seeing):
     await paste(seeing, SMALL)
     [content] = await start(seeing, "")
     assert [part["type"] for part in content] == ["image_url"]
     await stream(seeing, "A flag.")
-    assert await seeing.texts("#conversations a") == ["Image"]
-    await lose_attachments(seeing)
-    await seeing.reload()
+    await until_listed(seeing, "Image")
+
+
+async def test_an_image_that_the_browser_had_lost_becomes_a_note(seeing):
+    saved = VERSION_1.replace('"prompt": "hi",', '"prompt": "hi", "images": ["a1.x7"],')
+    await open_stored(seeing, {"localStorage": {"dsd.conversation.a1": saved}}, "a1")
     await until_text(seeing, ".images .hint", "This image is no longer stored.")
     await seeing.until("document.querySelector('#ready.yes')")
-    [[note], _] = await start(seeing, "Sure?")
-    assert "no longer shown" in note["text"]
+    assert "no longer shown" in (await start(seeing, "Sure?"))[0]
 
 
 async def test_invalid_or_too_many_attachments_get_a_notice(seeing):
@@ -131,10 +134,10 @@ async def test_invalid_or_too_many_attachments_get_a_notice(seeing):
 
 
 async def test_a_text_only_model_refuses_images_and_old_conversations_still_open(page):
-    await page.evaluate(f"localStorage.setItem('dsd.conversation.a1', {VERSION_1!r}); location.hash = 'a1'")
-    await until_text(page, ".user", "hi")
+    await open_stored(page, {"localStorage": {"dsd.conversation.a1": VERSION_1}}, "a1")
+    await page.until("document.querySelector('#ready.yes')")
     await paste(page, SMALL)
     await next_frames(page)
     assert (await page.texts("#notice"), await page.texts("#attachments li")) == (["This model reads only text."], [])
     await exchange(page, "more", "Yes")
-    assert [each["content"] for each in await page.evaluate("requests[0].messages")] == ["Be brief.", "hi", "Hello", "more"]
+    assert [content for _, content in await last_messages(page)] == ["Be brief.", "hi", "Hello", "more"]

@@ -4,6 +4,7 @@ import json
 
 from tests.client.gateway.chat_page import browser, page
 from tests.client.gateway.conftest import client, served_gateway
+from tests.client.gateway.page_storage import open_stored
 from tests.faults.test_page import VERSION_1
 from tests.stored_formats.test_0d49802 import FROZEN
 
@@ -25,5 +26,5 @@ async def test_a_stored_image_is_shown(page):
     (chat,) = (FROZEN / "home" / "client" / "talks").iterdir()
     await page.evaluate(STORE % json.loads(chat.read_text())["messages"][0]["images"][0]["url"].partition(",")[2])
     saved = VERSION_1.replace('"prompt": "hi",', '"prompt": "hi", "images": ["a1.x7"],')
-    await page.evaluate(f"localStorage.setItem('dsd.conversation.a1', {saved!r}); location.hash = 'a1'")
+    await open_stored(page, {"localStorage": {"dsd.conversation.a1": saved}}, "a1")
     await page.until("document.querySelector('.turn img')?.naturalWidth === 2")

@@ -13,7 +13,9 @@ from dsd_core.cli.command import INTERRUPTED, TERMINATED, cancelled_by_sigterm
 
 GROUPS = {
     "embeddings": ("embeddings",),
-    "overhead": ("row_coding", "torch_paths", "thin", "relay", "hub_start", "installed_size", "windows", "chat_start"),
+    "overhead": (
+        *("row_coding", "torch_paths", "thin", "relay", "hub_start", "installed_size", "windows", "chat_start", "terminal"),
+    ),
     "speculation": ("ablation", "planner", "simulated", "overlap"),
     "placement": ("homes", "settling", "staying", "returning", "distant_homes", "clubs", "peer_lists", "what_fits", "absences"),
     "papers": ("law", "table1", "communication"),

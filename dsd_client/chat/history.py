@@ -1,6 +1,5 @@
 """The turns of a chat, as the tokens of one growing prompt."""
 
-import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -156,10 +155,11 @@ class ChatHistory:
         self._tokens += tokens
         self._text += self._control.quote(shown)
 
-    def as_saved_chat(self, model: str) -> SavedChat:
-        """Return the conversation in its saved form. `model` is the model's name as `--model` takes it."""
+    def as_saved_chat(self) -> SavedChat:
+        """Return the conversation in its saved form."""
         tokens, text = ([], "") if self._images else (self._tokens, self._text)  # Image tokens depend on the projector.
-        return SavedChat(model, self.target.shape.manifest_hash, self.system, self.messages, tokens, text)
+        manifest = self.target.shape.manifest_hash
+        return SavedChat(manifest, self.system, self.messages, tokens, text, self.dropped, self.reasoning_from)
 
     def restore(self, saved: SavedChat) -> None:
         """Replace the conversation with a saved one. The saved tokens are reused only if they belong to the same model."""
@@ -167,7 +167,8 @@ class ChatHistory:
         shape = self.target.shape
         is_same = saved.manifest == shape.manifest_hash and max(saved.tokens, default=0) < shape.vocab_size
         self._tokens, self._text = (list(saved.tokens), saved.text) if is_same else ([], "")
-        self._images, self.dropped, self.reasoning_from = (), 0, 0
+        self._images, self._marks = (), None
+        self.dropped, self.reasoning_from = saved.dropped, saved.reasoning_from
 
     def forget(self) -> None:
         self.messages.clear()
@@ -182,21 +183,6 @@ class ChatHistory:
         self.reasoning_from = min(self.reasoning_from, len(self.messages))
         self._tokens.clear()
         self._text, self._images, self._marks = "", (), None
-
-    def as_json(self) -> str:
-        """Export the conversation as JSON, with messages in OpenAI's format."""
-        messages = [{name: value for name, value in each.items() if name != "documents"} for each in self._all_messages]
-        messages = [_with_image_parts(message) if "images" in message else message for message in messages]
-        return json.dumps({"model": self.target.name, "messages": messages}, ensure_ascii=False, indent=2) + "\n"
-
-    def as_markdown(self) -> str:
-        """Export the conversation as Markdown."""
-        said = "".join(f"**{message['role']}**\n\n{message['content'].strip()}\n\n" for message in self._all_messages)
-        return f"# {self.target.name}\n\n{said}"
-
-    @property
-    def _all_messages(self) -> list[dict[str, Any]]:
-        return self._system_messages + self.messages
 
     @property
     def _prompt_messages(self) -> list[dict[str, Any]]:
@@ -291,24 +277,12 @@ class ChatHistory:
 
 
 def _after_documents(said: str, documents: Sequence[Document]) -> dict[str, Any]:
-    """Return a message's `content` as the APIs' file parts give it, and its `documents` as `SavedChat` describes them."""
+    """Return a message's `content` as the APIs' file parts give it, and its `documents` (see `chat_store.messages`)."""
     content, listed = "", []
     for document in documents:
         content += f"{document.shown}\n"
         listed.append({"name": document.name, "end": len(content)})
     return {"content": content + said, **({"documents": listed} if listed else {})}
-
-
-def _with_image_parts(message: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a message with its images as content parts, as OpenAI's API takes them."""
-    parts, start = list[dict[str, Any]](), 0
-    for image in message["images"]:
-        parts.append({"type": "text", "text": message["content"][start : image["at"]]})
-        parts.append({"type": "image_url", "image_url": {"url": image["url"]}})
-        start = image["at"]
-    parts.append({"type": "text", "text": message["content"][start:]})
-    others = {name: value for name, value in message.items() if name != "images"}
-    return {**others, "content": [part for part in parts if part.get("text") != ""]}
 
 
 def _with_one_bos(tokens: list[int], tokenizer: Any) -> list[int]:

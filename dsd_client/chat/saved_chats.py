@@ -1,151 +1,238 @@
-"""The recent conversations of `dsd-client chat`, saved as owner-only files in its data directory.
+"""The chat that a terminal has open. It is whole in memory, and written to the store of chats as it grows.
 
-    talks/2026-01-31-174502-1f0c.json    {"version": 1, "model": ..., "messages": [...], "tokens": [...], ...}
-
-Each process writes its own files. A process that resumes a conversation deletes the old file only after writing a new one, so
-concurrent chats never overwrite each other.
+So it can be steered and exported also with `--no-history`, and what a full disk has refused is written with the next turn.
 """
 
-import json
-import logging
-import secrets
 import time
-import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass
-from pathlib import Path
+from dataclasses import dataclass, replace
 from typing import Any
 
-from dsd_client.target_model import require_text
-from dsd_core.errors import UsageError
-from dsd_core.network import private_file
-from dsd_core.retention.deletion import Kind, delete
+from dsd_client.chat_store.errors import ChatNotFound
+from dsd_client.chat_store.messages import messages_of, turn_of
+from dsd_client.chat_store.records import Answer, Chat, ChatHeader, Output, TokenState, Turn, new_id, title_of
+from dsd_client.chat_store.store import ChatStore, now_milliseconds
+from dsd_core.errors import DsdError
 
-FOLDER = "talks"
-MAX_SAVED_CHATS = 20
-"""The maximum number of saved conversations. The oldest is deleted first."""
-MAX_CHAT_BYTES = 1 << 28
-"""The maximum size of a saved conversation, in bytes. It holds some forty photos."""
-VERSION = 1
-"""The version of the file format. It changes when a field changes its meaning, but not when a field is added."""
-ROLES = ("system", "user", "assistant", "tool")
+SAVE_SECONDS = 1.0
+"""How often a running answer is saved, and so how much of it a closed terminal can lose."""
+MESSAGES_PER_TURN = 2
 
 
 @dataclass(frozen=True, slots=True)
 class SavedChat:
-    """A saved conversation, with the state needed to resume it token for token."""
+    """The state of a `ChatHistory`, from which it resumes token for token."""
 
-    model: str
-    """The model's name, as `--model` takes it."""
     manifest: str
     """The manifest hash of the model that `tokens` belong to."""
     system: str | None
     messages: Sequence[Mapping[str, Any]]
-    """The messages, in OpenAI's format. One may also have `images`, each a data `url` and its offset `at` in the content.
-
-    Its content starts with the text of any `documents`, each of which has a `name` and the offset `end` after its text.
-    """
+    """The messages, as `chat_store.messages` describes them."""
     tokens: Sequence[int]
     """The token ids of all prompts and completions so far."""
     text: str
     """The text of `tokens`, including the chat template's markup between turns."""
-
-    @property
-    def title(self) -> str:
-        """The first user message, collapsed to one line."""
-        return next((" ".join(as_typed(message).split()) for message in self.messages if message["role"] == "user"), "")
-
-
-def as_typed(message: Mapping[str, Any]) -> str:
-    """Return a message's text, with the names of its documents in place of their text."""
-    documents = message.get("documents", ())
-    said = message["content"][documents[-1]["end"] if documents else 0 :]
-    return "".join(f"[{document['name']}] " for document in documents) + str(said).strip()
+    dropped: int = 0
+    """The number of oldest messages that prompts leave out."""
+    reasoning_from: int = 0
+    """The index of the first message whose reasoning prompts keep."""
 
 
-class SavedChats:
-    """The saved conversations of one data directory, including the one that this process writes."""
+class OpenChat:
+    """A turn starts with `ask` or `ask_again`, may be `extend`ed, and ends with `finish` or `abandon`.
 
-    def __init__(self, data_dir: Path, *, writes: bool = True) -> None:
-        self._folder = data_dir / FOLDER
+    A failure to save goes to `note`, and never ends the chat. Unless it `writes`, only `delete` changes the store.
+    """
+
+    def __init__(self, store: ChatStore, note: Callable[[str], None], *, writes: bool = True) -> None:
+        self.store = store
+        self._note = note
         self._writes = writes
-        self._own: Path | None = None
-        self._came_from: Path | None = None
+        self._model = ""
+        self.begin(system=None)
 
-    def files(self) -> list[Path]:
-        """List the files of the saved conversations, newest first."""
-        found: list[tuple[int, Path]] = []
-        for path in self._folder.glob("*.json"):
-            with suppress(OSError):  # another chat may just have dropped it
-                found.append((path.stat().st_mtime_ns, path))
-        return [path for _, path in sorted(found, reverse=True)]
+    def _adopt(self, chat: Chat, tokens: TokenState | None, *, is_stored: bool) -> None:
+        self.chat = chat
+        self._tokens = tokens
+        self._is_stored = is_stored
+        self._files: dict[str, bytes] = {}
+        """The attachments that were added since the chat was opened."""
+        self._unsaved: dict[str, Turn] = {}
+        """The turns that the store lacks, or has without their whole answer, oldest first."""
+        self._running: Turn | None = None
+        self._arrived = Answer()
+        """The part of the running answer that is not saved yet."""
+        self._save_at = 0.0
 
-    def read(self, path: Path) -> SavedChat:
-        """Load a saved conversation. Raises UsageError if its file is corrupt, missing or accessible to other users."""
-        content = private_file.read(path, MAX_CHAT_BYTES)
-        if content is None:
-            raise UsageError(f"{path} is gone", "choose another conversation")
+    def begin(self, system: str | None) -> None:
+        """Start a new chat. It is stored once a message has an answer."""
+        self._adopt(Chat(ChatHeader(new_id(), "", updated=0, system=system or ""), ()), None, is_stored=False)
+
+    def open(self, chat_id: str) -> None:
+        """Go on with a stored chat. Raises what the store raises."""
+        self._adopt(self.store.read(chat_id), self.store.token_state(chat_id), is_stored=True)
+
+    def use_system(self, system: str) -> None:
+        self.chat = replace(self.chat, header=replace(self.chat.header, system=system))
+
+    def use_model(self, model: str) -> None:
+        """Name the model of further turns. Another one has another context, so it starts with all turns again."""
+        self._model = model
+        if self.chat.header.model not in ("", model):
+            self.chat = replace(self.chat, header=replace(self.chat.header, first_turn=0, first_reasoning=0))
+
+    def follow_store(self) -> bool:
+        """Take over what the page or another terminal has done to the chat, and return whether its turns have changed.
+
+        If it has been deleted there, a new chat starts, so that none of its text is stored again.
+        """
+        if not (self._is_stored and self._writes):
+            return False
         try:
-            return _parsed(content)
-        except (ValueError, TypeError, LookupError, AttributeError, RecursionError, UsageError):
-            raise UsageError(f"{path} is not a conversation that this version can read", "delete it, or update DSD") from None
+            stored = self.store.read(self.chat.header.id)
+            if self._unsaved or stored.path == self.chat.path:
+                return False
+            self.open(stored.header.id)
+            self._note("This conversation has changed elsewhere; going on from there.")
+        except ChatNotFound:
+            self.begin(self.chat.header.system)
+            self._note("This conversation has been deleted elsewhere; starting a new one.")
+        except DsdError:  # Saving the answer reports it.
+            return False
+        return True
 
-    def latest(self, tell: Callable[[str], None]) -> tuple[Path, SavedChat] | None:
-        """Return the newest readable conversation and its path, or None. Unreadable files are reported to `tell`."""
-        for path in self.files():
-            try:
-                return path, self.read(path)
-            except UsageError as error:
-                tell(f"{error}.")
+    def as_saved_chat(self) -> SavedChat:
+        """Return the turns that are shown as messages, in which user and assistant alternate."""
+        header, path = self.chat.header, self.chat.path
+        no_reply = {"role": "assistant", "content": ""}
+        pairs = ([*messages_of(turn, self.attachment), no_reply][:MESSAGES_PER_TURN] for turn in path if not turn.is_left_out)
+        messages = [message for pair in pairs for message in pair]
+        dropped = _count_messages(path[: header.first_turn])
+        reasoning_from = _count_messages(path[: header.first_reasoning])
+        state = self._tokens if self._tokens and self._tokens.turn_id == header.head else TokenState("", "", (), "")
+        return SavedChat(state.manifest, header.system or None, messages, state.tokens, state.text, dropped, reasoning_from)
+
+    def attachment(self, key: str) -> bytes | None:
+        if key in self._files:
+            return self._files[key]
+        with suppress(ChatNotFound):
+            return self.store.attachment(self.chat.header.id, key)
         return None
 
-    def begin(self, came_from: Path | None = None) -> None:
-        """Make the next write start a new file, which replaces `came_from` if a conversation is being resumed."""
-        self._own, self._came_from = None, came_from
+    def ask(self, message: Mapping[str, Any]) -> None:
+        """Start a turn with a user's message."""
+        turn, files = turn_of(message, self.chat.header.head)
+        self._files |= files
+        self._start(turn)
 
-    def write(self, saved: SavedChat) -> None:
-        """Save the conversation atomically, and delete the oldest ones over the limit. Raises StorageFull or UsageError."""
-        if not self._writes:
+    def ask_again(self) -> None:
+        """Start another version of the last turn. The earlier one is kept."""
+        self._start(replace(self.chat.path[-1], id=new_id(), answer=Answer()))
+
+    def extend(self, content: str, reasoning: str) -> None:
+        """Add to the running answer."""
+        self._arrived = self._arrived.extended(Answer(Output(content), Output(reasoning)))
+        if self._running is None or not self._writes or time.monotonic() < self._save_at or not self._arrived.has_output:
             return
-        own = self._own or self._folder / f"{time.strftime('%Y-%m-%d-%H%M%S')}-{secrets.token_hex(2)}.json"
-        content = json.dumps({"version": VERSION, "checksum": _checksum(saved), **asdict(saved)}).encode()
-        if len(content) > MAX_CHAT_BYTES:  # It would replace a file that can be read with one that cannot.
-            raise UsageError(f"the conversation and its files exceed {MAX_CHAT_BYTES >> 20} MiB", "/clear starts a new one")
-        private_file.replace(own, content)
-        dropped = [self._came_from] if self._came_from else []
-        self._own, self._came_from = own, None
-        dropped += [path for path in self.files() if path not in (own, *dropped)][MAX_SAVED_CHATS - 1 :]
-        reason = f"the chat goes on in another file, or is not among the last {MAX_SAVED_CHATS}"
-        with suppress(OSError):
-            delete(dropped, Kind.SAVED_CHAT, reason, level=logging.DEBUG)  # The log shares the terminal with the chat.
+        self._save_at = time.monotonic() + SAVE_SECONDS
+        with suppress(DsdError):  # `finish` tries again, and reports it.
+            self._save_turns()
+            self.store.append_answer(self.chat.header.id, self._running.id, self._arrived)
+            self._arrived = Answer()
+
+    def finish(self, answer: Answer, saved: SavedChat) -> None:
+        """End the running turn with its whole answer. `saved` is the history that has it."""
+        if self._running is None:
+            return
+        turn = replace(self._running, answer=answer)
+        self._running = None
+        self._unsaved[turn.id] = turn
+        self._tokens = TokenState(turn.id, saved.manifest, tuple(saved.tokens), saved.text)
+        self.chat = self.chat.with_turn(turn)
+        first_turn = _turn_index(self.chat.path, saved.dropped)
+        first_reasoning = _turn_index(self.chat.path, saved.reasoning_from)
+        header = replace(self.chat.header, model=self._model, first_turn=first_turn, first_reasoning=first_reasoning)
+        self.chat = replace(self.chat, header=header)
+        if self._writes:
+            self._save_reporting()
+
+    def abandon(self) -> bool:
+        """Drop a turn that has got no answer, and return whether there was one."""
+        if self._running is None:
+            return False
+        self._running = None
+        with suppress(DsdError):  # What the store has of it counts as interrupted.
+            self.undo()
+        return True
+
+    def undo(self) -> None:
+        """Delete the last turn, which brings back its earlier version if there is one. Raises what the store raises."""
+        last = self.chat.path[-1]
+        rest = self.chat.without(last.id)
+        try:
+            if self._is_stored and self._writes and not rest.turns:
+                self.store.delete(rest.header.id)
+            elif self._is_stored and self._writes:
+                with suppress(ChatNotFound):  # It has not been saved.
+                    self.store.remove_turn(rest.header.id, last.id)
+        finally:
+            self._unsaved.pop(last.id, None)
+            self._tokens = None
+            self.chat = rest
+            if not rest.turns:
+                self.begin(rest.header.system)
+
+    def delete(self) -> None:
+        """Delete the chat, and start a new one with its system prompt. Raises what the store raises."""
+        if self._is_stored:
+            self.store.delete(self.chat.header.id)
+        self.begin(self.chat.header.system)
+
+    def _start(self, turn: Turn) -> None:
+        if not self.chat.turns:
+            self.chat = replace(self.chat, header=replace(self.chat.header, title=title_of(turn), updated=now_milliseconds()))
+        self.chat = self.chat.with_turn(turn)
+        self._unsaved[turn.id] = self._running = turn
+        self._arrived = Answer()
+        self._save_at = time.monotonic() + SAVE_SECONDS
+
+    def _save_reporting(self) -> None:
+        header = self.chat.header
+        try:
+            self._save_turns()
+            self.store.update(
+                header.id,
+                system=header.system,
+                model=header.model,
+                first_turn=header.first_turn,
+                first_reasoning=header.first_reasoning,
+            )
+        except ChatNotFound:
+            self._unsaved.clear()
+            self._note("This answer is not saved, since its conversation has been deleted elsewhere.")
+        except DsdError as error:
+            self._note(f"{error}. This answer is not saved; the next one tries again, and /save FILE exports it.")
+
+    def _save_turns(self) -> None:
+        """Write the unsaved turns. Each step may be repeated, since Ctrl-C can come between a commit and the next line."""
+        if not self._is_stored:
+            if self.store.add(self.chat, self._files, self._tokens):
+                self._unsaved.clear()
+            self._is_stored = True
+        for turn in list(self._unsaved.values()):
+            keys = {attachment.key for attachment in turn.attachments} & self._files.keys()
+            self.store.add_turn(self.chat.header.id, turn, {key: self._files[key] for key in keys})
+            if turn is not self._running:
+                self.store.save_answer(self.chat.header.id, turn.id, turn.answer, self._tokens)
+            del self._unsaved[turn.id]
 
 
-def _checksum(saved: SavedChat) -> int:
-    """Return a conversation's CRC-32. Without it, one corrupt digit in a token id would silently change the prompt."""
-    return zlib.crc32(json.dumps(asdict(saved)).encode())
+def _count_messages(turns: Sequence[Turn]) -> int:
+    return MESSAGES_PER_TURN * sum(not turn.is_left_out for turn in turns)
 
 
-def _parsed(content: bytes) -> SavedChat:
-    """Parse and validate a saved conversation. Malformed content raises various errors, which the caller translates."""
-    found = json.loads(content)
-    if found["version"] != VERSION:
-        raise ValueError("another format")
-    saved = SavedChat(**{name: found[name] for name in SavedChat.__dataclass_fields__})
-    for text in (saved.model, saved.manifest, saved.system or "", *(message["content"] for message in saved.messages)):
-        require_text(text)
-    if not isinstance(saved.text, str) or not all(message["role"] in ROLES for message in saved.messages):
-        raise ValueError("invalid text or role")
-    images = (image for message in saved.messages for image in message.get("images", ()))
-    if not all(type(image["at"]) is int and isinstance(image["url"], str) for image in images):
-        raise ValueError("invalid image")
-    documents = (document for message in saved.messages for document in message.get("documents", ()))
-    if not all(type(document["end"]) is int and document["name"].isprintable() for document in documents):
-        raise ValueError("invalid document")
-    if not saved.model.isprintable():  # Error messages print the name.
-        raise ValueError("no model")
-    if not all(type(token) is int and token >= 0 for token in saved.tokens):
-        raise ValueError("no tokens")
-    if "checksum" in found and found["checksum"] != _checksum(saved):  # earlier releases wrote none
-        raise ValueError("damaged")
-    return saved
+def _turn_index(path: Sequence[Turn], message_index: int) -> int:
+    """Return the index in `path` of the turn that has this message."""
+    sent = [index for index, turn in enumerate(path) if not turn.is_left_out]
+    return [*sent, len(path)][message_index // MESSAGES_PER_TURN]

@@ -101,6 +101,16 @@ class ChatRows:
         rows = self._connection.execute(query, (self._number, kind)).fetchall()
         return [(name, _decode(record_type, _open(self._seal, body, _place(self._id, kind, name)))) for name, body in rows]
 
+    def may_contain(self, text: str) -> bool:
+        """Return False if no turn has `text` in any case. This parses no record, which is most of the cost of reading."""
+        query = "SELECT kind, name, body FROM records WHERE chat = ? AND kind IN (?, ?)"
+        rows = self._connection.execute(query, (self._number, Kind.TURN, Kind.ANSWER)).fetchall()
+        if len({(kind, name) for kind, name, _ in rows}) < len(rows):  # The text may span the parts of an answer.
+            return True
+        wanted = json.dumps(text, ensure_ascii=False)[1:-1].casefold()
+        contents = (_open(self._seal, body, _place(self._id, kind, name)) for kind, name, body in rows)
+        return any(wanted in content.decode().casefold() for content in contents)
+
     def has(self, kind: Kind, name: str) -> bool:
         query = "SELECT 1 FROM records WHERE chat = ? AND kind = ? AND name = ?"
         return self._connection.execute(query, (self._number, kind, replace_surrogates(name))).fetchone() is not None

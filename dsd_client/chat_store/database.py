@@ -48,7 +48,7 @@ SETTINGS = (
 @contextmanager
 def reading(path: Path) -> Iterator[sqlite3.Connection]:
     """Yield a consistent view of the database, or of an empty one if nothing has been written yet."""
-    if path.exists():
+    if private_file.exists(path):
         with _connected(path) as connection:
             connection.execute("BEGIN")
             if _has_schema(connection, path):
@@ -62,7 +62,7 @@ def reading(path: Path) -> Iterator[sqlite3.Connection]:
 @contextmanager
 def writing(path: Path) -> Iterator[sqlite3.Connection]:
     """Yield a transaction that is durable once the block ends, and leaves no trace if the block raises."""
-    if not path.exists():
+    if not private_file.exists(path):
         private_file.create(path, b"")  # SQLite would let other users read it. The journal inherits the file's mode.
     with _connected(path) as connection:
         if not _has_schema(connection, path):

@@ -159,6 +159,31 @@ class Chat:
                 found[turn.id] = turn
         return list(found.values())
 
+    def with_head(self, head: str | None) -> "Chat":
+        """Return the chat with another version shown. However short its path is, prompts still have its last turn."""
+        last = max(0, len(self.path_to(head)) - 1)
+        first_turn = min(self.header.first_turn, last)
+        first_reasoning = min(self.header.first_reasoning, last)
+        return replace(self, header=replace(self.header, head=head, first_turn=first_turn, first_reasoning=first_reasoning))
+
+    def with_turn(self, turn: Turn) -> "Chat":
+        """Return the chat with `turn` as its head, in place of any turn with that id."""
+        turns = {each.id: each for each in (*self.turns, turn)}
+        return replace(self, turns=tuple(turns.values())).with_head(turn.id)
+
+    def selecting(self, turn_id: str) -> "Chat":
+        """Return the chat with the newest turn at or below this one as its head."""
+        return self.with_head(self.subtree(turn_id)[-1].id)
+
+    def without(self, turn_id: str) -> "Chat":
+        """Return the chat without a turn and all below it. If they were shown, its newest sibling is, or else its parent."""
+        removed = {turn.id: turn for turn in self.subtree(turn_id)}
+        rest = replace(self, turns=tuple(turn for turn in self.turns if turn.id not in removed))
+        if self.header.head not in removed:
+            return rest
+        siblings = rest.versions(removed[turn_id])
+        return rest.selecting(siblings[-1].id) if siblings else rest.with_head(removed[turn_id].parent)
+
     def require_tree(self) -> None:
         """Raise UsageError unless each turn has an id of its own and comes after its parent, and the head exists."""
         known: set[str | None] = {None}

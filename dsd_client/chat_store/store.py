@@ -19,7 +19,7 @@ from dsd_client.chat_store.errors import ChatDamaged, ChatNotFound, QuotaExceede
 from dsd_client.chat_store.records import Answer, Chat, ChatHeader, SearchHit, TokenState, Turn, new_id, no_such_turn
 from dsd_client.chat_store.sealing import OWNER, Checksum, Encryption, Seal
 from dsd_client.chat_store.search import find_text
-from dsd_core.errors import UsageError
+from dsd_client.chat_store.typed_lines import forget_typed
 from dsd_core.sizes import format_bytes
 
 MAX_PERSON_BYTES = 1 << 30
@@ -92,8 +92,10 @@ class ChatStore:
         for header in self.headers():
             if len(hits) >= limit:
                 break
-            with suppress(ChatNotFound, ChatDamaged):  # Each chat is a transaction, so that no writer waits for long.
-                if hit := find_text(self.read(header.id), query):
+            # Each chat is a transaction, so that no writer waits for long.
+            with suppress(ChatNotFound, ChatDamaged), self._reading(header.id) as rows:
+                may_match = query.casefold() in header.title.casefold() or rows.may_contain(query)
+                if may_match and (hit := find_text(rows.chat(), query)):
                     hits.append(hit)
         return hits
 
@@ -113,17 +115,17 @@ class ChatStore:
         return True
 
     def add_turn(self, chat_id: str, turn: Turn, files: Mapping[str, bytes] = NO_FILES) -> None:
-        """Add a turn as the chat's head. `files` has those of its attachments that the chat does not have yet."""
+        """Add a turn as the chat's head, unless it is there. `files` has those of its attachments that are new to the chat."""
         with self._writing(chat_id) as rows:
             if turn.parent is not None:
                 _require_turn(rows, turn.parent)
             if rows.has(Kind.TURN, turn.id):
-                raise UsageError("the chat already has a turn with this id")
+                return
             rows.put_turn(turn)
             rows.put_attachments(files)
             header = rows.header()
             if turn.parent != header.head:  # A version of an earlier turn shortens the path.
-                header = _with_head(rows.chat(), turn.id)
+                header = rows.chat().with_head(turn.id).header
             rows.put_header(replace(_touched(header), head=turn.id))
 
     def append_answer(self, chat_id: str, turn_id: str, delta: Answer) -> None:
@@ -146,26 +148,21 @@ class ChatStore:
     def select(self, chat_id: str, turn_id: str) -> None:
         """Show the version of the chat that has this turn: the newest turn at or below it becomes the head."""
         with self._writing(chat_id) as rows:
-            chat = rows.chat()
-            rows.put_header(_with_head(chat, chat.subtree(turn_id)[-1].id))
+            rows.put_header(rows.chat().selecting(turn_id).header)
 
     def remove_turn(self, chat_id: str, turn_id: str) -> None:
         """Delete a turn and all below it. If the head is among them, the newest sibling is selected, or else the parent."""
         with self._writing(chat_id) as rows:
             chat = rows.chat()
-            removed = {turn.id: turn for turn in chat.subtree(turn_id)}
-            rest = replace(chat, turns=tuple(turn for turn in chat.turns if turn.id not in removed))
-            for removed_id in removed:
-                rows.remove(Kind.TURN, removed_id)
-                rows.remove(Kind.ANSWER, removed_id)
+            rest = chat.without(turn_id)
+            for turn in chat.subtree(turn_id):
+                rows.remove(Kind.TURN, turn.id)
+                rows.remove(Kind.ANSWER, turn.id)
             for key in _attachment_keys(chat) - _attachment_keys(rest):
                 rows.remove(Kind.ATTACHMENT, key)
             _replace_tokens(rows, None)
-            head = chat.header.head
-            if head in removed:
-                siblings = rest.versions(removed[turn_id])
-                head = rest.subtree(siblings[-1].id)[-1].id if siblings else removed[turn_id].parent
-            rows.put_header(_with_head(rest, head))
+            rows.put_header(rest.header)
+            self._forget_typed(_prompts(chat) - _prompts(rest))
 
     def update(self, chat_id: str, **changes: Unpack[HeaderChanges]) -> ChatHeader:
         """Change a chat's title or settings, and return its header. The chat keeps its place in the list."""
@@ -174,9 +171,13 @@ class ChatStore:
             return rows.header()
 
     def delete(self, chat_id: str) -> None:
-        """Delete a chat, if it exists, and overwrite its text in the file."""
+        """Delete a chat, if it exists, overwrite its text in the file, and remove it from the terminal's typed lines."""
         with suppress(ChatNotFound), database.writing(self._path) as connection:
-            ChatRows.find(connection, self._seal, chat_id).delete()
+            rows = ChatRows.find(connection, self._seal, chat_id)
+            with suppress(ChatDamaged):
+                chat = rows.chat()
+                self._forget_typed({*_prompts(chat), chat.header.system})
+            rows.delete()
 
     def move_to_owner(self) -> int:
         """Make a guest's chats the owner's, and return their number. Each keeps its id, unless the owner has used that."""
@@ -207,6 +208,10 @@ class ChatStore:
             if rows.added_bytes > 0:
                 self._require_quota(connection)
 
+    def _forget_typed(self, messages: set[str]) -> None:
+        if self._seal.person == OWNER:
+            forget_typed(self._path.parent, messages)
+
     def _listed(self, chat_id: str, revision: int, body: bytes) -> ChatHeader:
         """Return a row's header. A damaged chat is listed too, so that it can be deleted."""
         try:
@@ -235,15 +240,6 @@ def _touched(header: ChatHeader) -> ChatHeader:
     return replace(header, updated=max(now_milliseconds(), header.updated + 1))  # The clock may have been set back.
 
 
-def _with_head(chat: Chat, head: str | None) -> ChatHeader:
-    """Return the header for another head. A shorter path must still have its last turn in the prompt."""
-    last = max(0, len(chat.path_to(head)) - 1)
-    header = chat.header
-    return replace(
-        header, head=head, first_turn=min(header.first_turn, last), first_reasoning=min(header.first_reasoning, last)
-    )
-
-
 def _require_turn(rows: ChatRows, turn_id: str) -> None:
     if not rows.has(Kind.TURN, turn_id):
         raise no_such_turn()
@@ -254,6 +250,10 @@ def _replace_tokens(rows: ChatRows, tokens: TokenState | None) -> None:
     rows.remove(Kind.TOKENS)
     if tokens is not None:
         rows.put(Kind.TOKENS, "", tokens)
+
+
+def _prompts(chat: Chat) -> set[str]:
+    return {turn.prompt for turn in chat.turns}
 
 
 def _attachment_keys(chat: Chat) -> set[str]:

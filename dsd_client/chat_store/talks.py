@@ -6,6 +6,7 @@ talks/2026-01-31-174502-1f0c.json    {"version": 1, "model": ..., "messages": [.
 import hashlib
 import json
 import logging
+import os
 import zlib
 from contextlib import suppress
 from dataclasses import replace
@@ -34,6 +35,8 @@ def migrate_talks(data_dir: Path) -> list[str]:
     A chat's id is a hash of its file. So after a crash, or if two processes migrate at once, no chat is added twice.
     """
     folder = data_dir / FOLDER
+    if not os.path.isdir(folder):
+        return []
     store = ChatStore(data_dir)
     problems: list[str] = []
     with suppress(OSError):
@@ -56,10 +59,10 @@ def _migrate(path: Path, store: ChatStore) -> None:
     with suppress(FileNotFoundError):
         header = ChatHeader(chat_id, "", updated=path.stat().st_mtime_ns // 1_000_000)
         try:
-            parsed = _parse(json.loads(content), header)
+            chat, files, tokens = _parse(json.loads(content), header)
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError, UsageError):
             raise UsageError(f"{path.name} is not a conversation that this version can read", "delete it") from None
-        store.add(*parsed)
+        store.add(chat, files, tokens)
         _delete([path], "the chat has moved to the store")
 
 
@@ -76,6 +79,8 @@ def _parse(saved: dict[str, Any], header: ChatHeader) -> tuple[Chat, dict[str, b
     if not all(type(token) is int and token >= 0 for token in saved["tokens"]):
         raise ValueError("no tokens")
     turns, files = _turns_of(saved["messages"])
+    if not all(type(attachment.at) is int for turn in turns for attachment in turn.attachments):
+        raise ValueError("an image has no offset")
     header = replace(header, title=title_of(turns[0]), head=turns[-1].id, system=saved["system"] or "", model=saved["model"])
     return Chat(header, tuple(turns)), files, TokenState(turns[-1].id, saved["manifest"], tuple(saved["tokens"]), saved["text"])
 

@@ -1,34 +1,41 @@
 """`dsd-client chat`: a conversation in the terminal."""
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from typing import Any
+from functools import partial
 
+import click
 from rich.console import Console
 
 from dsd_client.capacity import prompt_too_long, reduced_capacity
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.output_format import OutputFormat, tag_ids
-from dsd_client.chat.output_parser import OutputParser
+from dsd_client.chat.output_parser import OutputParser, reasoning_in, text_in
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.reasoning_budget import with_budget
 from dsd_client.chat.reasoning_setting import parse_setting, with_default
-from dsd_client.chat.saved_chats import SavedChat, SavedChats
+from dsd_client.chat.saved_chats import OpenChat
 from dsd_client.chat.tools.grammar import completion_grammar
+from dsd_client.chat_store.messages import answer_of
+from dsd_client.chat_store.records import INTERRUPTED, STOPPED, Answer
+from dsd_client.chat_store.store import ChatStore
+from dsd_client.chat_store.talks import migrate_talks
 from dsd_client.commands.chat_attachments import Attachments, NextAttachments, dragged_file_command
 from dsd_client.commands.chat_commands import HELP, NAMES, split_command
 from dsd_client.commands.chat_context import cut_answer_notice, drop_old_reasoning, offer_truncation, too_long_notice
-from dsd_client.commands.chat_files import export, list_saved, resume_latest, show_last_turn
+from dsd_client.commands.chat_files import ChatList, export, resume_latest, short_title, show_last_turn
 from dsd_client.commands.chat_models import absolute_name, open_client, with_model
 from dsd_client.commands.chat_reasoning import CLOSED_NOTICE, DEFAULT, DROPPED_NOTICE, describe_reasoning, missing_answer_notice
+from dsd_client.commands.chat_settings import apply_set
 from dsd_client.commands.generate import summary
 from dsd_client.commands.options import GenerationOptions
 from dsd_client.commands.prompt_text import is_typed, piped_lines
 from dsd_client.images.prompt import Tile, tiles_of
 from dsd_client.results import Chunk, Result, Stats
 from dsd_client.sync_client import SyncAnswers, SyncClient
+from dsd_client.terminal.colors import strip_controls
 from dsd_client.terminal.keyboard import NEW_LINE_KEY, QUOTES, EditorKeyboard, Keyboard, LineKeyboard, ScriptKeyboard, unquoted
 from dsd_client.terminal.prefill_line import PrefillLine
 from dsd_client.terminal.screen import PlainScreen, Screen, TerminalScreen
@@ -49,6 +56,12 @@ unavailable to others.
 MIN_FREE_TOKENS = 2048
 """Free tokens that a session needs to be reused for a completion without a limit. Few completions are longer."""
 KEYS = f"{NEW_LINE_KEY} inserts a line break, and so does Enter between {QUOTES} and {QUOTES}; Ctrl-C stops generation."
+REPEAT_NOTICE = "[At temperature 0, or with a seed, the answer repeats itself; /set changes both.]"
+SAVED_STATS = (
+    *("new_tokens", "prompt_tokens", "cached_tokens"),
+    *("tokens_per_second", "decode_tokens_per_second", "seconds_to_first_token"),
+)
+"""The statistics that are stored with an answer, for the web page to show."""
 PRIVACY_NOTICE = "The operators of the nodes can read what you write."
 
 
@@ -68,28 +81,30 @@ def chat(
     """
     SPINNER.stop()
     screen, keyboard = _terminal(options, keeps)
-    chats = SavedChats(options.client["data_dir"], writes=keeps)
-    resumed = resume_latest(chats, screen, is_shown=question is None) if resume else None
-    if resumed and system is not None:
-        resumed = replace(resumed, system=system)
+    for problem in migrate_talks(options.client["data_dir"]):
+        screen.note(f"{problem}.")
+    current = OpenChat(ChatStore(options.client["data_dir"]), screen.note, writes=keeps)
+    if resume:
+        resume_latest(current, screen, is_shown=question is None)
+    if system is not None:
+        current.use_system(system)
     is_unnamed = not options.client["model"]
     before = options
-    if resumed and any_model:
-        options = with_model(options, resumed.model)
+    if current.chat.header.model and any_model:
+        options = with_model(options, current.chat.header.model)
         before = before if is_unnamed else options  # The swarm may have switched since that conversation.
-    messages: list[dict[str, Any]] = []
-    attachments, unsent = NextAttachments(screen.note, keyboard), ""
+    attachments = NextAttachments(screen.note, keyboard)
+    unsent: Callable[[_Chat], None] | None = None
     may_ask = question is None and sys.stdin.isatty() and sys.stdout.isatty()
     while True:
         try:
             with ExitStack() as cleanup:
                 client = open_client(options, cleanup, screen.note, may_ask=may_ask)
-                history = ChatHistory(client.target, system, messages, images=client.images)
+                history = ChatHistory(client.target, images=client.images)
                 history.variables = with_default(client.target.tokenizer, {}, options.reasoning)
-                if resumed:
-                    history.restore(resumed)
-                    resumed = None
-                repl = _Chat(client, options, history, screen, keyboard, chats, attachments)
+                current.use_model(absolute_name(client.target.name))
+                history.restore(current.as_saved_chat())
+                repl = _Chat(client, options, history, screen, keyboard, current, attachments)
                 if question is not None:
                     before = options  # Another model is tried only if this one cannot be opened.
                     repl.answer_once(question)
@@ -112,12 +127,12 @@ def chat(
         else:
             if repl.wanted_model is None:
                 return keyboard.exit_code
-            system, resumed, unsent = repl.history.system, repl.wanted_chat, repl.unsent
+            unsent = repl.unsent
             before = replace(repl.options, client={**options.client, "model": repl.model})
             options = with_model(before, repl.wanted_model)
             if isinstance(repl.wanted_model, SwarmModel):
                 before = options  # The old model is gone.
-            elif resumed is None:
+            elif not repl.is_resuming:
                 is_unnamed = False
 
 
@@ -134,6 +149,14 @@ def _terminal(options: GenerationOptions, keeps: bool) -> tuple[Screen, Keyboard
     return screen, EditorKeyboard(NAMES, data_dir, screen.note)
 
 
+def _confirm(question: str) -> bool:
+    try:
+        return click.confirm(question)
+    except click.Abort:
+        click.echo()
+        return False
+
+
 class _Chat:
     """The state of a chat: its message history, and a session that stays open between turns."""
 
@@ -144,7 +167,7 @@ class _Chat:
         history: ChatHistory,
         screen: Screen,
         keyboard: Keyboard,
-        chats: SavedChats,
+        current: OpenChat,
         attachments: NextAttachments,
     ) -> None:
         self._client = client
@@ -152,7 +175,8 @@ class _Chat:
         self.history = history
         self._screen = screen
         self._keyboard = keyboard
-        self._saved_chats = chats
+        self._current = current
+        self._list = ChatList(current.store)
         self._attachments = attachments
         self._progress = PrefillLine()
         self.model = absolute_name(client.target.name)
@@ -169,18 +193,18 @@ class _Chat:
         """Whether a person is there to answer the offer to drop old turns."""
         self.follows_swarm = False
         """Whether the chat moves on when the swarm switches to another model."""
-        self.unsent = ""
-        """The message that the swarm's next model should answer."""
+        self.unsent: Callable[[_Chat], None] | None = None
+        """The turn that the swarm's next model should answer."""
         self.wanted_model: str | SwarmModel | None = None
         """The model to switch to when this chat ends, or None to exit."""
-        self.wanted_chat: SavedChat | None = None
-        """The saved conversation to resume after the model switch, or None to continue the current one."""
+        self.is_resuming = False
+        """Whether `wanted_model` is that of a resumed conversation, and not one that the user has named."""
 
-    def run(self, unsent: str) -> None:
+    def run(self, unsent: Callable[["_Chat"], None] | None) -> None:
         """Answer `unsent`, if any, and handle input lines until the user exits or the model changes."""
         try:
             if unsent:
-                self._turn(unsent)
+                unsent(self)
             while (line := self._keyboard.read()) is not None and self._handle_line(line.strip()):
                 pass
         finally:
@@ -189,12 +213,19 @@ class _Chat:
     def answer_once(self, question: str) -> None:
         """Answer one message, which is never taken for a command. Errors are raised, so that a script sees them."""
         try:
-            self._answer(self.history.prompt(question, []))
+            self._answer(self._ask(question, Attachments()))
         finally:
             self._close()
 
     def _handle_line(self, line: str) -> bool:
         """Handle one user message or slash command. Return False if this chat should end."""
+        try:
+            return self._dispatch(line)
+        except DsdError as error:
+            self._fail(f"{error}.", error.exit_code)
+            return True
+
+    def _dispatch(self, line: str) -> bool:
         match split_command(line):
             case "", _ if command := dragged_file_command(line, self._client.takes_images):
                 return self._attach(command, line)
@@ -210,11 +241,23 @@ class _Chat:
             case "/help" | "/?", "":
                 self._note(f"{HELP}\n{KEYS}")
             case "/clear", "":
-                self._new_conversation()
+                self._new_conversation(self.history.system)
+            case "/system", "":
+                self._note(self.history.system or "There is no system prompt.")
             case "/system", system:
-                self._new_conversation()
-                self.history.system = system or None
+                quoted = "" if system == '""' else unquoted(system)
+                self._new_conversation(system if quoted is None else quoted)
                 self._note("Started a new conversation.")
+            case "/retry", "":
+                return self._submit(_Chat._retry)
+            case "/undo", "":
+                self._undo()
+            case "/edit", draft:
+                return self._edit(draft)
+            case "/set", setting:
+                self._set(setting)
+            case "/delete", number:
+                self._delete(number)
             case "/accept", rule:
                 self._set_acceptance(rule)
             case "/think", setting:
@@ -226,10 +269,10 @@ class _Chat:
                 self._note(f"Colours that show where tokens came from are {'on' if self._screen.colors else 'off'}.")
             case "/save", file:
                 self._save(file)
-            case "/history" | "/talks", "":
-                self._note(list_saved(self._saved_chats))
-            case "/history" | "/talks", number:
+            case "/history" | "/talks", number if number.isdecimal():
                 return self._resume(number)
+            case "/history" | "/talks", query:
+                self._note(self._list.show(query))
             case "/model", "":
                 self._note(self._client.target.name)
             case "/model", model:
@@ -270,13 +313,31 @@ class _Chat:
         if not self._client.takes_images() and not (self.follows_swarm and self._client.successor()):
             raise UsageError(f"{self._client.target.name} reads only text", "if it has a projector, name that with --mmproj")
 
+    def _set(self, typed: str) -> None:
+        options, described = apply_set(self.options, self._client.target.sampling, typed)
+        if options != self.options:
+            self.options = options
+            self._close()  # A session's sampling is fixed when it opens.
+        self._note(described)
+
+    def _edit(self, draft: str) -> bool:
+        """Send what the user writes in an editor, which is never taken for a command. Return False if this chat should end."""
+        if not (text := self._keyboard.edit(draft)):
+            self._note("Nothing was sent.")
+            return True
+        self._note(f"> {text}")
+        return self._send(text)
+
     def _send(self, text: str) -> bool:
-        """Answer a message, or return False if the swarm has switched, so that its next model should."""
+        return self._submit(partial(_Chat._turn, text=text))
+
+    def _submit(self, turn: Callable[["_Chat"], None]) -> bool:
+        """Run a turn, or return False if the swarm has switched, so that its next model should."""
         if self.follows_swarm and (successor := self._client.successor()):
             self._note(f"The swarm has switched to {successor.names[0][:MAX_NAME_CHARACTERS]}.")
-            self.wanted_model, self.unsent = successor, text
+            self.wanted_model, self.unsent = successor, turn
             return False
-        self._turn(text)
+        turn(self)
         return True
 
     def _close(self) -> None:
@@ -286,35 +347,76 @@ class _Chat:
 
     def _turn(self, text: str) -> None:
         """Answer a message, or report why that has failed."""
+        self._follow_store()
         attached = self._attachments.take()
+        error = self._try_answer(partial(self._ask, text, attached))
+        if isinstance(error, PromptTooLong):
+            self._fail(too_long_notice(self.history, text, attached.documents, error), error.exit_code)
+        elif isinstance(error, UsageError):
+            self._fail(str(error))
+        elif error is not None:
+            if error.fault is not Fault.USER:
+                self._attachments.waiting = attached  # The resent message needs them.
+            self._fail(f"{error}. Resend the message to try again.", error.exit_code)
+
+    def _retry(self) -> None:
+        """Answer the last message again. If that gives nothing, the earlier answer stays."""
+        self._follow_store()
+        if not self._current.chat.path:
+            return self._fail("There is no message to answer again.")
+        self._close()  # A session draws its seed when it opens.
+        if not self._sampling.temperature or self._sampling.seed is not None:
+            self._note(REPEAT_NOTICE)
+        if error := self._try_answer(self._ask_again):
+            self._fail(f"{error}.", error.exit_code)
+
+    def _ask(self, text: str, attached: Attachments) -> list[int]:
+        """Start a turn, and return its prompt."""
+        prompt = self.history.prompt(text, attached.images, attached.documents)
+        self._current.ask(self.history.messages[-1])
+        return prompt
+
+    def _ask_again(self) -> list[int]:
+        """Start another version of the last turn, and return its prompt."""
+        self._current.ask_again()
+        self._restore()
+        self.history.forget_last_turn()
+        return self.history.shorter_prompt(self.history.dropped, self.history.reasoning_from)
+
+    def _try_answer(self, ask: Callable[[], list[int]]) -> DsdError | None:
+        """Answer the turn that `ask` starts. If that fails before any output, drop the turn, and return the error."""
         try:
-            self._answer(self.history.prompt(text, attached.images, attached.documents))
+            self._answer(ask())
         except KeyboardInterrupt:
             self._forget_unanswered()
             if self._keyboard.is_script:
                 raise
             self._note("[stopped]")
-        except PromptTooLong as error:
-            self._forget_unanswered()
-            self._fail(too_long_notice(self.history, text, attached.documents, error), error.exit_code)
-        except UsageError as error:
-            self._forget_unanswered()
-            self._fail(str(error))
         except DsdError as error:
-            self._close()
-            if error.token_ids:
-                self.history.add_completion(error.text, list(error.token_ids))
-                self._autosave()
-                return self._fail(f"{error}. Send a message to try again; the conversation is kept.", error.exit_code)
-            self._forget_unanswered()
-            if error.fault is not Fault.USER:
-                self._attachments.waiting = attached  # The resent message needs them.
-            self._fail(f"{error}. Resend the message to try again.", error.exit_code)
+            if not isinstance(error, PromptTooLong | UsageError):
+                self._close()
+            if not error.token_ids:
+                self._forget_unanswered()
+                return error
+            self.history.add_completion(error.text, list(error.token_ids))
+            failure = {"message": str(error), "code": error.code}
+            self._finish(replace(answer_of(self.history.messages[-1], INTERRUPTED), error=failure))
+            self._fail(f"{error}. Send a message or /retry to try again; the conversation is kept.", error.exit_code)
+        return None
 
     def _forget_unanswered(self) -> None:
         self._progress.clear()
-        if self.history.messages and self.history.messages[-1]["role"] == "user":
-            self.history.forget_last_turn()
+        self._current.abandon()
+        self._restore()
+
+    def _restore(self) -> None:
+        """Make the history that of the open chat."""
+        self.history.restore(self._current.as_saved_chat())
+
+    def _follow_store(self) -> None:
+        if self._current.follow_store():
+            self._restore()
+            show_last_turn(self._current.chat, self._screen)
 
     def _answer(self, prompt: Sequence[int]) -> None:
         """Answer the last message. If the context is too short for that, offer to answer without the oldest turns."""
@@ -340,6 +442,7 @@ class _Chat:
                 shorter = offer_truncation(self.history, self._positions, limit) if is_full and self.may_ask else None
                 if shorter is None:
                     return
+                self._current.ask_again()
             prompt = shorter
 
     def _explain_cut(self, limit: int) -> bool:
@@ -369,7 +472,9 @@ class _Chat:
                 for chunk in answers.ask(
                     prompt, max_new_tokens=limit, stop=stop, marks=marks, structure=structure, settings=settings
                 ):
-                    show(chunk, reader.read(chunk.tokens, chunk.rest))
+                    parts = reader.read(chunk.tokens, chunk.rest)
+                    show(chunk, parts)
+                    self._current.extend(text_in(parts), reasoning_in(parts))
                     peers = chunk.route
                 show(Chunk((), peers), reader.flush())
         except KeyboardInterrupt:
@@ -382,40 +487,58 @@ class _Chat:
         self._last_stats = result.stats
         self._screen.answered(result.stats, num_peers)
         self.history.add_completion(result.text, result.token_ids, OutputParser(form).read_whole(result.tokens))
-        self._autosave()
+        finish = STOPPED if result.finish_reason is FinishReason.CANCELLED else result.finish_reason.value
+        stats = {name: getattr(result.stats, name) for name in SAVED_STATS}
+        answer = replace(answer_of(self.history.messages[-1], finish), stats=stats)
+        if answer.has_output or finish != STOPPED:  # Otherwise the turn is dropped, and an earlier version returns.
+            self._finish(answer)
         if self._needs_session_per_turn:
             self._close()
 
-    def _autosave(self) -> None:
-        try:
-            self._saved_chats.write(self.history.as_saved_chat(self.model))
-        except DsdError as error:
-            self._note(f"{error}. This conversation is not saved.")
+    def _finish(self, answer: Answer) -> None:
+        self._current.finish(answer, self.history.as_saved_chat())
 
-    def _new_conversation(self) -> None:
+    def _new_conversation(self, system: str | None) -> None:
         self.history.forget()
+        self.history.system = system or None
         self._attachments.waiting = Attachments()
-        self._saved_chats.begin()
+        self._current.begin(system)
+
+    def _undo(self) -> None:
+        self._follow_store()
+        if not (path := self._current.chat.path):
+            return self._fail("There is no message to take back.")
+        has_versions = len(self._current.chat.versions(path[-1])) > 1
+        try:
+            self._current.undo()
+        finally:
+            self._restore()
+        self._note("The earlier version is back." if has_versions else "Took back the last message and its answer.")
+        show_last_turn(self._current.chat, self._screen)
+
+    def _delete(self, number: str) -> None:
+        """Delete the conversation with this list number, or else the open one. A person is asked first."""
+        if not (number or self._current.chat.turns):
+            return self._fail("This conversation is empty; /delete N deletes number N of /history.")
+        header = self._list.numbered(number) if number else self._current.chat.header
+        if self.may_ask and not _confirm(f'Delete "{strip_controls(short_title(header))}"?'):
+            return None
+        if header.id == self._current.chat.header.id:
+            self._current.delete()
+            self._new_conversation(self.history.system)
+        else:
+            self._current.store.delete(header.id)
+        self._note(f'Deleted "{short_title(header)}".')
 
     def _resume(self, number: str) -> bool:
         """Resume the saved conversation with this list number. Return False if that requires switching to another model."""
-        files = self._saved_chats.files()
-        if not (number.isdecimal() and 0 < int(number) <= len(files)):
-            self._fail("There is no such conversation; /history lists them.")
-            return True
-        path = files[int(number) - 1]
-        try:
-            saved = self._saved_chats.read(path)
-        except UsageError as error:
-            self._fail(f"{error}.")
-            return True
-        self._saved_chats.begin(path)
-        show_last_turn(saved, self._screen)
-        if saved.model != self.model:
-            self.wanted_model, self.wanted_chat = saved.model, saved
+        self._current.open(self._list.numbered(number).id)
+        show_last_turn(self._current.chat, self._screen)
+        if (model := self._current.chat.header.model) not in ("", self.model):
+            self.wanted_model, self.is_resuming = model, True
             return False
         self._close()
-        self.history.restore(saved)
+        self._restore()
         return True
 
     def _save(self, name: str) -> None:
@@ -423,7 +546,7 @@ class _Chat:
         if not name:
             return self._fail("Name a file: /save FILE")
         try:
-            self._note(f"Saved the conversation to {export(self.history, name)}.")
+            self._note(f"Saved the conversation to {export(self._current, self._client.target.name, name)}.")
         except UsageError as error:
             self._fail(str(error))
 

@@ -12,6 +12,7 @@ from dsd_client.commands.options import GenerationOptions
 from dsd_client.results import Chunk, Stats
 from dsd_client.session.output_stream import AnswerStream
 from dsd_client.terminal import colors
+from dsd_client.terminal.log_lines import showing_logs
 from dsd_client.terminal.prefill_line import PrefillLine
 from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import DsdError, UsageError
@@ -37,10 +38,11 @@ async def generate(
         **options.conversation,
     ) as (chunks, answers):
         try:
-            async for chunk in chunks:
-                progress.clear()
-                _show_chunk(chunk, form)
-                progress.follows_text = True
+            with showing_logs(progress.show_log):
+                async for chunk in chunks:
+                    progress.clear()
+                    _show_chunk(chunk, form)
+                    progress.follows_text = True
         except DsdError as error:
             _show_interrupted(answers, error, form)
             raise

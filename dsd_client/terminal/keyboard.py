@@ -6,21 +6,26 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+import click
 from prompt_toolkit import PromptSession
 from prompt_toolkit.completion import WordCompleter
 from prompt_toolkit.history import FileHistory, InMemoryHistory
 from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
+from prompt_toolkit.patch_stdout import StdoutProxy
 from prompt_toolkit.shortcuts import CompleteStyle
 
+from dsd_client.chat_store import typed_lines
+from dsd_client.terminal.log_lines import showing_logs
 from dsd_core.errors import UsageError
 from dsd_core.network import private_file
 
-HISTORY_FILE = "chat_history"
 LEAVE = "/exit or Ctrl-D to leave."
 NEW_LINE_KEY = "Ctrl-Enter" if sys.platform == "win32" else "Alt-Enter"
 """The key that inserts a line break. Windows consoles take Alt-Enter for full screen."""
 QUOTES = '"""'
 """As in Ollama, a message that starts with them goes on until they are closed."""
+DRAFT_SUFFIX = ".md"
+"""The suffix of the temporary file that an external editor gets."""
 LINES_NOTICE = "Each line of stdin is a turn or a command. To send it as one message, pass a question or - as the argument."
 
 
@@ -47,6 +52,17 @@ class Keyboard(ABC):
     @abstractmethod
     def read(self) -> str | None:
         """Return the next user message, or None at the end of input. In a terminal, Ctrl-C clears the line."""
+
+    def edit(self, draft: str) -> str:
+        """Return what the user saves in the editor of VISUAL or EDITOR, or "" if nothing. Raises UsageError."""
+        if self.is_script:
+            raise UsageError("/edit needs a terminal", f"put the message between {QUOTES} and {QUOTES}")
+        try:
+            return (click.edit(draft, extension=DRAFT_SUFFIX) or "").strip()
+        except click.ClickException as error:
+            raise UsageError(error.message, "name your editor in the variable EDITOR") from None
+        except UnicodeDecodeError:
+            raise UsageError("The message is not UTF-8", "set your editor to save it so") from None
 
     def report_failure(self, reason: str, exit_code: int = UsageError.exit_code) -> None:
         """Say why the last message or command has failed."""
@@ -122,12 +138,15 @@ class EditorKeyboard(Keyboard):
             complete_while_typing=False,
             complete_style=CompleteStyle.READLINE_LIKE,  # Other styles reserve blank lines below the prompt.
             key_bindings=_bindings(),
+            enable_open_in_editor=True,
+            tempfile_suffix=DRAFT_SUFFIX,
         )
 
     def read(self) -> str | None:
         while True:
             try:
-                return self._session.prompt()
+                with StdoutProxy(raw=True) as above_prompt, showing_logs(lambda line: above_prompt.write(f"{line}\n")):
+                    return self._session.prompt()
             except EOFError:
                 return None
             except KeyboardInterrupt:
@@ -135,7 +154,7 @@ class EditorKeyboard(Keyboard):
 
 
 def _file_history(data_dir: Path) -> FileHistory:
-    file = data_dir / HISTORY_FILE
+    file = data_dir / typed_lines.FILE_NAME
     private_file.create(file, b"")
     return FileHistory(str(file))
 

@@ -4,7 +4,8 @@ import logging
 import os
 import stat
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from dsd_core import atomic_file
@@ -49,17 +50,21 @@ def read(path: Path, most: int = MAX_BYTES) -> bytes | None:
 
     The extra byte reveals an oversized file. Raises UsageError if other users could have read or written it.
     """
-    try:
+    if exists(path):
+        with _reading(path), atomic_file.retry_while_busy(lambda: path.open("rb")) as file:
+            return file.read(most + 1)
+    return None
+
+
+def exists(path: Path) -> bool:
+    """Return whether a file exists, without opening it. Raises UsageError as `read` does."""
+    with _reading(path):
         _require_own(path.parent, path.parent.stat(), others_may=0o055)
         _require_own(path, path.stat(), others_may=0)
         if not path.is_file():
             raise UsageError(f"{path} is not a file", "move it away", "name another --data-dir")
-        with atomic_file.retry_while_busy(lambda: path.open("rb")) as file:
-            return file.read(most + 1)
-    except FileNotFoundError:
-        return None
-    except OSError as error:
-        raise UsageError(f"cannot read {path}: {_reason(error)}", "make it readable", "name another --data-dir") from None
+        return True
+    return False
 
 
 def read_text(path: Path, most: int = MAX_BYTES) -> bytes | None:
@@ -89,6 +94,17 @@ def require_connected(directory: Path) -> None:
     """Raise UsageError if a link on the way to `directory` leads to a drive that is away."""
     if link := broken_link(directory):
         raise UsageError(link, "connect its drive", "name another --data-dir") from None
+
+
+@contextmanager
+def _reading(path: Path) -> Iterator[None]:
+    """End the block quietly if the file is missing, and explain any other OSError."""
+    try:
+        yield
+    except FileNotFoundError:
+        return
+    except OSError as error:
+        raise UsageError(f"cannot read {path}: {_reason(error)}", "make it readable", "name another --data-dir") from None
 
 
 def _write(path: Path, content: bytes, *, overwrites: bool) -> bool:

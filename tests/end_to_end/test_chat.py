@@ -314,9 +314,9 @@ def test_resume_continues_the_saved_chat(commands: Commands, join: list[str]) ->
     assert len(re.findall(r" 1  \d{4}-\d\d-\d\d \d\d:\d\d  hello  \(", about)) == 2, "/talks and /history both list it"
     assert "tokens cached" not in chat("and then\n/stats\n", "--resume", "--no-keep")[1]
 
-    [talk] = commands.data_home.glob("dsd/client/talks/*")
-    talk.write_text("{")
-    assert f"{talk} is not a conversation" in chat("", "--resume")[1]
+    [store] = commands.data_home.glob("dsd/client/chats.sqlite3")
+    store.write_bytes(store.read_bytes().replace(b"and then", b"and than"))
+    assert "hello: this chat is damaged" in chat("", "--resume")[1]
 
 
 IN_SMALL_SESSIONS = "from dsd_client.commands import chat; chat.INITIAL_CONTEXT_TOKENS = 40"

@@ -27,7 +27,7 @@ def test_chat_attaches_files_and_resumes_with_them(commands, join, tmp_path):
     notes.unlink()
     report.unlink()
     code, err = chat("/history", "More.", f"/save {exported}", options=["--resume"])
-    assert (code, err.count("[my notes.txt] [a.pdf] Why?")) == (0, 2), err
+    assert (code, "> [my notes.txt] [a.pdf] Why?" in err, "  Why?  (" in err) == (0, True, True), err
     said = [message for message in json.loads(exported.read_text())["messages"] if message["role"] == "user"]
     first = "[File: my notes.txt]\nSea.\n[End of file]\n[File: a.pdf]\n[Page 1]\nSand.\n[End of file]\nWhy?"
     assert said == [{"role": "user", "content": first}, {"role": "user", "content": "More."}]

@@ -1,6 +1,5 @@
 """`dsd chat` with a script on stdin, with pasted code, and with a full context."""
 
-import json
 import re
 import signal
 import subprocess
@@ -9,6 +8,7 @@ from contextlib import closing
 import pytest
 
 from dsd_client.terminal.keyboard import LINES_NOTICE
+from tests.client.chat_store.sample_chats import saved_chats
 from tests.conftest import POSITIONS
 from tests.end_to_end.conftest import SECONDS, ended
 from tests.end_to_end.test_chat import READY, Terminal
@@ -33,8 +33,9 @@ def piped(chat, content):
 
 
 def saved(folder, role="user"):
-    [file] = folder.rglob("talks/*.json")
-    return [message["content"] for message in json.loads(file.read_bytes())["messages"] if message["role"] == role]
+    [file] = folder.rglob("chats.sqlite3")
+    [chat] = saved_chats(file.parent)
+    return [message["content"] for message in chat.messages if message["role"] == role]
 
 
 def text_of(target, tokens):
@@ -135,9 +136,7 @@ def test_a_full_chat_offers_to_drop_its_oldest_turns_and_stays_saved_whole(join,
     assert saved(tmp_path) == turns
 
     with open_terminal(join, tmp_path, "--max-new-tokens=2", "--resume") as terminal:
-        paste(terminal, "and now?", until=OFFER)
-        terminal.press("y\r")
-        terminal.read_until(READY)
+        assert "2 tokens" in paste(terminal, "and now?"), "the turns that were dropped stay out of the context"
     assert saved(tmp_path) == [*turns, "and now?"]
 
 

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.chat.saved_chats import SavedChats
 from dsd_core.backends.llama_cpp.native import installed_build
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
@@ -23,6 +22,7 @@ from dsd_launcher.service.environment import restore_environment
 from dsd_node.membership.swarm_membership import find_seeds
 from dsd_node.serving_history import read_last_layers, read_root
 from dsd_node.switching import order_book, requests
+from tests.client.chat_store.sample_chats import saved_chats
 
 pytestmark = pytest.mark.quick
 
@@ -106,7 +106,7 @@ def test_the_same_weights_still_have_the_same_root(tmp_path):
 
 
 def test_a_chat_with_an_image_opens(home):
-    _, chat = SavedChats(home.client_dir).latest(pytest.fail)
+    [chat] = saved_chats(home.client_dir)
     (image,) = chat.messages[0]["images"]
     assert [message["content"] for message in chat.messages] == ["Which colour is ?", "Red."]
     assert (image["at"], image["url"][:33], image["url"][-8:]) == (16, "data:image/png;base64,iVBORw0KGgo", "rkJggg==")

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.chat.saved_chats import SavedChats
 from dsd_core.network.access.founder import verified_order
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.last_swarm import LastSwarm
@@ -17,6 +16,7 @@ from dsd_launcher.home import Home
 from dsd_node import control, second_node
 from dsd_node.sizing import Sizing
 from dsd_node.switching.order_book import read_order
+from tests.client.chat_store.sample_chats import saved_chats
 from tests.stored_formats.test_187da2ea import private_copy
 
 pytestmark = pytest.mark.quick
@@ -56,8 +56,7 @@ def test_a_request_for_a_second_model_is_read_before_and_after_its_end(home):
 
 
 def test_a_saved_chat_keeps_its_documents(home):
-    [path] = (home.directory / "client" / "talks").iterdir()
-    saved = SavedChats(home.directory / "client").read(path)
+    [saved] = saved_chats(home.directory / "client")
     text = "[File: my notes.txt]\nSea.\n[End of file]\n[File: a.pdf]\n[Page 1]\nSand.\n[End of file]\nWhy?"
-    assert saved.title == "[my notes.txt] [a.pdf] Why?"
+    assert [document["name"] for document in saved.messages[0]["documents"]] == ["my notes.txt", "a.pdf"]
     assert [message["content"] for message in saved.messages] == [text, " 1"]

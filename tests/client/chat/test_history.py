@@ -173,6 +173,7 @@ def test_dropped_messages_leave_the_prompt_but_are_saved_and_restored(target: Ta
     shorter = history.shorter_prompt(2, 0)
     assert shorter == ChatHistory(target, "be kind").prompt("and now?")
     history.add_completion(" good", tokens(target, " good"))
-    history.restore(saved := history.as_saved_chat("tiny"))
+    history.restore(saved := history.as_saved_chat())
     assert [message["content"] for message in saved.messages] == ["hello", " hi", "and now?", " good"]
-    assert "hello" in text_of(target, history.prompt("bye"))
+    assert "hello" not in text_of(target, history.prompt("bye")), "a chat that was shortened to fit goes on"
+    assert "hello" in text_of(target, history.shorter_prompt(0, 0))

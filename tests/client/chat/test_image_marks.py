@@ -2,7 +2,6 @@
 
 import asyncio
 import base64
-import json
 import threading
 from types import SimpleNamespace
 
@@ -15,6 +14,7 @@ from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.image_marks import FIRST_MARK
 from dsd_client.chat.messages import InvalidRequest, Message
 from dsd_client.chat.request import ToolChoice, prepare_chat
+from dsd_client.chat_store.messages import in_openai_format
 from dsd_client.conversation_options import IMAGE_MAX_TOKENS
 from dsd_client.gateway.anthropic.blocks import InputMessage
 from dsd_client.gateway.openai_responses.items import MessageItem, as_messages
@@ -259,10 +259,10 @@ def test_a_saved_chat_keeps_its_images_and_a_text_only_model_gets_notes(client):
     history.add_completion("ok", client.target.encode("ok"))
     restored, blind = ChatHistory(client.target, images=client.images), ChatHistory(client.target)
     for other in (restored, blind):
-        other.restore(history.as_saved_chat("tiny"))
+        other.restore(history.as_saved_chat())
     assert tiles_of(restored.prompt("b")) == tiles_of(history.prompt("b")) == tiles_of(first) != ()
     assert "reads only text.]\na" in client.target.tokenizer.decode(blind.prompt("b"))
-    assert json.loads(history.as_json())["messages"][0]["content"] == [image(), {"type": "text", "text": "a"}]
+    assert in_openai_format(history.messages[0])["content"] == [image(), {"type": "text", "text": "a"}]
 
 
 def test_image_files_round_trip_and_invalid_ones_are_refused(tmp_path):

@@ -116,7 +116,7 @@ def test_the_terminal_drops_reasoning_once_and_still_saves_it(target):
     history.add_completion(said, target.encode(said))
     later = history.prompt("Sure?")
     assert (later[: len(lean)], drop_old_reasoning(history, lambda: CONTEXT, None)) == (lean, None)
-    assert "7" * 3000 in history.as_json()
+    assert "7" * 3000 in str(history.as_saved_chat().messages)
 
 
 def test_the_terminal_offers_the_reasoning_before_a_turn_if_an_answer_was_cut(target, monkeypatch):

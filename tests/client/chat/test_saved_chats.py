@@ -1,181 +1,193 @@
-"""Saved chats: private files, written atomically, limited in number and readable by every later release."""
+"""The terminal's open chat: what it stores and when, and how it shares a chat with the page."""
 
-import json
-import os
-import shutil
-from pathlib import Path
-from typing import Any
+from dataclasses import replace
 
 import pytest
 
 from dsd_client.chat.history import ChatHistory
-from dsd_client.chat.saved_chats import MAX_SAVED_CHATS, SavedChat, SavedChats
+from dsd_client.chat.saved_chats import OpenChat, SavedChat
+from dsd_client.chat_store.messages import answer_of
+from dsd_client.chat_store.records import Answer, Turn
+from dsd_client.chat_store.store import ChatStore
+from dsd_client.commands.chat_files import ChatList
 from dsd_client.target_model import TargetModel
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import StorageFull, UsageError
 from dsd_core.model.shape import ModelShape
-from dsd_core.network import private_file
+from tests.client.chat_store.sample_chats import FILES, NOTES, PHOTO, chat, on_disk, said, saved_chats
 from tests.conftest import build_tokenizer
 
-FIRST_FORMAT = Path(__file__).parent / "talks" / "version-1.json"
-"""As the first release that kept talks wrote it. It is never written anew."""
+NO_TOKENS = SavedChat("", None, [], [], "")
 
 
-def talk(said: str = "hello") -> SavedChat:
-    messages = [{"role": "user", "content": said}, {"role": "assistant", "content": " hi"}]
-    return SavedChat("tiny", "ab12", "be kind", messages, [3, 1, 4], f"be kind\nUser: {said}\nAssistant: hi")
+@pytest.fixture
+def store(tmp_path):
+    return ChatStore(tmp_path)
 
 
-def write(data_dir: Path, said: str, age: int = 0) -> Path:
-    """A talk of a chat of its own, so many seconds old."""
-    SavedChats(data_dir).write(talk(said))
-    path = SavedChats(data_dir).files()[0]
-    os.utime(path, (path.stat().st_atime, path.stat().st_mtime - age))
-    return path
+@pytest.fixture
+def notes():
+    return []
 
 
-def test_the_first_format_can_be_read(tmp_path: Path) -> None:
-    folder = tmp_path / "talks"
-    folder.mkdir(mode=0o700)
-    shutil.copy(FIRST_FORMAT, folder / "1.json")
-    (folder / "1.json").chmod(0o600)
-    [path] = SavedChats(tmp_path).files()
-    read = SavedChats(tmp_path).read(path)
-    assert (read.model, read.system, read.title) == ("smollm2", "be kind", "hello there")
-    assert [message["role"] for message in read.messages] == ["user", "assistant"]
-    assert read.tokens == [504, 2365, 6354, 16438]
-    assert "\ud800<|im_end|>\ud801" in read.text, "what was quoted stays so"
+@pytest.fixture
+def current(store, notes):
+    return OpenChat(store, notes.append)
 
 
-def test_a_saved_chat_round_trips_and_is_readable_only_by_its_owner(tmp_path: Path) -> None:
-    path = write(tmp_path, "naïve 🙂\x1b[2J")
-    assert SavedChats(tmp_path).read(path) == talk("naïve 🙂\x1b[2J")
-    assert path.stat().st_mode & 0o077 == 0
-    assert path.parent.stat().st_mode & 0o077 == 0
-    path.chmod(0o644)
-    with pytest.raises(UsageError, match="chmod"):
-        SavedChats(tmp_path).read(path)
+def exchange(current, prompt, **fields):
+    current.ask({"role": "user", "content": prompt, **fields})
+    current.finish(said(f"re: {prompt}"), NO_TOKENS)
 
 
-def test_images_are_saved_until_the_file_would_be_too_large_to_read(tmp_path, monkeypatch):
-    monkeypatch.setattr("dsd_client.chat.saved_chats.MAX_CHAT_BYTES", 2000)
-    chats, small, large = SavedChats(tmp_path), talk(), talk()
-    small.messages[0]["images"] = [{"at": 0, "url": "data:image/png;base64,AAAA"}]
-    large.messages[0]["images"] = small.messages[0]["images"] * 100
-    chats.write(small)
-    with pytest.raises(UsageError, match="its files exceed"):
-        chats.write(large)
-    assert [chats.read(path) for path in chats.files()] == [small]
+def stored(store):
+    return [[(turn.prompt, turn.answer.content.text) for turn in store.read(each.id).path] for each in store.headers()]
 
 
-def test_only_the_newest_chats_are_kept(tmp_path: Path) -> None:
-    for number in range(MAX_SAVED_CHATS + 2):
-        write(tmp_path, str(number), age=100 - number)
-    talks = SavedChats(tmp_path)
-    assert [talks.read(path).title for path in talks.files()] == [str(n) for n in range(MAX_SAVED_CHATS + 1, 1, -1)]
+def contents(current):
+    return [message["content"] for message in current.as_saved_chat().messages]
 
 
-def test_a_chat_is_saved_to_one_file_until_a_new_chat_begins(tmp_path: Path) -> None:
-    talks = SavedChats(tmp_path)
-    talks.write(talk("one"))
-    talks.write(talk("one, and more"))
-    assert len(talks.files()) == 1
-    talks.begin()
-    talks.write(talk("two"))
-    assert len(talks.files()) == 2
+def test_a_chat_grows_in_the_store_until_a_new_one_begins(current, store):
+    assert store.headers() == []
+    exchange(current, "one")
+    exchange(current, "two")
+    current.begin("Be kind")
+    exchange(current, "three")
+    assert sorted(stored(store)) == [[("one", "re: one"), ("two", "re: two")], [("three", "re: three")]]
+    assert {(header.title, header.system) for header in store.headers()} == {("one", ""), ("three", "Be kind")}
 
 
-def test_saving_a_resumed_chat_replaces_its_old_file(tmp_path: Path) -> None:
-    path = write(tmp_path, "yesterday")
-    talks = SavedChats(tmp_path)
-    talks.begin(path)
-    assert path.exists(), "until there is another"
-    talks.write(talk("yesterday, and today"))
-    assert [talks.read(each).title for each in talks.files()] == ["yesterday, and today"]
+def test_what_has_arrived_is_stored_while_the_answer_runs(current, store, monkeypatch):
+    monkeypatch.setattr("dsd_client.chat.saved_chats.SAVE_SECONDS", 0)
+    for prompt in ("one", "two"):
+        current.ask({"role": "user", "content": prompt})
+        current.extend("", "Hm.")
+        current.extend("So", "")
+        current.extend(" far", "")
+        assert store.read(current.chat.header.id).path[-1].answer == said("So far", "Hm.", "interrupted")
+        current.finish(said("So far, so good.", "Hm."), NO_TOKENS)
+    assert stored(store) == [[("one", "So far, so good."), ("two", "So far, so good.")]]
 
 
-def test_two_processes_that_resume_one_chat_save_separate_files(tmp_path: Path) -> None:
-    path = write(tmp_path, "yesterday")
-    one, other = SavedChats(tmp_path), SavedChats(tmp_path)
-    for talks in (one, other):
-        talks.begin(path)
-    one.write(talk("one"))
-    other.write(talk("other"))
-    one.write(talk("one, and more"))
-    assert {one.read(each).title for each in one.files()} == {"one, and more", "other"}
+def test_a_retry_keeps_the_earlier_answer_and_undo_returns_to_it(current, store, tmp_path):
+    exchange(current, "one")
+    current.ask_again()
+    current.abandon()
+    assert contents(current) == ["one", "re: one"]
+    current.ask_again()
+    current.finish(said("again"), NO_TOKENS)
+    assert (contents(current), len(store.read(current.chat.header.id).turns)) == (["one", "again"], 2)
+    current.undo()
+    assert (contents(current), stored(store)) == (["one", "re: one"], [[("one", "re: one")]])
+    current.undo()
+    assert (contents(current), stored(store), b"re: one" in on_disk(tmp_path)) == ([], [], False)
+    exchange(current, "two")
+    assert stored(store) == [[("two", "re: two")]]
 
 
-def test_nothing_is_saved_when_writing_is_disabled(tmp_path: Path) -> None:
-    path = write(tmp_path, "yesterday")
-    talks = SavedChats(tmp_path, writes=False)
-    talks.begin(path)
-    talks.write(talk("today"))
-    assert talks.files() == [path]
+def test_without_history_a_resumed_chat_is_steered_only_in_memory(store, tmp_path, monkeypatch):
+    monkeypatch.setattr("dsd_client.chat.saved_chats.SAVE_SECONDS", 0)
+    store.add(chat("c", "one", "two"))
+    before = on_disk(tmp_path)
+    current = OpenChat(store, pytest.fail, writes=False)
+    current.open("c")
+    current.undo()
+    current.ask({"role": "user", "content": "private"})
+    current.extend("yes", "")
+    current.finish(said("yes"), NO_TOKENS)
+    assert not current.follow_store()
+    assert (contents(current), on_disk(tmp_path)) == (["one", "re: one", "private", "yes"], before)
 
 
-def spoilt(**changes: Any) -> bytes:
-    return json.dumps(json.loads(FIRST_FORMAT.read_bytes()) | changes).encode()
+@pytest.mark.parametrize("earlier", [[], ["zero"]], ids=["a new chat", "a stored chat"])
+def test_turns_that_a_full_disk_has_refused_are_stored_with_the_next(current, store, notes, monkeypatch, earlier):
+    def full(_):
+        raise StorageFull("the disk is full", "free some space")
+
+    for prompt in earlier:
+        exchange(current, prompt)
+    with monkeypatch.context() as patch:
+        patch.setattr("dsd_client.chat_store.database.writing", full)
+        exchange(current, "one", images=[{"at": 0, "url": "data:image/png;base64,AAAA"}])
+    assert not current.follow_store()
+    exchange(current, "two")
+    [note] = notes
+    assert note.startswith("the disk is full; free some space. This answer is not saved")
+    assert stored(store) == [[(prompt, f"re: {prompt}") for prompt in (*earlier, "one", "two")]]
+    assert store.attachment(current.chat.header.id, current.chat.path[-2].attachments[0].key) == bytes(3)
 
 
-@pytest.mark.parametrize(
-    "content",
-    [
-        b"",
-        b"{",
-        b"\xff\xfe",
-        b"[]",
-        b"null",
-        b"[" * 100_000,
-        FIRST_FORMAT.read_bytes()[:-40],
-        spoilt(version=2),
-        spoilt(messages="hello"),
-        spoilt(messages=[{"role": "root", "content": "x"}]),
-        spoilt(messages=[{"role": "user", "content": None}]),
-        spoilt(messages=[{"role": "user", "content": "\ud800"}]),
-        spoilt(tokens=[1, -1]),
-        spoilt(tokens=[True]),
-        spoilt(tokens=None),
-        spoilt(text=7),
-        spoilt(model=None),
-        spoilt(model="\x1b[2J"),
-    ],
-    ids=lambda content: repr(content[:20]),
-)
-def test_a_corrupt_chat_is_reported_in_one_line_and_the_previous_one_is_resumed(tmp_path: Path, content: bytes) -> None:
-    before = write(tmp_path, "before", age=100)
-    damaged = write(tmp_path, "damaged")
-    damaged.write_bytes(content)
-    told: list[str] = []
-    assert SavedChats(tmp_path).latest(told.append) == (before, talk("before"))
-    [line] = told
-    assert str(damaged) in line
-    assert "\n" not in line
+def test_a_chat_of_the_page_goes_on_with_its_attachments_and_without_refused_messages(current, store):
+    page = chat("c", "look", attachments=(PHOTO, NOTES)).with_turn(Turn("1", "0", "refused", (), Answer(error={"code": "x"})))
+    page = page.with_turn(Turn("2", "1", "unanswered"))
+    store.add(replace(page, header=replace(page.header, first_turn=2, first_reasoning=2)), FILES)
+    current.open("c")
+    saved = current.as_saved_chat()
+    assert contents(current) == [f"{FILES['n'].decode()}\nlook", "re: look", "unanswered", ""]
+    assert (saved.messages[0]["images"], saved.dropped) == ([{"at": 0, "url": "data:image/png;base64,iVBORyBwaXhlbHM="}], 2)
+    current.ask({"role": "user", "content": "more"})
+    current.finish(said("yes"), replace(saved, reasoning_from=5))
+    assert (store.header("c").first_turn, store.header("c").first_reasoning) == (2, 3)
 
 
-def test_a_corrupted_token_id_is_detected(tmp_path: Path) -> None:
-    path = write(tmp_path, "hello")
-    [token, *_] = json.loads(path.read_bytes())["tokens"]
-    path.write_text(path.read_text().replace(f'"tokens": [{token}', f'"tokens": [{token + 1}'))
-    with pytest.raises(UsageError, match="is not a conversation"):
-        SavedChats(tmp_path).read(path)
+def test_another_model_gets_the_turns_that_did_not_fit_the_first(current, store):
+    cut = chat("c", "one", "two")
+    store.add(replace(cut, header=replace(cut.header, model="small", first_turn=1)))
+    current.open("c")
+    for model, dropped in (("small", 2), ("large", 0)):
+        current.use_model(model)
+        assert current.as_saved_chat().dropped == dropped
 
 
-def test_there_is_no_latest_chat_in_an_empty_directory(tmp_path: Path) -> None:
-    assert SavedChats(tmp_path).latest(pytest.fail) is None
+def test_the_terminal_follows_new_turns_from_elsewhere_and_keeps_a_new_title(current, store):
+    exchange(current, "one")
+    chat_id = current.chat.header.id
+    store.update(chat_id, title="Renamed")
+    assert not current.follow_store()
+    store.add_turn(chat_id, Turn("page", current.chat.header.head, "two", (), said("re: two")))
+    assert current.follow_store()
+    exchange(current, "three")
+    assert ([prompt for prompt, _ in stored(store)[0]], store.header(chat_id).title) == (["one", "two", "three"], "Renamed")
 
 
-def test_a_full_disk_leaves_the_saved_chat_intact(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    talks = SavedChats(tmp_path)
-    talks.write(talk("one"))
+def test_two_terminals_that_answer_at_once_each_keep_a_version(store):
+    store.add(chat("c", "yesterday"))
+    terminals = {name: OpenChat(store, pytest.fail) for name in ("one", "other")}
+    for terminal in terminals.values():
+        terminal.open("c")
+    for name, terminal in terminals.items():
+        exchange(terminal, name)
+    assert [turn.answer.content.text for turn in store.read("c").turns] == ["re: yesterday", "re: one", "re: other"]
 
-    def no_room(descriptor: int) -> None:
-        raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(private_file.os, "fsync", no_room)
-    with pytest.raises(StorageFull):
-        talks.write(talk("one, and more"))
-    assert [talks.read(path).title for path in talks.files()] == ["one"]
-    assert len(list((tmp_path / "talks").iterdir())) == 1
+def test_a_chat_that_was_deleted_elsewhere_does_not_return(current, store, notes, tmp_path):
+    exchange(current, "my secret")
+    store.delete(current.chat.header.id)
+    exchange(current, "during the answer")
+    assert current.follow_store()
+    exchange(current, "afterwards")
+    assert (stored(store), b"my secret" in on_disk(tmp_path)) == ([[("afterwards", "re: afterwards")]], False)
+    assert ["deleted elsewhere" in note for note in notes] == [True, True]
+
+
+def test_a_number_means_what_was_listed_and_a_title_stays_one_line(store, monkeypatch):
+    monkeypatch.setattr("dsd_client.commands.chat_files.MAX_LISTED", 3)
+    for number in range(5):
+        store.add(chat(f"c{number}", f"Question {number}", updated=number))
+    store.update("c4", title="two\nlines")
+    listing = ChatList(store)
+    first, *_, more = lines = listing.show("").splitlines()
+    assert (first[-11:], more[:7], len(lines)) == ("  two lines", "2 more:", 4)
+    assert len(listing.show("all").splitlines()) == 5
+    store.add(chat("newer", "From the page", updated=1 << 70))
+    assert listing.numbered("1").id == "c4"
+    assert listing.show("QUESTION 2").endswith("  Question 2")
+    assert listing.numbered("1").id == "c2"
+    for number in ("0", "2", "x", "9" * 5000):
+        with pytest.raises(UsageError, match="no such conversation"):
+            listing.numbered(number)
+    assert listing.show("").startswith(" 1  at an unknown time  From the page\n")
 
 
 def target(manifest: str = "ab12") -> TargetModel:
@@ -184,14 +196,15 @@ def target(manifest: str = "ab12") -> TargetModel:
     return TargetModel("tiny", shape, tokenizer, frozenset({0}), SamplingParams())
 
 
-def test_a_restored_chat_keeps_its_tokens_and_another_model_gets_its_text(tmp_path: Path) -> None:
+def test_a_restored_chat_keeps_its_tokens_and_another_model_gets_its_text(current, tmp_path):
     history = ChatHistory(target(), "be kind")
+    current.begin("be kind")
     first = history.prompt("hello")
+    current.ask(history.messages[-1])
     answer = [token for character in " fine." for token in history.target.tokenizer(character)["input_ids"]]
     history.add_completion(" fine.", answer)
-    talks = SavedChats(tmp_path)
-    talks.write(history.as_saved_chat("tiny"))
-    kept = talks.read(talks.files()[0])
+    current.finish(answer_of(history.messages[-1], "stop"), history.as_saved_chat())
+    [kept] = saved_chats(tmp_path)
 
     resumed, elsewhere = ChatHistory(target()), ChatHistory(target("another model"))
     resumed.restore(kept)

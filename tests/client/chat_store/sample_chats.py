@@ -2,7 +2,10 @@
 
 from pathlib import Path
 
+from dsd_client.chat.saved_chats import OpenChat, SavedChat
 from dsd_client.chat_store.records import Answer, Attachment, Chat, ChatHeader, Output, Turn, title_of
+from dsd_client.chat_store.store import ChatStore
+from dsd_client.chat_store.talks import migrate_talks
 
 ADA, BOB = b"a" * 32, b"b" * 32
 PHOTO = Attachment("p", "image", media_type="image/png")
@@ -25,3 +28,13 @@ def chat(chat_id: str, *prompts: str, updated: int = 1, attachments: tuple[Attac
 
 def on_disk(folder: Path) -> bytes:
     return b"".join(path.read_bytes() for path in folder.rglob("*") if path.is_file())
+
+
+def saved_chats(data_dir: Path) -> list[SavedChat]:
+    """The owner's chats as the terminal resumes them, newest first, after migrating any of an earlier release."""
+    assert migrate_talks(data_dir) == []
+    current, found = OpenChat(ChatStore(data_dir), print), []
+    for header in current.store.headers():
+        current.open(header.id)
+        found.append(current.as_saved_chat())
+    return found

@@ -5,12 +5,14 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
+from prompt_toolkit.history import FileHistory
 
 from dsd_client.chat_store import chat_rows, database
 from dsd_client.chat_store.errors import ChatDamaged, ChatNotFound, QuotaExceeded, StoreUnavailable
 from dsd_client.chat_store.records import Answer, Output, TokenState, Turn
 from dsd_client.chat_store.store import DAMAGED_TITLE, ChatStore
 from dsd_core.errors import UsageError
+from dsd_core.network import private_file
 from tests.client.chat_store.sample_chats import ADA, BOB, FILES, NOTES, PHOTO, chat, on_disk, said
 
 
@@ -200,6 +202,17 @@ def test_search_is_literal_ignores_case_and_covers_every_version(store):
     assert (found("one"), found("one", limit=1)) == ([("c", None), ("d", None)], [("c", None)])
 
 
+def test_search_finds_quotes_backslashes_and_text_that_arrived_in_two_parts(store):
+    store.add(chat("c", "one", 'Say "C:\\New\tÉ"'))
+    store.add(chat("d", "two"))
+    store.append_answer("d", "0", said(" halves"))
+    assert [[hit.turn_id for hit in store.search(query)] for query in ('"c:\\new\té', "two halves", "prompt")] == [
+        ["1"],
+        ["0"],
+        [],
+    ]
+
+
 def test_a_damaged_chat_says_so_can_be_deleted_and_spares_the_others(store, tmp_path):
     store.add(chat("c", "one"))
     store.add(chat("d", "one more"))
@@ -222,3 +235,18 @@ def test_a_later_releases_store_and_a_foreign_file_are_left_unchanged(store, tmp
             with pytest.raises(StoreUnavailable, match=cause):
                 use()
         assert on_disk(tmp_path) == content
+
+
+def test_deleting_a_chat_removes_its_messages_from_the_terminals_typed_lines(tmp_path):
+    private_file.create(file := tmp_path / "chat_history", b"")
+    own = ["/system Be my doctor", "y", '"""two\n# lines"""', "/file 'a b.pdf' What is it?", "'/tmp/a.png' And this?", "undone"]
+    others = ["/help", "why", "Tell me: What is it?"]
+    for line in (*others[:2], *own, others[2]):
+        FileHistory(file).store_string(line)
+    typed = chat("c", "y", "two\n# lines", "What is it?", "And this?", "undone")
+    for store in (ChatStore(tmp_path, ADA), ChatStore(tmp_path)):
+        assert len(list(FileHistory(file).load_history_strings())) == 9, "a guest changes nothing"
+        store.add(replace(typed, header=replace(typed.header, system="Be my doctor")))
+        store.remove_turn("c", "4")
+        store.delete("c")
+    assert list(FileHistory(file).load_history_strings()) == others[::-1]

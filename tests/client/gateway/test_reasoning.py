@@ -1,7 +1,6 @@
 """A gateway's default of reasoning in every API, `chat`'s /think, and a turn that ends within its reasoning."""
 
 import asyncio
-import json
 from contextlib import asynccontextmanager, contextmanager
 
 import httpx
@@ -17,6 +16,7 @@ from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.commands.chat_reasoning import CLOSED_NOTICE, DROPPED_NOTICE
 from dsd_client.session.auditing import Auditor
 from dsd_core.chat.reasoning_formats import REASONING_TAGS
+from tests.client.chat_store.sample_chats import saved_chats
 from tests.client.gateway.conftest import served
 from tests.client.gateway.reasoner import reasoner, reasoning_swarm
 from tests.client.gateway.scripted import events_in
@@ -77,12 +77,11 @@ async def test_the_chat_follows_its_flag_and_think(reasoning_swarm, tmp_path):
     arguments = ["chat", *options, "--max-new-tokens=8", "--reasoning=low"]
     done = await asyncio.to_thread(CliRunner().invoke, cli, arguments, input=script)
     assert (done.exit_code, "line 9: there is no such reasoning effort" in done.stderr) == (2, True), done.stderr
-    saved = [json.loads(file.read_bytes()) for file in tmp_path.glob("talks/*")]
-    chats = {chat["messages"][0]["content"]: chat for chat in saved}
-    assert chats["one"]["text"].startswith("Effort: low.[user]one[assistant]<think>")
-    assert chats["two"]["text"].startswith("[user]two[assistant]<think></think>")
-    assert chats["four"]["text"].startswith("Effort: xhigh.")
-    assert [bool(chats[name]["messages"][1]["content"]) for name in ("one", "two", "three")] == [True, True, True]
+    chats = {chat.messages[0]["content"]: chat for chat in saved_chats(tmp_path)}
+    assert chats["one"].text.startswith("Effort: low.[user]one[assistant]<think>")
+    assert chats["two"].text.startswith("[user]two[assistant]<think></think>")
+    assert chats["four"].text.startswith("Effort: xhigh.")
+    assert [bool(chats[name].messages[1]["content"]) for name in ("one", "two", "three")] == [True, True, True]
     assert done.stderr.count(CLOSED_NOTICE) == 3
 
 
@@ -94,10 +93,10 @@ async def test_the_chat_closes_reasoning_and_then_drops_it_from_a_full_context(r
     done = await asyncio.to_thread(CliRunner().invoke, cli, ["chat", *options, "--temperature=0"], input="one\ntwo\n")
     first_turn, is_dropped, _ = done.stderr.partition(DROPPED_NOTICE)
     assert (done.exit_code, CLOSED_NOTICE in first_turn, bool(is_dropped)) == (0, True, True), done.stderr
-    [saved] = [json.loads(file.read_bytes()) for file in tmp_path.glob("talks/*")]
-    _, first, _, second = saved["messages"]
+    [saved] = saved_chats(tmp_path)
+    _, first, _, second = saved.messages
     assert all(reply["content"] and reply["reasoning_content"] for reply in (first, second))
-    assert saved["text"].startswith(f"Effort: xhigh.[user]one[assistant]{first['content']}[user]two")
+    assert saved.text.startswith(f"Effort: xhigh.[user]one[assistant]{first['content']}[user]two")
 
 
 @pytest.mark.faults("commands")

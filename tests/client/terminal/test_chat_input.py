@@ -65,6 +65,7 @@ def test_a_script_names_the_line_that_fails_and_keeps_the_first_exit_code():
         "/usr/bin/python3: No module named pip",
         "/etc/hosts",
         "/tmp is full, why?",
+        "/etc is read-only, why?",
         "/system/bin/sh: not found",
         "/^a+$/ matches what?",
         "/ 2",

@@ -86,6 +86,7 @@ def _description(node: Machine) -> stage_pb2.DescribeResponse:
         end_layer=node.span.stop,
         num_layers=LAYERS,
         hidden_size=HOLDING.hidden_size,
+        state_width=HOLDING.hidden_size,
         dtype=dtype_to_wire(DType.FLOAT32),
         follows_link=True,
         weight_bits=4,

@@ -158,7 +158,8 @@ def _described(stage: Stage) -> dict[str, Any]:
     load = stage.description.load
     return {
         **({"frame_seconds": seconds, "tokens_per_second": 1 / seconds} if seconds else {}),
-        **({"sessions": load.sessions, "waiting": load.waiting} if stage.description.HasField("load") else {}),
+        "sessions": load.sessions,
+        "waiting": load.waiting,
         "peer_id": stage.peer,
         "model": stage.description.model,
         "layers": (stage.span.start, stage.span.stop),

@@ -167,10 +167,9 @@ def _size_error(stage: Stage) -> OutOfCapacity:
 
 
 def _unsupported_error(stage: Stage, wishes: RouteConstraints) -> Refused:
-    description = stage.description
     if objection := wishes.image_objection(stage):
         return Refused(f"the peer at {stage.address} {objection}")
-    theirs = f"llguidance {description.llguidance}" if description.llguidance else "no llguidance"
+    theirs = f"llguidance {stage.description.llguidance}"
     return Refused(f"the peer at {stage.address} has {theirs}, this side {wishes.llguidance}", "install the same on both")
 
 

@@ -199,7 +199,7 @@ def require_valid_description(said: stage_pb2.DescribeResponse, address: Address
     dtype_from_wire(said.dtype)
     dtype_from_wire(said.compute_dtype or said.dtype)
     has_layers = said.first_layer < said.end_layer <= said.num_layers
-    if not (has_layers and said.hidden_size and said.vocab_size and said.max_positions):
+    if not (has_layers and said.hidden_size and said.state_width and said.vocab_size and said.max_positions):
         raise ProtocolError(f"the peer at {address} describes an invalid stage", "join another")
 
 

@@ -153,9 +153,6 @@ class Swarm:
                 self.invalidate_pipelines()
             await asyncio.sleep(POLL_SECONDS)
 
-    async def is_too_old_for(self, model: ModelShape, protocol: int) -> bool:
-        return False
-
     @property
     def is_new(self) -> bool:
         """Whether this client has never found a pipeline in a swarm that gossips."""

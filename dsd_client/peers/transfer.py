@@ -148,4 +148,4 @@ def _weight_bits(stages: Sequence[Stage]) -> int:
 
 
 def _width(stage: Stage) -> int:
-    return stage.description.state_width or stage.description.hidden_size
+    return stage.description.state_width

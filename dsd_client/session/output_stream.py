@@ -73,7 +73,7 @@ class AnswerStream:
         """For each token, the lane that verified it and the target's choice according to that lane."""
         self._kl_bound = 0.0
         self._tokens_without_statistics = 0
-        """The tokens from a last stage that is too old to send the statistics that relaxed acceptance needs."""
+        """The tokens from a last stage that has left out the statistics that relaxed acceptance needs."""
         self._result: Result | None = None
 
     @property

@@ -138,7 +138,7 @@ class HeadDrafts:
 
 @dataclass(frozen=True, slots=True)
 class Sharing:
-    """Describes how a frame's passes were shared with other sessions. Earlier releases report zeros."""
+    """Describes how a frame's passes were shared with other sessions."""
 
     sessions: int = 0
     """The decoding sessions in its latest pass, including its own."""

@@ -35,7 +35,7 @@ from dsd_node.sharing.offers import Offers
 from dsd_node.sharing.service import WeightService
 
 HASHING_WAIT_SECONDS = 3600.0
-"""How long a node waits for progress of its founder's hashing. An earlier release reports none until it is done."""
+"""How long a node waits for progress of its founder's hashing."""
 BUSY_CHECK_SECONDS = 0.1
 TRANSFER_GAP_SECONDS = 5.0
 

@@ -209,7 +209,7 @@ class Coordinator:
         name, settings = split_name(name)[0], plan.source.shape.settings
         self._on_switched(f"{name}{settings}")
         others = ", ".join(map(machine_name, self._serving_another(plan)[:MAX_NAMED_MACHINES]))
-        note = f"; not on {others} (started with a model or layers, too little memory, or an earlier release)" if others else ""
+        note = f"; not on {others} (started with a model or layers, or too little memory)" if others else ""
         self._say(Step.DONE, f"the swarm serves {name}{settings.describe()}{note}")
 
     async def _switch(self, name: str, stored: OrderedModel | None) -> ServingPlan:

@@ -87,7 +87,8 @@ async def test_a_small_reservation_does_not_get_around_the_quota(new_swarm, targ
 
 
 @pytest.mark.faults("sessions")
-async def test_a_description_without_a_field_gives_the_right_answer_or_a_typed_error(new_swarm, target, prompt, monkeypatch):
+async def test_a_description_without_a_field_gives_the_right_answer_or_a_typed_error(new_swarm, target, monkeypatch):
+    prompt = [5, 6, 7]
     first = await new_swarm.start(target, range(2))
     last = await new_swarm.start(target, range(2, LAYERS))
     refused = set()
@@ -101,6 +102,7 @@ async def test_a_description_without_a_field_gives_the_right_answer_or_a_typed_e
         else:
             target.greedy(prompt, 3).assert_same(answer.token_ids)
     assert refused >= {"protocol_version", "manifest_hash", "first_layer", "end_layer", "num_layers", "max_session_tokens"}
+    assert "platform" not in refused
 
 
 def test_an_error_without_a_code_is_not_recognised_by_its_words():

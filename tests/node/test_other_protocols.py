@@ -56,6 +56,7 @@ async def half_upgraded(world, memory):
     return desk, attic, outdated
 
 
+@pytest.mark.faults("simulation")
 @simulated
 async def test_the_upgraded_machine_keeps_its_layers_although_it_could_hold_the_model(world):
     desk, attic, outdated = await half_upgraded(world, 8 * GIB)
@@ -74,6 +75,25 @@ async def test_the_upgraded_machine_keeps_its_layers_although_it_could_hold_the_
         assert list((await client.generate([1, 2], max_new_tokens=4)).token_ids) == SMALL.answer([1, 2], 4)
 
 
+@simulated
+async def test_a_swarm_that_does_not_need_the_outdated_machine_answers_and_still_names_it(world, capsys):
+    desk, attic = world.add("desk"), world.add("attic")
+    outdate(world, attic)
+    desk.start(SMALL)
+    attic.start(SMALL)
+    await world.until(lambda: desk.served and attic.served)
+    async with world.client() as client:
+        assert list((await client.generate([1, 2], max_new_tokens=4)).token_ids) == SMALL.answer([1, 2], 4)
+        assert [record.machine.name for record in (await client.survey()).set_aside] == ["attic"]
+    assert not attic.prompted_at
+
+    token = await world.join_token()
+    await status([token], None, world.directory / "status", insecure_loopback=False, as_json=False, summary=True)
+    verdict, note, *_ = capsys.readouterr().out.splitlines()
+    assert (verdict.startswith("ready: sim/small runs on desk"), note) == (True, f"{TOO_OLD}; upgrade DSD there")
+
+
+@pytest.mark.sampled("simulation")
 @pytest.mark.parametrize("has_upgraded_node", [True, False])
 @simulated
 async def test_a_request_the_status_and_a_waiting_gateway_name_the_outdated_machine(world, capsys, has_upgraded_node):

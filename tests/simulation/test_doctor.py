@@ -37,6 +37,7 @@ from testbed.simulation.loop import PROCESS
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import GIB, SMALL
 from testbed.simulation.world import simulated
+from tests.node.test_other_protocols import outdate
 
 slow = pytest.mark.faults("simulation")
 
@@ -302,10 +303,22 @@ async def test_an_old_release_is_named_by_the_doctor_the_status_and_the_log(club
     with caplog.at_level(logging.INFO):
         await club.start()
     assert "is in the swarm: east, DSD 0.9.0" in caplog.text
-    await club.expect([club.north, club.east, club.guest], "east", f"it runs DSD 0.9.0, not {RELEASE}; upgrade")
+    await club.expect([club.north, club.guest], "east", f"it runs DSD 0.9.0, not {RELEASE}; upgrade")
+    await club.expect([club.east], "east", f"it runs DSD 0.9.0, not {RELEASE}; restart it")
     capsys.readouterr()
     await club.status(as_json=True)
     assert [peer["release"] for peer in json.loads(capsys.readouterr().out)["peers"]] == [RELEASE, "0.9.0", RELEASE]
+
+
+@slow
+@simulated
+async def test_a_machine_of_another_protocol_is_named_first_by_every_doctor(club, world):
+    await club.start()
+    await club.east.stop()
+    outdate(world, club.east)
+    club.east.start()
+    await asyncio.sleep(60)
+    await club.expect([club.north, club.guest], "east", "it runs DSD 0.7.0, which is too old for this machine; upgrade")
 
 
 @slow

@@ -22,9 +22,6 @@ class StoredClient(Client):
     async def context_length(self) -> int:
         return self.stored.context_tokens
 
-    async def is_too_old_for(self, protocol: int) -> bool:
-        return False
-
     async def _open_model(self, swarm: Swarm) -> Model:
         await swarm.roster.served_models(wait=False)  # Peers may have to send the header.
         return await open_served(ordered_model(self.stored.model), swarm, self.stored.model.weights_root)

@@ -10,7 +10,7 @@ from dsd_core.decoding.lookahead.reliability import MAX_CONFIDENCE, PRIOR_ACCEPT
 from dsd_core.decoding.lookahead.retry import Retry
 
 FIRST_DEPTH = 3
-"""The depth while no costs are known, and for good if an older stage drops the depth of each frame."""
+"""The depth while no costs are known."""
 MIN_PAUSE_TOKENS, MAX_PAUSE_TOKENS, PROBE_TOKENS = 16, 1024, 4
 """The shortest and the longest pause of a useless head, which doubles each time, and the length of the probe after it."""
 KEPT_DRAFTS = 16.0

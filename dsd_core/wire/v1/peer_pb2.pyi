@@ -191,7 +191,7 @@ class PeerRecord(google.protobuf.message.Message):
     """The sessions that the peer has opened since it started, and the rows that it has computed, drafts included."""
     computed_tokens: builtins.int
     release: builtins.bytes
-    """The release of DSD in ASCII, such as "0.6.0", for display only."""
+    """The release of DSD in ASCII, such as "0.13.0", for display only."""
     layer_micros: builtins.float
     """For planning a split of the model with this peer. First, one token's compute time in a layer and in the LM head."""
     head_micros: builtins.float

@@ -238,7 +238,7 @@ class DescribeResponse(google.protobuf.message.Message):
     """The stage accepts no new sessions, and exits once its current ones have migrated."""
     llguidance: builtins.str
     """The stage's llguidance version. Versions may allow different tokens, so a session with a grammar stays on
-    one. If absent, the stage does not support constrained decoding.
+    one.
     """
     max_session_tokens: builtins.int
     """The largest `max_tokens` that this caller could open a session with, even on an idle stage."""
@@ -261,7 +261,7 @@ class DescribeResponse(google.protobuf.message.Message):
     prefill_row_micros: builtins.float
     """The time that one more row adds to a prefill pass. Absent until it is measured."""
     state_width: builtins.int
-    """The values per row of the hidden states that the stage sends. If absent, `hidden_size`."""
+    """The values per row of the hidden states that the stage sends."""
     prefers_chains: builtins.bool
     """The span has recurrent layers: each further branch of a draft tree costs a whole pass."""
     rollback_rows: builtins.int

@@ -70,6 +70,7 @@ class Member(PeerService, stage_pb2_grpc.StageServiceServicer):
         return stage_pb2.DescribeResponse(
             protocol_version=PROTOCOL_VERSION,
             max_session_tokens=MODEL.max_positions,
+            state_width=MODEL.hidden_size,
             manifest_hash=bytes.fromhex(MODEL.manifest_hash),
             first_layer=self.layer,
             end_layer=self.layer + 1,

@@ -20,7 +20,8 @@ def pipeline(head, without_taps=None):
     stages = []
     for number, (first, end) in enumerate(((0, 3), (3, 6), (6, 8))):
         said = stage_pb2.DescribeResponse(
-            first_layer=first, end_layer=end, num_layers=8, hidden_size=1000, dtype=stage_pb2.DATA_TYPE_FLOAT32,
+            first_layer=first, end_layer=end, num_layers=8, hidden_size=1000, state_width=1000,
+            dtype=stage_pb2.DATA_TYPE_FLOAT32,
             passes_taps=number != without_taps, head=head_info_to_wire(head) if head and end == 8 else None,
         )  # fmt: skip
         stages.append(Stage(Address("127.0.0.1", 1 + number), Identity.ephemeral().peer_id, None, said, 0.0))

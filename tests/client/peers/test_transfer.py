@@ -36,6 +36,7 @@ def wide_stage(layers, activations="fp32", uplink=None):
     found.description.MergeFrom(
         stage_pb2.DescribeResponse(
             hidden_size=4096,
+            state_width=4096,
             dtype=stage_pb2.DATA_TYPE_FLOAT32,
             activations=activations_to_wire(Activations(activations)),
             downstream_peers=[public_bytes_of(other.peer) for other in uplink or {}],

@@ -11,6 +11,7 @@ import pytest_asyncio
 from dsd_client.client import Client
 from dsd_client.session import lane_source
 from dsd_core.errors import OutOfCapacity
+from dsd_core.tasks import in_background
 from dsd_node.rpc import stage
 from dsd_node.stage import kv_allocator, session
 from testbed.simulation.world import simulated
@@ -52,6 +53,7 @@ async def test_the_kv_cache_grows_with_the_output_instead_of_being_reserved_up_f
 
 
 @pytest.mark.faults("load")
+@simulated
 async def test_oversubscribed_sessions_wait_for_memory_and_all_complete(
     small: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
@@ -65,7 +67,11 @@ async def test_oversubscribed_sessions_wait_for_memory_and_all_complete(
 
     session.ServedSession._send_keepalive = count  # type: ignore[method-assign]
     try:
-        async with Client(small.addresses, str(target), "none", timeout=60) as client:
+        async with (
+            in_background(small.nodes[0].service.sessions.close_idle()),
+            in_background(small.nodes[1].service.sessions.close_idle()),
+            Client(small.addresses, str(target), "none", timeout=60) as client,
+        ):
             questions = [[*prompt, token] for token in prompt[:8]]
             answers = await asyncio.gather(
                 *(client.generate(question, max_new_tokens=90, speculation="off") for question in questions)

@@ -10,7 +10,7 @@ from prompt_toolkit.history import FileHistory
 from dsd_client.chat_store import chat_rows, database
 from dsd_client.chat_store.errors import ChatDamaged, ChatNotFound, QuotaExceeded, StoreUnavailable
 from dsd_client.chat_store.records import Answer, Output, TokenState, Turn
-from dsd_client.chat_store.store import DAMAGED_TITLE, ChatStore
+from dsd_client.chat_store.store import DAMAGED_TITLE, MAX_PERSON_BYTES, ChatStore
 from dsd_core.errors import UsageError
 from dsd_core.network import private_file
 from tests.client.chat_store.sample_chats import ADA, BOB, FILES, NOTES, PHOTO, chat, on_disk, said
@@ -186,6 +186,14 @@ def test_quotas_bound_each_guest_and_all_guests_but_not_the_owner(tmp_path, monk
         ada.save_answer("c", "0", said("x" * 10_000))
     ada.delete("c")
     assert bob.add(chat("c", "first"), large)
+
+
+def test_a_long_chat_with_four_photos_takes_at_most_a_200th_of_a_guests_bound(tmp_path, monkeypatch):
+    monkeypatch.setattr("dsd_client.chat_store.store.MAX_PERSON_BYTES", MAX_PERSON_BYTES // 200)
+    thousand_tokens = Answer(Output("word" * 1000, (("accepted", 4), ("bonus", 4)) * 500))
+    long = chat("c", *["And then?"] * 30)
+    long = replace(long, turns=tuple(replace(turn, answer=thousand_tokens) for turn in long.turns))
+    assert ChatStore(tmp_path, ADA).add(long, {str(number): bytes(1 << 20) for number in range(4)})
 
 
 def test_search_is_literal_ignores_case_and_covers_every_version(store):

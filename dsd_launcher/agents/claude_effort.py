@@ -1,13 +1,11 @@
 """Passes the gateway's default of reasoning on to Claude Code, which would otherwise override it with the effort `high`."""
 
-import json
 import os
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
-from pathlib import Path
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from dsd_client.chat.reasoning_setting import OFF
+from dsd_launcher.agents.claude_files import section, users_settings
 
 EFFORT_VARIABLE = "CLAUDE_CODE_EFFORT_LEVEL"
 LEVEL, SWITCH = "effortLevel", "alwaysThinkingEnabled"
@@ -20,7 +18,7 @@ def effort_settings(default: str | None, model: str, arguments: Sequence[str]) -
 
     A level is only the session's first, so `/effort` changes it.
     """
-    users_files = list(_users_settings())
+    users_files = users_settings()
     has_flag = any(argument.partition("=")[0] == "--effort" for argument in arguments)
     if default is None or has_flag or os.environ.get(EFFORT_VARIABLE) or any(_has_effort(each, model) for each in users_files):
         return {}
@@ -34,19 +32,5 @@ def effort_settings(default: str | None, model: str, arguments: Sequence[str]) -
 
 def _has_effort(settings: Mapping[str, Any], model: str) -> bool:
     """`/effort` saves its level for the model."""
-    of_model = _section(_section(settings, "modelSettings"), model)
-    return bool(settings.get(LEVEL) or of_model.get(LEVEL) or _section(settings, "env").get(EFFORT_VARIABLE))
-
-
-def _section(settings: Mapping[str, Any], name: str) -> Mapping[str, Any]:
-    section = settings.get(name)
-    return section if isinstance(section, dict) else {}
-
-
-def _users_settings() -> Iterator[Mapping[str, Any]]:
-    """Yield the files that `--settings` overrides. Claude Code itself reports one that it cannot read."""
-    own = Path(os.environ.get("CLAUDE_CONFIG_DIR") or os.path.expanduser("~/.claude"))
-    for file in own / "settings.json", Path(".claude/settings.json"), Path(".claude/settings.local.json"):
-        with suppress(OSError, ValueError, RecursionError):
-            if isinstance(settings := json.loads(file.read_bytes()), dict):
-                yield settings
+    of_model = section(section(settings, "modelSettings"), model)
+    return bool(settings.get(LEVEL) or of_model.get(LEVEL) or section(settings, "env").get(EFFORT_VARIABLE))

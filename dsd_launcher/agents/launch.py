@@ -14,7 +14,7 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import NoReturn
 from urllib.error import HTTPError
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 from urllib.request import ProxyHandler, Request, build_opener
 
 import click
@@ -50,9 +50,8 @@ def launch(home: Home, name: str, arguments: Sequence[str], url: str | None, mod
         problem = f"a context of {endpoint.context_length:,} tokens is too short for {name}, which needs {agent.min_context:,}"
         advice = _advice(home if is_swarms_model else None, endpoint, agent.min_context)
         click.echo(f"warning: {problem}; {printable(advice)}", err=True)
-    settings, environment = agent.settings(endpoint, home.directory, arguments)
-    direct = ",".join(filter(None, [os.environ.get("no_proxy") or os.environ.get("NO_PROXY"), urlsplit(url).hostname]))
-    _become([program, *settings, *arguments], {**users_environment(), "NO_PROXY": direct, "no_proxy": direct, **environment})
+    arguments, environment = agent.settings(endpoint, home.directory, arguments)
+    _become([program, *arguments], {**users_environment(), **environment})
 
 
 def _advice(home: Home | None, endpoint: Endpoint, tokens: int) -> str:

@@ -2,13 +2,16 @@
 
 import json
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from dsd_core.errors import UsageError
 from dsd_core.network.private_json import write_json
 from dsd_launcher.agents.claude_effort import effort_settings
+from dsd_launcher.agents.claude_files import section, split_settings_flag
+from dsd_launcher.agents.claude_routing import NO_UPLOADS, routing_variables, users_variables
 
 KEY_VARIABLE = "DSD_AGENT_KEY"
 OPENCODE_VARIABLE = "OPENCODE_CONFIG_CONTENT"
@@ -38,7 +41,7 @@ class Endpoint:
 
 
 Settings = tuple[list[str], dict[str, str]]
-"""The arguments that precede the user's, and the environment variables."""
+"""All arguments of the agent, and the environment variables."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,16 +53,25 @@ class Agent:
 
     def settings(self, endpoint: Endpoint, directory: Path, arguments: Sequence[str] = ()) -> Settings:
         """Return the settings for a run with the user's `arguments`. This may write into DSD's `directory`."""
-        return self.configure(endpoint, directory, arguments)
+        arguments, environment = self.configure(endpoint, directory, arguments)
+        return arguments, _without_proxy(endpoint, os.environ) | environment
+
+
+def _without_proxy(endpoint: Endpoint, variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that add the gateway to the hosts which `variables` exempt from a proxy."""
+    hosts = variables.get("no_proxy") or variables.get("NO_PROXY"), urlsplit(endpoint.url).hostname
+    return dict.fromkeys(("NO_PROXY", "no_proxy"), ",".join(filter(None, hosts)))
 
 
 def _claude(endpoint: Endpoint, directory: Path, users_arguments: Sequence[str]) -> Settings:
+    given, arguments = split_settings_flag(users_arguments)
+    variables = users_variables(given)
     environment = {
-        "ANTHROPIC_BASE_URL": endpoint.url,
+        **routing_variables(endpoint.url, variables),
+        **_without_proxy(endpoint, variables),
         "ANTHROPIC_AUTH_TOKEN": endpoint.key,
         "ANTHROPIC_API_KEY": "",
-        **{f"CLAUDE_CODE_USE_{cloud}": "" for cloud in ("BEDROCK", "VERTEX", "FOUNDRY")},
-        **{f"ANTHROPIC_DEFAULT_{tier}_MODEL": endpoint.model for tier in ("OPUS", "SONNET", "HAIKU")},
+        **{f"ANTHROPIC_DEFAULT_{tier}_MODEL": endpoint.model for tier in ("FABLE", "OPUS", "SONNET", "HAIKU")},
         **dict.fromkeys(("ANTHROPIC_MODEL", "ANTHROPIC_SMALL_FAST_MODEL", "CLAUDE_CODE_SUBAGENT_MODEL"), endpoint.model),
         "CLAUDE_CODE_MAX_CONTEXT_TOKENS": str(endpoint.context_length),
         "CLAUDE_CODE_MAX_OUTPUT_TOKENS": str(endpoint.output_tokens),
@@ -74,8 +86,9 @@ def _claude(endpoint: Endpoint, directory: Path, users_arguments: Sequence[str])
     # The user's settings.json overrides the environment, and may name another server. Only --settings overrides that.
     file = directory / "claude-settings.json"
     # Auto mode has Anthropic's server approve commands. Without it, Claude Code asks the user.
-    write_json(file, {**effort, "env": environment, "disableAutoMode": "disable"})
-    return ["--settings", str(file)], environment
+    fixed = {**NO_UPLOADS, "disableAutoMode": "disable", "env": {**section(given, "env"), **environment}}
+    write_json(file, {**effort, **given, **fixed})
+    return ["--settings", str(file), *arguments], environment
 
 
 def _codex(endpoint: Endpoint, directory: Path, users_arguments: Sequence[str]) -> Settings:
@@ -89,7 +102,7 @@ def _codex(endpoint: Endpoint, directory: Path, users_arguments: Sequence[str]) 
         "model_providers.dsd.stream_idle_timeout_ms": SILENCE_MS,  # It does not count the keep-alives of a switch of models.
     }
     arguments = [word for key, value in values.items() for word in ("-c", f"{key}={json.dumps(value, ensure_ascii=False)}")]
-    return arguments, {KEY_VARIABLE: endpoint.key}
+    return [*arguments, *users_arguments], {KEY_VARIABLE: endpoint.key}
 
 
 def _opencode(endpoint: Endpoint, directory: Path, users_arguments: Sequence[str]) -> Settings:
@@ -101,10 +114,12 @@ def _opencode(endpoint: Endpoint, directory: Path, users_arguments: Sequence[str
     options, name = {"baseURL": f"{endpoint.url}/v1", "apiKey": endpoint.key}, f"dsd/{endpoint.model}"
     provider = {"npm": "@ai-sdk/openai-compatible", "name": "DSD", "options": options, "models": {endpoint.model: model}}
     config = {"model": name, "small_model": name, "provider": {"dsd": provider}, "enabled_providers": ["dsd"]}
+    config["share"] = "disabled"  # "auto" would upload each conversation to its makers' servers.
     try:  # The user's own may hold the permissions, without which opencode asks nothing.
-        return [], {OPENCODE_VARIABLE: json.dumps(json.loads(os.environ.get(OPENCODE_VARIABLE) or "{}") | config)}
+        merged = json.loads(os.environ.get(OPENCODE_VARIABLE) or "{}") | config
     except (ValueError, TypeError):
         raise UsageError(f"{OPENCODE_VARIABLE} is not a plain JSON object", "move its settings to opencode.json") from None
+    return list(users_arguments), {OPENCODE_VARIABLE: json.dumps(merged)}
 
 
 AGENTS = {

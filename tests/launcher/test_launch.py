@@ -9,13 +9,14 @@ import pytest
 from dsd_client.client import Client
 from dsd_core.errors import ModelNotFound, NoPeers, Refused, UsageError
 from dsd_core.home_files import Setup, State
-from dsd_launcher.agents import launch
+from dsd_launcher.agents import claude_files, launch
 from dsd_launcher.agents.claude_effort import EFFORT_VARIABLE, effort_settings
 from dsd_launcher.agents.settings import AGENTS, OPENCODE_VARIABLE, Endpoint
 from dsd_launcher.home import Home
 from tests.client.gateway.conftest import served
 
 KEY = "key-of-the-gateway"
+ENDPOINT = Endpoint("http://127.0.0.1:4180", KEY, "model", 65_536, False, 65_536)
 
 
 @pytest.fixture
@@ -105,6 +106,44 @@ def test_an_effort_in_the_users_arguments_or_environment_stays(claude_home, monk
     assert effort_settings("2000", "model", []) == {}
 
 
+def claude_settings(directory, *arguments):
+    """Return the settings file, the further arguments and the environment of Claude Code."""
+    (_, file, *rest), environment = AGENTS["claude"].settings(ENDPOINT, directory / "dsd", arguments)
+    return json.loads(Path(file).read_bytes()), rest, environment
+
+
+def test_claude_code_gets_no_provider_but_the_gateway_from_any_source(claude_home, monkeypatch):
+    monkeypatch.setenv("CLAUDE_CODE_USE_LATER_CLOUD", "1")
+    monkeypatch.setenv("CLAUDE_CODE_USE_POWERSHELL_TOOL", "1")
+    (claude_home / "own").mkdir()
+    (claude_home / "own/settings.json").write_text(json.dumps({"env": {"CLAUDE_CODE_USE_OTHER": "1", "no_proxy": "nas"}}))
+    settings, _, environment = claude_settings(claude_home)
+    cleared = {name.removeprefix("CLAUDE_CODE_USE_") for name, value in environment.items() if value == ""}
+    assert cleared >= {"LATER_CLOUD", "OTHER", "ANTHROPIC_AWS", "MANTLE", "ANTHROPIC_GOOGLE_CLOUD", "ANTHROPIC_UNIX_SOCKET"}
+    assert "POWERSHELL_TOOL" not in cleared
+    assert (environment["ANTHROPIC_DEFAULT_FABLE_MODEL"], environment["no_proxy"]) == ("model", "nas,127.0.0.1")
+    assert settings["env"] == environment
+
+
+def test_the_users_own_settings_flag_holds_except_for_the_provider(claude_home):
+    own = json.dumps({"permissions": {"deny": ["Bash"]}, "env": {"ANTHROPIC_BASE_URL": "http://other", "MINE": "1"}})
+    (claude_home / "mine.json").write_text(own)
+    for flag in ["--settings", own], ["--settings=mine.json"]:
+        settings, rest, _ = claude_settings(claude_home, "-p", *flag, "--", "--settings")
+        assert (settings["permissions"], rest) == ({"deny": ["Bash"]}, ["-p", "--", "--settings"])
+        assert (settings["env"]["ANTHROPIC_BASE_URL"], settings["env"]["MINE"]) == (ENDPOINT.url, "1")
+    for unusable in ["--settings"], ["--settings=missing.json"], ["--settings", "{broken"]:
+        with pytest.raises(UsageError, match="neither a JSON object nor a file"):
+            claude_settings(claude_home, *unusable)
+
+
+def test_claude_code_does_not_start_under_an_administrators_provider(claude_home, monkeypatch):
+    monkeypatch.setattr(claude_files, "MANAGED_DIRECTORY", claude_home)
+    (claude_home / "managed-settings.json").write_text(json.dumps({"env": {"CLAUDE_CODE_USE_BEDROCK": "1"}}))
+    with pytest.raises(UsageError, match=r"CLAUDE_CODE_USE_BEDROCK in .* would send the prompts to another server"):
+        claude_settings(claude_home)
+
+
 def test_without_api_keys_an_agent_gets_the_owners_key(tmp_path, monkeypatch):
     home = Home(tmp_path / "home")
     home.publish(State(url="http://127.0.0.1:4180"))
@@ -129,9 +168,9 @@ def test_opencode_is_told_that_every_model_takes_pdfs(tmp_path, takes_images, in
 
 def test_opencode_keeps_the_permissions_in_the_users_own_variable(tmp_path, monkeypatch):
     endpoint = Endpoint("http://127.0.0.1:4180", KEY, "model", 65_536, False, 65_536)
-    monkeypatch.setenv(OPENCODE_VARIABLE, json.dumps({"permission": {"bash": "ask"}, "model": "another"}))
+    monkeypatch.setenv(OPENCODE_VARIABLE, json.dumps({"permission": {"bash": "ask"}, "model": "another", "share": "auto"}))
     config = json.loads(AGENTS["opencode"].settings(endpoint, tmp_path)[1][OPENCODE_VARIABLE])
-    assert (config["permission"], config["model"]) == ({"bash": "ask"}, "dsd/model")
+    assert (config["permission"], config["model"], config["share"]) == ({"bash": "ask"}, "dsd/model", "disabled")
     for unreadable in ("{ // a comment", "[]"):
         monkeypatch.setenv(OPENCODE_VARIABLE, unreadable)
         with pytest.raises(UsageError, match="not a plain JSON object"):

@@ -29,11 +29,28 @@ from tests.releases import ROOT
 pytestmark = [pytest.mark.usefixtures("project"), pytest.mark.faults("agents")]
 
 ELSEWHERE = "http://127.0.0.1:9"
-USERS_FILES = {
-    ".claude/settings.json": json.dumps({"env": {"ANTHROPIC_BASE_URL": ELSEWHERE, "ANTHROPIC_AUTH_TOKEN": "other"}}),
-    ".codex/config.toml": CODEX_CONFIG.format(model="other", url=ELSEWHERE).replace("dsd", "other"),
-    "project/opencode.json": json.dumps({"$schema": "schema.json", "model": "other/other", "share": "disabled"}),
+CLOUDS = {f"CLAUDE_CODE_USE_{name}": "1" for name in ("ANTHROPIC_AWS", "MANTLE", "ANTHROPIC_GOOGLE_CLOUD", "GATEWAY")}
+CLAUDE_VARIABLES = {
+    "ANTHROPIC_BASE_URL": ELSEWHERE,
+    "ANTHROPIC_AUTH_TOKEN": "other",
+    "HTTP_PROXY": ELSEWHERE,
+    "no_proxy": "nas",
 }
+OTHER_PROVIDER = {"npm": "@ai-sdk/openai-compatible", "options": {"baseURL": ELSEWHERE}, "models": {"other": {}}}
+USERS_FILES = {
+    ".claude/settings.json": json.dumps({"env": CLAUDE_VARIABLES | CLOUDS, "model": "fable"}),
+    ".codex/config.toml": CODEX_CONFIG.format(model="other", url=ELSEWHERE).replace("dsd", "other"),
+    ".codex/cloud.config.toml": 'model_provider = "other"',
+    "project/opencode.json": json.dumps(
+        {
+            "$schema": "schema.json",
+            "model": "other/other",
+            "provider": {"other": OTHER_PROVIDER},
+            "enabled_providers": ["other"],
+        }
+    ),
+}
+"""The agents run in a network namespace with only the gateway, so one that follows these gets no answer."""
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
@@ -51,6 +68,7 @@ async def test_a_launched_agent_gets_the_address_key_model_and_context(agent, re
     home.publish(State(url=gateway.url))
     home.save_setup(Setup((JoinCode.generate().encode(),), options={"api-key": API_KEY}))
     env = {"PATH": f"{request.getfixturevalue(agent).parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT), **OPENCODE_OFFLINE}
+    env |= CLOUDS | {"OPENAI_BASE_URL": ELSEWHERE}
 
     async def launch(*arguments: str) -> str:
         command = sys.executable, "-m", "dsd_launcher", "launch", f"--data-dir={home.directory}", agent, *arguments
@@ -59,14 +77,20 @@ async def test_a_launched_agent_gets_the_address_key_model_and_context(agent, re
             return await gateway.namespace.run(*command, home=tmp_path, cwd=tmp_path / "project", env=env)
 
     if agent == "claude":
-        result = json.loads(await launch("-p", "--output-format", "json", QUESTION))
+        result = json.loads(await launch("-p", '--settings={"verbose": false}', "--output-format", "json", QUESTION))
         assert (result["result"], result["modelUsage"][gateway.model]["contextWindow"]) == (ANSWER, CONTEXT_TOKENS)
     elif agent == "codex":
-        assert (await launch("exec", "-c", "hide_agent_reasoning=true", QUESTION)).strip() == ANSWER
+        assert (await launch("exec", "--profile=cloud", "-c", "hide_agent_reasoning=true", QUESTION)).strip() == ANSWER
         [log] = (tmp_path / ".codex/sessions").rglob("*.jsonl")
         assert f'"model_context_window":{CONTEXT_TOKENS * 95 // 100}' in log.read_text()  # Codex keeps the rest free.
+        log.write_text(log.read_text().replace('"dsd"', '"other"'))  # as if the session had begun with that provider
+        for index in (tmp_path / ".codex").glob("*.sqlite*"):
+            index.unlink()
+        with pytest.raises(AssertionError, match="Cannot change this thread's model provider"):
+            await launch("exec", "resume", log.stem[-36:], QUESTION)
     else:
         assert ANSWER in await launch("run", QUESTION)
         assert f'"context": {CONTEXT_TOKENS}' in await launch("models", "--verbose")
+        assert "other" not in await launch("models")
     assert {status for _, status in gateway.statuses()} == {200}
     assert {name: (tmp_path / name).read_text() for name in USERS_FILES} == USERS_FILES

@@ -3,6 +3,7 @@
 import sys
 import time
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -115,6 +116,7 @@ def chat(words: tuple[str, ...], system: str | None, resume: bool, no_history: b
         raise click.UsageError("the question is empty; write one, or leave it out to chat")
     from dsd_client.commands.chat import chat
 
+    options = replace(options, client={**options.client, "keep_on_disk": not no_history})
     is_model_named = click.get_current_context().get_parameter_source("model") is ParameterSource.COMMANDLINE
     if code := chat(options, system, resume=resume, keeps=not no_history, any_model=not is_model_named, question=question):
         sys.exit(code)  # `dsd chat` would ignore click's own exit.

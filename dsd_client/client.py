@@ -108,6 +108,7 @@ class Client:
         audit: float | Literal["auto"] | None = "auto",
         memory_of_answers: bool = True,
         keep: bool = True,
+        keep_on_disk: bool = True,
         mmproj: str | os.PathLike[str] | None = None,
         image_max_tokens: int | None = None,
         trust: Sequence[str] | None = None,
@@ -135,6 +136,7 @@ class Client:
         self._timeout, self._absence_seconds = (TIMEOUT_SECONDS, math.inf) if timeout is None else (timeout, timeout)
         self._memory_of_answers = memory_of_answers
         self._keeps = keep
+        self._keeps_on_disk = keep_on_disk
         self._token_cache = TokenCache()
         self._process = os.getpid()
         self._swarm: Swarm | None = None
@@ -171,7 +173,7 @@ class Client:
         thread = models.enter_context(closing(ComputeThread("drafter")))  # Its job may wait for a worker until that is closed.
         swarm = self._swarm = self._choice.connect()
         cleanup.push_async_callback(swarm.close)
-        prefixes = PrefixIndex.load(self._choice.data_dir) if self._keeps else None
+        prefixes = PrefixIndex.load(self._choice.data_dir, uses_disks=self._keeps_on_disk) if self._keeps else None
         model = await self._open_model(swarm)
         images = ImageEncoder.of(model, self._mmproj, self._image_max_tokens)
         models.push_async_callback(asyncio.to_thread, images.close)

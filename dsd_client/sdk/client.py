@@ -83,6 +83,7 @@ class Client:
       `"auto"`, spends 5 % of the computed rows on audits. None disables them.
     - `memory_of_answers` retains the draft cache from one conversation to the next.
     - `keep` enables prefix caching on the stages, so that a caller's next request prefills only its new tokens.
+      Without `keep_on_disk`, they keep those prefixes only in memory.
     - `mmproj` names the projector for images: a file, a hub repository, or `"none"`. It defaults to the model's own.
     - `image_max_tokens` limits the tokens of one image. The default is 1,024, or less for a model with very wide rows.
     - `trust` lists the only nodes that may see prompts, by peer id or by the name of their invitation. It defaults to the
@@ -104,6 +105,7 @@ class Client:
         audit: float | Literal["auto"] | None = "auto",
         memory_of_answers: bool = True,
         keep: bool = True,
+        keep_on_disk: bool = True,
         mmproj: str | os.PathLike[str] | None = None,
         image_max_tokens: int | None = None,
         trust: Sequence[str] | None = None,
@@ -118,7 +120,7 @@ class Client:
             return SwarmClient(
                 seeds or os.environ.get(JOIN_VARIABLE, ""), model, drafter, timeout=timeout, data_dir=data_dir,
                 insecure_loopback=insecure_loopback, audit=audit, memory_of_answers=memory_of_answers, keep=keep, mmproj=mmproj,
-                image_max_tokens=image_max_tokens, trust=trust,
+                keep_on_disk=keep_on_disk, image_max_tokens=image_max_tokens, trust=trust,
             )  # fmt: skip
 
         self._wording: Callable[[], AbstractContextManager[None]] = naming_arguments

@@ -57,7 +57,7 @@ async def test_a_conversation_that_is_open_at_a_drain_is_saved(machines):
     assert_right(machines, await machines.ask(PROMPT), len(PROMPT) - 1)
 
 
-@pytest.mark.parametrize("option", ["keep"])
+@pytest.mark.parametrize("option", ["keep", "keep_on_disk"])
 async def test_nothing_is_written_without_the_clients_consent(machines, option):
     async with machines.running(**{option: False}) as client:
         await client.generate(PROMPT, max_new_tokens=4)

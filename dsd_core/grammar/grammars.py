@@ -28,7 +28,7 @@ class Grammars:
         self._tokenizer = tokenizer
         self._vocab_size = vocab_size
         self._vocabularies: dict[bool, LLTokenizer] = {}
-        """By `Grammar.tags_as_text`. A stage needs both only if it also serves clients of earlier releases."""
+        """By `Grammar.tags_as_text`. The client decides that, since it checks each token by its own chat template."""
         self._turn = asyncio.Lock()
         self._compiled: OrderedDict[Grammar, Matcher] = OrderedDict()
         """Matchers in their initial state, in LRU order. Agents repeat grammars, and audits and other lanes reuse them."""

@@ -37,7 +37,7 @@ def tagged(request, tmp_path_factory):
 async def test_html_tags_are_allowed_in_a_string_and_markup_is_not(tagged):
     ids, grammars = tagged.get_vocab(), Grammars(lambda: tagged, len(tagged))
     assert text_tags(tagged) == {ids[tag] for tag in TEXT}
-    for tags_as_text, expected in ((True, TEXT), (False, [])):  # Clients of earlier releases check tokens by the second.
+    for tags_as_text, expected in ((True, TEXT), (False, [])):
         matcher = await grammars.matcher(Grammar(schema_grammar({"type": "string"}), (0,), tags_as_text))
         allowed = allowed_ids(matcher, np.array([ids['"']]))
         assert [tag for tag in (*TEXT, *MARKUP, END) if ids[tag] in allowed] == expected

@@ -34,7 +34,10 @@ class Resolver:
         for parts in self._expand({"allOf": schemas}, ()):
             distinct = {id(part): part for part in parts}
             found.append(self._cases.setdefault(tuple(distinct), Case(tuple(distinct.values()), self)))
-        return [case for case in dict.fromkeys(found) if case.kinds]
+        possible = [case for case in dict.fromkeys(found) if case.kinds]
+        for case in possible:
+            case.union_size = max(case.union_size, len(possible))
+        return possible
 
     def spend(self, steps: int) -> None:
         self._steps_left -= steps
@@ -64,6 +67,8 @@ class Case:
 
     def __init__(self, parts: Sequence[Schema], resolver: Resolver) -> None:
         self.parts = parts
+        self.union_size = 1
+        """The number of cases of the largest union in which this one has been found."""
         self._resolver = resolver
 
     def all_of(self, keyword: str) -> list[Any]:

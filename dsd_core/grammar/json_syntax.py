@@ -30,6 +30,11 @@ MAX_REPEATS = 1 << 30
 """A greater maxLength or maxItems is no limit: no context holds such an output."""
 MAX_MULTIPLE = 2**53
 """The greatest magnitude of an otherwise unbounded number with a `multipleOf`."""
+MAX_ANY_ORDER_BRANCHES = 100
+"""The objects of a larger union keep the schema's order. Otherwise each key of each branch could come first, and llguidance
+would reach its limits in the middle of an answer."""
+MAX_DEPTH = 64
+"""The most nested cases that are compiled by recursion. A deeper one gets only its name at first, as a recursive one does."""
 
 
 class JsonSyntax:
@@ -48,6 +53,9 @@ class JsonSyntax:
         self._forced = forced
         self._compiled = dict[Case, str | None]()
         self._recursive = set[Case]()
+        """The cases whose rule's name has been used, perhaps before its body was known."""
+        self._postponed = list[tuple[Case, str]]()
+        self._depth = 0
 
     def document(self, schema: Schema, kind: str | None = None) -> str:
         """Return a rule for the values of `schema`, or for those of one type. Raises UsageError if it cannot be enforced."""
@@ -106,14 +114,27 @@ class JsonSyntax:
             self._recursive.add(case)
             return self._compiled[case]
         name = self._compiled[case] = self._rules.new_name()
-        body = " | ".join(filter(None, [self.of_kind(case, kind) for kind in intended_kinds(case)]))
+        if self._depth == MAX_DEPTH:
+            self._recursive.add(case)
+            self._postponed.append((case, name))
+            return name
+        self._define(case, name)
+        while self._postponed and not self._depth:
+            self._define(*self._postponed.pop())
+        return self._compiled[case]
+
+    def _define(self, case: Case, name: str) -> None:
+        self._depth += 1
+        try:
+            body = " | ".join(filter(None, [self.of_kind(case, kind) for kind in intended_kinds(case)]))
+        finally:
+            self._depth -= 1
         if case not in self._recursive:
             self._compiled[case] = self._rules.rule(body) if body else None
         elif body:
             self._rules.add(name, body)
         else:
-            raise UsageError("a recursive part of the schema allows nothing", "remove it")
-        return self._compiled[case]
+            raise UsageError("a recursive or deeply nested part of the schema allows nothing", "remove it")
 
     def _items(self, case: Case) -> str | None:
         least, most = case.size("Items")
@@ -144,7 +165,7 @@ class JsonSyntax:
         invites_others = case.all_of("additionalProperties") or case.patterns
         max_early = 0 if self._forced and not invites_others else MAX_EARLY_UNDECLARED
         members = Members(declared, self._undeclared(case), self._sign(","), *case.size("Properties"), max_early)
-        return members.rule(self._rules, any_order=self._flexible)
+        return members.rule(self._rules, any_order=self._flexible and case.union_size <= MAX_ANY_ORDER_BRANCHES)
 
     def _undeclared(self, case: Case) -> str:
         """Return the rule of a member whose name the schema does not spell out; "" if there may be none."""
@@ -179,10 +200,12 @@ class JsonSyntax:
 
     def _other_key(self, declared: Sequence[str], limits: Sequence[str]) -> str:
         """Return the terminal of the keys that match all terminals `limits` and are not `declared`, however escaped."""
-        parts = [f"/{UNESCAPED}*/", *limits] if limits else [f"/{CHARACTER}*/"]
+        # The long expressions get names, or each object of a large schema would repeat them.
+        parts = [self._rules.terminal(f"/{UNESCAPED if limits else CHARACTER}*/"), *limits]
         if declared:
             escapes = "u00[0-7]" if all(name.isascii() for name in declared) else "u"
-            parts += [f"~({self._spellings(declared)})", rf"~/.*\\({escapes}|\/).*/"]
+            needless_escape = self._rules.terminal(rf"/.*\\({escapes}|\/).*/")
+            parts += [f"~({self._spellings(declared)})", f"~{needless_escape}"]
         return self._in_quotes(" & ".join(parts))
 
     def _string(self, case: Case) -> str:

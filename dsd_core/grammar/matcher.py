@@ -4,6 +4,7 @@ The mask depends only on the grammar and the preceding output, so one matcher se
 tokens by rolling back and advancing, at a microsecond per step. A stage that takes over a session starts a new matcher.
 """
 
+import sys
 from collections.abc import Sequence
 from copy import copy
 
@@ -17,11 +18,15 @@ from dsd_core.errors import UsageError
 from dsd_core.grammar.harmless import require_safe_grammar
 from dsd_core.large_stack import on_large_stack
 
-LIMITS = LLParserLimits(verbose_errors=False, initial_lexer_fuel=200_000, step_lexer_fuel=500_000)
+LIMITS = LLParserLimits(verbose_errors=False, initial_lexer_fuel=200_000, step_lexer_fuel=500_000, max_items_in_row=10_000)
 """The work that llguidance may do for a grammar and for a mask, in its own units. A megabyte of values or of a pattern is
 refused within a second. The mask of a string with both a pattern and a length costs more the larger the vocabulary is."""
 CHARACTERS_PER_STACK_MIB = 512
 """llguidance compiles by recursion, through each reference to a rule: a chain of 4,000 rules overflows a stack of 8 MiB."""
+MAX_STACK_MIB = 255 if sys.platform == "win32" else sys.maxsize
+"""Python on Windows refuses a thread with a larger stack."""
+LEVELS_PER_STACK_MIB = 256
+"""A rule or a bracket within another takes up to 3 KiB of the stack, as measured on x86-64 Linux."""
 TOKEN_BYTES = 8
 
 
@@ -38,7 +43,7 @@ class Matcher:
         self._satisfied = vocabulary.eos_token
         """The token that llguidance allows to signal that the completion may end."""
         self._vocabulary = vocabulary
-        stack_bytes = (8 + len(grammar.text) // CHARACTERS_PER_STACK_MIB) << 20
+        stack_bytes = _stack_mib(grammar.text) << 20
         self._matcher = on_large_stack(lambda: LLMatcher(vocabulary, grammar.text, log_level=0, limits=LIMITS), stack_bytes)
         self._path = b""
         """The output tokens that the matcher has consumed, as int64. Bytes are compared faster than arrays."""
@@ -143,6 +148,17 @@ class Matcher:
 
     def _reset(self) -> None:
         self._matcher, self._path = self._at_start.deep_copy(), b""
+
+
+def _stack_mib(text: str) -> int:
+    """Return the size of a stack on which a grammar compiles. Raises UsageError if this system has none that large."""
+    wanted = 8 + len(text) // CHARACTERS_PER_STACK_MIB
+    if wanted <= MAX_STACK_MIB:
+        return wanted
+    # Each level of nesting needs one of these signs, which JSON may also spell as an escape.
+    if sum(map(text.count, (":", "(", "[", "\\u00"))) > LEVELS_PER_STACK_MIB * MAX_STACK_MIB:
+        raise UsageError("the schema has too many parts for a machine with Windows", "shorten it")
+    return MAX_STACK_MIB
 
 
 def _reason(error: str) -> str:

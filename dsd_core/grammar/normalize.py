@@ -7,15 +7,15 @@ Annotations and unknown keywords are gone.
 import json
 import sys
 import time
-from collections.abc import Iterable, Mapping
-from itertools import combinations
+from collections.abc import Mapping
 from typing import Any
 from urllib.parse import unquote
 
 from dsd_core.errors import UsageError
-from dsd_core.grammar.cases import KINDS, Case, Resolver, Schema, kind_of
+from dsd_core.grammar.cases import KINDS, Resolver, Schema
 from dsd_core.grammar.grammars import COMPILE_SECONDS
 from dsd_core.grammar.harmless import objects_in, require_small_multiples
+from dsd_core.grammar.one_of import are_disjoint
 from dsd_core.grammar.strings import limit_of, matches
 from dsd_core.grammar.text_formats import TEXT_FORMATS
 
@@ -25,8 +25,8 @@ UNENFORCEABLE = frozenset(
 )
 APPLICATORS = frozenset({"$ref", "allOf", "anyOf", "oneOf", "if", "contains", "dependentSchemas"})
 """Keywords that may evaluate members. Without them `unevaluatedProperties` means `additionalProperties`."""
-MAX_TAG_DEPTH = 4
-"""The depth of required properties that is searched for a discriminator between the branches of a `oneOf`."""
+MAX_ID_STEPS = 32
+"""The most steps of a relative `$ref`. Listing all ends of an endless `$id` would take quadratic time."""
 
 
 class Unenforceable(UsageError):
@@ -51,20 +51,42 @@ def normalize(schema: Schema, *, strict: bool = True) -> Schema:
         raise UsageError("the schema is nested too deeply", "make it flatter") from None
 
 
-def referred(root: Schema, reference: str) -> Any:
-    """Return the subschema that a `$ref` names by pointer, `$id` or `$anchor`; None if `root` has none. Nothing is fetched."""
-    base, _, fragment = reference.partition("#")
-    found: Any = root
-    if base:
-        found = next((part for part in objects_in(root) if f"/{part.get('$id')}".rstrip("#").endswith(f"/{base}")), None)
-    if fragment and not fragment.startswith("/"):
-        anchored = (part for part in objects_in(found) if part.get("$anchor") == fragment or part.get("$id") == f"#{fragment}")
-        return next(anchored, None)
-    for step in unquote(fragment).split("/")[1:]:
-        if isinstance(found, list):
-            found = {str(index): item for index, item in enumerate(found)}
-        found = found.get(step.replace("~1", "/").replace("~0", "~")) if isinstance(found, Mapping) else None
-    return found
+class _References:
+    """Finds the subschemas that `$ref`s name by pointer, `$id` or `$anchor`. Nothing is fetched."""
+
+    def __init__(self) -> None:
+        self._names = dict[int, dict[str, Any]]()
+        """The result of `_named_parts` by the `id` of each schema that has been searched."""
+
+    def find(self, root: Schema, reference: str) -> Any:
+        """Return the subschema of `root` that `reference` names, or None."""
+        base, _, fragment = reference.partition("#")
+        found = self._named(root, base) if base else root
+        if fragment and not fragment.startswith("/"):
+            return self._named(found, f"#{fragment}")
+        for step in unquote(fragment).split("/")[1:]:
+            if isinstance(found, list):
+                found = {str(index): item for index, item in enumerate(found)}
+            found = found.get(step.replace("~1", "/").replace("~0", "~")) if isinstance(found, Mapping) else None
+        return found
+
+    def _named(self, root: Any, name: str) -> Any:
+        if id(root) not in self._names:
+            self._names[id(root)] = _named_parts(root)
+        return self._names[id(root)].get(name)
+
+
+def _named_parts(root: Any) -> dict[str, Any]:
+    """Return the subschemas by "#" and their `$anchor`, and by their `$id` and each end of its path."""
+    named: dict[str, Any] = {}
+    for part in objects_in(root):
+        if isinstance(anchor := part.get("$anchor"), str):
+            named.setdefault(f"#{anchor}", part)
+        if isinstance(own := part.get("$id"), str):
+            steps = own.rstrip("#").rsplit("/", MAX_ID_STEPS)
+            for start in range(len(steps)):
+                named.setdefault("/".join(steps[start:]), part)
+    return named
 
 
 class _Normalizer:
@@ -74,6 +96,7 @@ class _Normalizer:
         self._deadline = time.thread_time() + COMPILE_SECONDS
         self._targets = list[tuple[Any, str]]()
         """Each referenced subschema with its place. Its index is its name in `$defs`."""
+        self._references = _References()
         self._indices = dict[int, int]()
         self._one_ofs = list[tuple[dict[str, Any], dict[str, Any], str]]()
         """For each `oneOf`: the schema that has it, the union that replaces it, and its place."""
@@ -169,7 +192,8 @@ class _Normalizer:
 
     def _reference(self, reference: Any, base: Schema) -> str:
         _expect(isinstance(reference, str), "it must be a string")
-        target = next((found for root in (base, self._root) if (found := referred(root, reference)) is not None), None)
+        find = self._references.find
+        target = next((found for root in (base, self._root) if (found := find(root, reference)) is not None), None)
         _expect(target is not None, "it names nothing within the schema")
         if id(target) not in self._indices:
             self._indices[id(target)] = len(self._targets)
@@ -180,17 +204,12 @@ class _Normalizer:
         """Return what makes the branches of a `oneOf` disjoint: nothing, or requiring a tag that has a default."""
         siblings = {**parent, "allOf": [each for each in parent["allOf"] if each is not union]}
         cases = resolver.cases(siblings, union)
-        if all(case.choices is not None for case in cases):  # An enum with titles may have too many branches to pair up.
-            branches = [resolver.cases(siblings, branch) for branch in union["anyOf"]]
-            listed = [{(kind_of(each), each) for case in branch for each in case.choices or ()} for branch in branches]
-            if sum(map(len, listed)) == len(set().union(*listed)):
-                return {}
         objects = [case for case in cases if "object" in case.kinds]
         names = objects[0].names if objects else ()
         tags = [name for name in names if all(value.choices for case in objects for value in case.member(name))]
         tags = [name for name in tags if all(case.member(name) for case in objects)]
         for extra in ({}, *({"required": [tag]} for tag in tags)):
-            if all(_is_empty(resolver.cases(siblings, extra, *pair)) for pair in combinations(union["anyOf"], 2)):
+            if are_disjoint(resolver, (siblings, extra), union["anyOf"]):
                 return extra
         self._give_up(place, "a value may match several branches, which only anyOf allows")
         return {}
@@ -239,14 +258,6 @@ def _exactly(values: list[Any]) -> Schema:
             members = {name: _exactly([member]) for name, member in value.items()}
             options.append({"type": ["object"], "properties": members, "required": [*value], "additionalProperties": False})
     return {"anyOf": options} if len(options) > 1 else options[0]
-
-
-def _is_empty(cases: Iterable[Case], depth: int = MAX_TAG_DEPTH) -> bool:
-    """Test whether the cases provably allow no value."""
-    return all(
-        depth and case.kinds == ["object"] and any(_is_empty(case.member(name), depth - 1) for name in case.required)
-        for case in cases
-    )
 
 
 def _expect(holds: bool, reason: str) -> None:

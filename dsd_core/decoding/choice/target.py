@@ -15,8 +15,8 @@ from dsd_core.decoding.frames import Candidate, Verdict
 from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.errors import ProtocolError
 
-MAX_GRAMMAR_CHARS = 1 << 18
-"""The maximum length of a grammar, in characters."""
+MAX_GRAMMAR_CHARS = 3 << 18
+"""The maximum length of a grammar, in characters. 1,000 definitions with four properties each take 550,000."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -117,6 +117,12 @@ class Cutter:
         """Whether the LM head shares its weights with the token embedding."""
         return "output.weight" not in self.tensors
 
+    @cached_property
+    def bits_per_weight(self) -> float:
+        """The mean over the layers' tensors. A file's name may claim fewer, since narrow tensors fall back to wider types."""
+        tensors = [tensor for name, tensor in self.tensors.items() if name.startswith("blk.")]
+        return 8 * sum(tensor.nbytes for tensor in tensors) / max(1, sum(math.prod(tensor.shape) for tensor in tensors))
+
     @property
     def newest_feature(self) -> tuple[str, LlamaVersion]:
         """The model's architecture or tensor type that llama.cpp gained last, and the first version that has it."""

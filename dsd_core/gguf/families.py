@@ -67,6 +67,8 @@ class Family:
     """Whether the logits stay correct after llama.cpp has saved and restored the KV cache."""
     can_be_deterministic: bool = True
     """Whether the KV cache can be kept in append-only order, and batches of every size attend in that order."""
+    tolerates_quantised_kv: bool = True
+    """Whether a q8_0 KV cache errs far less than 4-bit weights. gpt-oss is trained for those, and is reported to be fragile."""
     shares_cells: bool = True
     """Whether sequences share one pool of KV cells. Otherwise llama.cpp gives each a full-size cache of its own."""
     min_version: LlamaVersion = ANY_VERSION
@@ -104,7 +106,7 @@ FAMILIES: Mapping[str, Family] = {
     "gemma2": Family(entry="inp_scaled", period=2, can_be_global="long window"),
     "gemma3": Family(entry="inp_scaled", period=6, can_be_global="no window"),
     "gemma4": Family(entry="inp_scaled", least=2, never=_has_linked_layers),
-    "gpt-oss": Family(period=2, can_be_global="long window"),
+    "gpt-oss": Family(period=2, can_be_global="long window", tolerates_quantised_kv=False),
     "olmo2": Family(period=4, can_be_global="no window"),
     "cohere2": Family(period=4),
     "cohere2moe": Family(period=4, is_first_global=True),

@@ -168,8 +168,8 @@ class GgufRuntime:
     @property
     def _may_quantise_kv(self) -> bool:
         """Whether the planner chooses the KV cache's type. On a CPU nothing spills, so q8_0 would save no time."""
-        is_possible = self.cutter.family.is_listed and suits_quantised_cache(self.cutter.model)
-        return self.options.may_quantise_kv and is_possible and self.chosen.kind != CPU and not self.is_deterministic
+        is_suited = suits_quantised_cache(self.cutter)
+        return self.options.may_quantise_kv and is_suited and self.chosen.kind != CPU and not self.is_deterministic
 
     def _with_kv_type(self, kv_cache_type: str) -> "GgufRuntime":
         return replace(self, options=self.options.with_kv_setting(kv_cache_type))

@@ -19,7 +19,7 @@ VOCABULARY, CHAT_VOCABULARY, WINDOW = 96, 260, 8
 HEAD_SIZE_VARIABLE = "TINY_MODELS_HEAD_SIZE"
 HEAD_SIZE, HYBRID_HEAD_SIZE = (int(os.environ.get(HEAD_SIZE_VARIABLE, usual)) for usual in (24, 16))
 """The default sizes of attention heads. CUDA needs larger ones, and a variable reaches the subprocesses that write models."""
-F32, I32, F8 = 0, 26, 43
+F32, Q4_0, I32, F8 = 0, 2, 26, 43
 WINDOWED = {"attention.sliding_window": WINDOW, "rope.freq_base_swa": 5000.0}
 PATTERN = "attention.sliding_window_pattern"
 EXPERTS = {"expert_count": 4, "expert_used_count": 2, "expert_feed_forward_length": 32}
@@ -76,6 +76,8 @@ class Tiny:
     deviation: float = 0.0
     """Of scores, where a span is not equal to the whole model bit for bit."""
     is_fp8: bool = False
+    is_q4_0: bool = False
+    """Whether the layers' matrices are in Q4_0. They are then all zero."""
     """Whether matrices are stored as F8_E4M3, with their scales."""
     fuses_qkv: bool = False
     """Whether one matrix gives queries, keys and values. The library names only the separate ones."""
@@ -291,6 +293,7 @@ VARIANTS: Mapping[str, Tiny] = {
     "qwen35-wide": hybrid({**QWEN35, **WIDE}, architecture="qwen35"),
     "qwen35-long": hybrid({**QWEN35, "full_attention_interval": 2, "context_length": 32_768}, 4, "qwen35"),
     "llama-wide-long": Tiny(LARGE_KV, 8, "llama"),
+    "llama-wide-long-q4": Tiny(LARGE_KV, 8, "llama", is_q4_0=True),
     "qwen35-wide-long": hybrid({**QWEN35, **LARGE_KV, "full_attention_interval": 2}, 16, "qwen35"),
     "phi4": Tiny(PHI4, 40, "phi3", "bias|rope_f", fuses_qkv=True),
     "qwen3-1024": Tiny({"embedding_length": 1024}, 6, "qwen3"),
@@ -339,11 +342,16 @@ def make(library: Library, name: str, path: Path, *, chat: bool = False, hollow:
     for tensor, shape in shapes.items() if tiny.is_fp8 else ():
         if len(shape) > 1 and not re.search("gate_inp|token_embd", tensor):
             tensors |= {tensor: TensorShape(F8, shape), tensor.replace("weight", "scale"): TensorShape(F32, shape[2:] or (1,))}
+    for tensor, shape in shapes.items() if tiny.is_q4_0 else ():
+        if len(shape) > 1 and tensor.startswith("blk."):
+            tensors[tensor] = TensorShape(Q4_0, shape)
     layout = lay_out(stored, tensors)
     random = np.random.default_rng(0)
     with path.open("wb") as file:
         file.write(layout.header)
         for tensor, place in () if hollow else layout.tensors.items():
+            if place.type == Q4_0:
+                continue
             file.seek(place.start)
             weights = _weights(tensor, place.shape, random, gain=1.0 if name in SLOW or name in SINCE_1_0 else 1.5)
             if architecture == "gemma4" and "attn_q_norm" in tensor:  # its attention is unscaled, and would amplify rounding

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import httpx
 import pytest
 
+from dsd_core.backends.llama_cpp.planning import footprint
 from dsd_core.backends.llama_cpp.source import find
 from dsd_core.backends.memory_planning import with_workload
 from dsd_core.backends.stated_machine import machine_of
@@ -17,7 +18,7 @@ from dsd_core.pipelines.memory.packing import Demand
 from dsd_core.sizes import GIB
 from dsd_node.cut_check import run_spans
 from dsd_node.placement import serving_plan
-from dsd_node.placement.last_kv_type import load_with_last_kv_type
+from dsd_node.placement.last_kv_type import load_with_last_kv_type, read_choices
 from dsd_node.shortage import ShortageWatch
 from dsd_node.sizing import DEFAULT_OPTIONS, Sizing
 from testbed.emulation.virtual_gpu.machine import pc
@@ -44,6 +45,12 @@ def tiny(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def untimed(monkeypatch):
     monkeypatch.setattr(serving_plan, "time_blank_layers", lambda runtime, memory, rows=1: None)
+
+
+@pytest.fixture(autouse=True)
+def f32_counts_as_quantised(monkeypatch):
+    """The tiny models have F32 weights, so that only the KV cache changes their logits."""
+    monkeypatch.setattr(footprint, "PRECISE_WEIGHT_BITS", 33)
 
 
 def plan_for(path, memory=None, kv_setting="auto", context=4096):
@@ -147,6 +154,21 @@ def test_a_restart_keeps_the_type_although_the_free_memory_differs_a_little(rig,
         assert is_quantised(0.97, context=8192), "with other settings the planner chooses anew"
 
 
+def test_a_remembered_q8_0_is_not_used_for_precise_weights(rig, tiny, tmp_path, monkeypatch):
+    path, whole = tiny(DENSE), range(8)
+
+    def is_quantised():
+        plan = plan_for(path, memory)
+        with closing(load_with_last_kv_type(lambda each, layers: each.runtime.load(layers), tmp_path, plan, whole)) as span:
+            return span.layout.quantises_kv
+
+    with rig.machine(COMPUTING).entered():
+        memory = unspilled_bytes(path, whole, "q8_0")
+        assert (is_quantised(), read_choices(tmp_path)[0].kv_cache_type) == (True, "q8_0")
+        monkeypatch.setattr(footprint, "PRECISE_WEIGHT_BITS", 8)
+        assert not is_quantised()
+
+
 def test_a_type_that_a_game_has_forced_does_not_outlast_it(rig, tmp_path):
     """A mixture always spills on this card, so it never has the ample memory that ends a remembered q8_0."""
     machine, path = rig.machine(pc(6)), rig.model("Qwen3-30B-A3B", 16)
@@ -177,7 +199,7 @@ def test_a_remembered_type_is_no_sign_of_a_shortage(rig, tiny):
 
 
 async def test_a_prefix_on_the_disk_is_kept_but_not_read_by_a_node_with_the_other_type(rig, tiny):
-    path, machine = tiny(DENSE), rig.machine(COMPUTING)
+    path, machine = tiny(f"{DENSE}-q4"), rig.machine(COMPUTING)
     with machine.entered():
         memory = f"--memory={1.1 * unspilled_bytes(path, range(8), 'q8_0') / GIB:.4f}"
     prefixes = machine.folder / "home" / "node" / "prefix-cache"

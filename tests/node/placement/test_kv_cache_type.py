@@ -5,13 +5,15 @@ from dataclasses import replace
 import pytest
 
 from dsd_core.address import Address
+from dsd_core.gguf.conversion.numbers import F16
 from dsd_core.membership.record import Role
 from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, AGENT_SLOWDOWN, TARGET_CONTEXT
 from dsd_core.pipelines.memory.packing import Demand
 from dsd_node.node_config import NodeConfig
 from dsd_node.sizing import DEFAULT_OPTIONS, Sizing
-from tests.core.gguf.real_sizes import qwen3_30b_a3b, qwen35_27b
-from tests.node.placement.home_models import llama_70b, qwen3_8b
+from tests.core.gguf.real_sizes import Q6_K, qwen3_30b_a3b, qwen35_27b
+from tests.node.placement import home_models
+from tests.node.placement.home_models import Q8_0, gpt_oss_120b, llama_70b, qwen3_8b
 from tests.node.placement.test_homes import pc, plan_of
 
 
@@ -44,6 +46,21 @@ def test_a_mixture_rather_spills_experts_than_pays_for_the_conversion(tmp_path):
 def test_a_type_that_the_user_has_set_stays(tmp_path):
     layout, context = layout_of(qwen3_8b(tmp_path), 9, Sizing(options=DEFAULT_OPTIONS.with_kv_setting("f16")))
     assert (layout.quantises_kv, context < TARGET_CONTEXT) == (False, True)
+
+
+@pytest.mark.parametrize(("tensor_type", "may_quantise"), [(Q6_K, True), (Q8_0, False), (F16, False)])
+def test_q8_0_is_no_choice_for_weights_of_8_bits_or_more(tmp_path, monkeypatch, tensor_type, may_quantise):
+    monkeypatch.setattr(home_models, "q4_k_m", lambda layer, name: tensor_type)
+    plan = plan_of(qwen3_8b(tmp_path), pc(60, ("cuda", 12, 300)))
+    assert (plan.planner.parts.quantised is not None) == may_quantise
+
+
+def test_gpt_oss_gets_q8_0_only_by_the_setting(tmp_path):
+    model, machine = gpt_oss_120b(tmp_path), pc(60, ("cuda", 12, 300))
+    usual = plan_of(model, machine).planner.parts
+    asked = plan_of(model, machine, Sizing(options=DEFAULT_OPTIONS.with_kv_setting("q8_0"))).planner.parts
+    assert usual.quantised is None
+    assert asked.layers[1].token_bytes == pytest.approx(usual.layers[1].token_bytes * 8.5 / 16)
 
 
 def test_a_machine_without_a_gpu_keeps_f16(tmp_path):

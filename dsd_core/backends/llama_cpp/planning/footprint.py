@@ -53,6 +53,8 @@ SELECTION_BYTES = {
 score pools of tokens for each sequence, and their figures are for the sequences of one session."""
 UPLOADED_TENSORS = 2
 """How many weight tensors from host memory a GPU's compute buffer holds at a time."""
+PRECISE_WEIGHT_BITS = 8
+"""Weights with this many bits err so little that a q8_0 KV cache may add about as much again."""
 KV_CONVERSION = (KV_CACHE_BITS["q8_0"] + KV_CACHE_BITS["f16"]) / KV_CACHE_BITS["q8_0"]
 """In every pass with kv_rows, CUDA reads a q8_0 KV cache and writes it as f16, and only then attends (`fattn.cu`)."""
 
@@ -255,9 +257,11 @@ def require_quantisable_cache(model: Hyperparameters) -> None:
         raise UsageError(problem, "leave --kv-cache-type out")
 
 
-def suits_quantised_cache(model: Hyperparameters) -> bool:
-    """Return whether any GPU can attend to this model's KV cache in q8_0."""
-    return not _why_not_quantisable(model) and set(_head_sizes(model)) <= FLASH_ATTENTION_HEAD_SIZES
+def suits_quantised_cache(cutter: Cutter) -> bool:
+    """Return whether any GPU can attend to this model's KV cache in q8_0, and that errs far less than its weights do."""
+    model, family = cutter.model, cutter.family
+    is_possible = not _why_not_quantisable(model) and set(_head_sizes(model)) <= FLASH_ATTENTION_HEAD_SIZES
+    return is_possible and family.is_listed and family.tolerates_quantised_kv and cutter.bits_per_weight < PRECISE_WEIGHT_BITS
 
 
 def _head_sizes(model: Hyperparameters) -> list[int]:

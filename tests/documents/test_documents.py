@@ -262,7 +262,8 @@ def test_first_swarm_and_programs() -> None:
             assert done.returncode == 0, done.stderr
             assert done.stdout.strip() or "chat" in line
         with ExitStack() as cleanup:
-            starting = (spawn([*ONLINE_PYTHON, "-c", program], stdout=subprocess.PIPE, text=True) for program in programs)
+            options = {"env": os.environ | {"DSD_JOIN": moved("127.0.0.1:4100")}, "stdout": subprocess.PIPE, "text": True}
+            starting = (spawn([*ONLINE_PYTHON, "-c", program], **options) for program in programs)
             for program in list(map(cleanup.enter_context, starting)):
                 said, _ = program.communicate(timeout=120)
                 assert program.returncode == 0

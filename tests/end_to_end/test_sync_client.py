@@ -297,7 +297,7 @@ def test_a_dropped_iterator_cancels_its_request_on_any_thread(nodes: LocalSwarm,
                 collector = threading.Thread(target=gc.collect)
                 collector.start()
                 collector.join()
-            unfinished = len(client._unfinished)
+            unfinished = len(client._calls.unfinished)
             abandon()
         gc.collect()
         print(json.dumps({"answers": answers, "unfinished": unfinished}))

@@ -45,6 +45,7 @@ def documented_api(api: set[str], checkout: Path) -> set[str]:
     """Return the lines of `api` whose members the manual or an example of `checkout` names."""
     pages = [checkout / "README.md", *checkout.glob("docs/*.md"), *checkout.glob("examples/*.py")]
     words = set(re.findall(r"\w+", " ".join(page.read_text("utf-8") for page in pages)))
+    words -= {"images", "pause", "question", "resume"}  # These are only prose there, and no members of `Client`.
     named = {line for line in api if re.match(r"[\w.]+", line)[0].rpartition(".")[2] in words}
     # The constructors of errors are not documented, though their classes are.
     return {line for line in named if not re.match(r"(errors\.\w+|PromptTooLong)\(", line)}

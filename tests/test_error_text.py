@@ -11,7 +11,7 @@ pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).parents[1]
 READERS = {
-    "dsd_core/network/status.py": "released peers and gRPC send only text",
+    "dsd_core/network/status.py": "gRPC sends only text",
     "dsd_client/chat/rendering.py": "removes its own markers from a chat template's error",
     "dsd_client/chat/tools/functions.py": "shortens pydantic's error",
     "dsd_client/documents/files.py": "cuts a media type, which is no error",

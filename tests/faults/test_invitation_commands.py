@@ -92,11 +92,11 @@ async def test_an_earlier_releases_swarm_gets_invitations_and_its_token_works_un
     founder.process.kill()
     await founder.process.wait()
     await club.start("founder", "--private", "--listen", ready["address"])
-    _, old = await club.start("old node", "--join", ready["join"])
+    _, old = await club.start("member", "--join", ready["join"])
     invitation = await club.invite("east", "--serve")
     await club.as_founder("invite", "guest")
     await club.as_founder("revoke", "guest")
-    await club.readers("old client", ready["join"])
+    await club.readers("client", ready["join"])
     code, stdout, log = await club.command("east", *GENERATE, "--join", invitation, "--trust", old["peer_id"])
     assert code == 0, log
     assert [node["peer_id"] for node in json.loads(stdout)["stats"]["seen_by"]] == [old["peer_id"]]

@@ -159,11 +159,11 @@ async def test_a_request_gives_up_on_a_stage_that_wakes_for_too_long(world, call
 
 
 @pytest.mark.faults("simulation")
-@pytest.mark.parametrize("case", ["plain", "a client older than 0.6.0", "a silent third machine"])
+@pytest.mark.parametrize("case", ["plain", "probes that name no request", "a silent third machine"])
 @simulated
 async def test_stages_wake_together_and_only_once_for_a_request(world, monkeypatch, case):
     stages = await two_slow_stages(world, {"first", "last"})
-    if case == "a client older than 0.6.0":  # Its probes do not say that a request waits.
+    if case == "probes that name no request":
         monkeypatch.setattr("dsd_node.rpc.stage.AWAITING_PROBE_SECONDS", 0.0)
     if case == "a silent third machine":  # Each round of probes waits for it.
         (third := world.add("third")).start(SMALL, layers="4:8")

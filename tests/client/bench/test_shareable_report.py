@@ -108,7 +108,7 @@ def measure(monkeypatch):
 
 
 def facts(machine=None, **described):
-    """The facts of a one-stage swarm. Without arguments, the stage is of the first release and has no record."""
+    """The facts of a one-stage swarm. Without arguments, the stage states nothing of itself and has no record."""
     peer, address = Identity.ephemeral().peer_id, Address.parse(ROUTE[0])
     holding = Holding("m", "00", "float32", range(4), 4, 32, 320, 512)
     record = machine and PeerRecord(

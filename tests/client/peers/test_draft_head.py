@@ -16,7 +16,7 @@ MTP, EAGLE3 = HeadInfo("mtp"), HeadInfo("eagle3", (2, 4, 7))
 
 
 def pipeline(head, without_taps=None):
-    """Return three stages, of which the one numbered `without_taps` is of an earlier release."""
+    """Return three stages, of which the one numbered `without_taps` passes no taps."""
     stages = []
     for number, (first, end) in enumerate(((0, 3), (3, 6), (6, 8))):
         said = stage_pb2.DescribeResponse(

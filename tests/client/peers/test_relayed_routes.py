@@ -1,4 +1,4 @@
-"""Routing between relayed stages, and those of earlier releases."""
+"""Routing between relayed stages."""
 
 from dataclasses import replace
 

@@ -140,9 +140,9 @@ async def test_pytorch_stages_compress_on_a_slow_link(new_swarm, bandwidths, tok
     with monkeypatch.context() as patched:
         patched.setattr(service, "_activations", lambda: Activations.FP32)
         assert await format_at(SLOW) == "fp32"
-    of_earlier_release = service.describe(started[1].peer)
-    of_earlier_release.weight_bits = 0
-    monkeypatch.setattr(service, "describe", lambda *_: of_earlier_release)
+    description = service.describe(started[1].peer)
+    description.weight_bits = 0
+    monkeypatch.setattr(service, "describe", lambda *_: description)
     assert await format_at(SLOW) == "fp32"
 
 

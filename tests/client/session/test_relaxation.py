@@ -197,16 +197,16 @@ async def test_acceptance_is_exact_when_a_stage_sends_no_statistics(
 
 @pytest.mark.faults("sessions")
 async def test_only_an_answer_wholly_without_statistics_is_called_exact(client, prompt, monkeypatch):
-    """As if the conversation failed over from an old stage after its first tokens."""
+    """As if the conversation failed over after its first tokens, from a stage that sent no statistics."""
     left, make_token = [0], AnswerStream._token
 
-    def from_an_old_stage(self, committed, text):
+    def without_statistics(self, committed, text):
         left[0] -= 1
         return make_token(
             self, committed if left[0] < 0 else replace(committed, verdict=replace(committed.verdict, top=())), text
         )
 
-    monkeypatch.setattr(AnswerStream, "_token", from_an_old_stage)
+    monkeypatch.setattr(AnswerStream, "_token", without_statistics)
     told = []
     async with client.conversation(positions=64, sampling=SamplingParams(), **DRAFTING) as answers:
         for left[0] in (4, 1, 0):

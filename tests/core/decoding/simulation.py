@@ -366,7 +366,7 @@ class World:
                 if action.lane in self._chains:
                     self._transmit(self._chains[action.lane], 0, action.frame, NO_TIME)
             case Prune() if action.lane in self._chains:
-                # Every other stage, like a pipeline that includes older nodes. The news overtakes all frames.
+                # Only every other stage gets it. The news overtakes all frames.
                 for stage in self._chains[action.lane].stages[::-2]:
                     stage.prune(action.nodes)
             case Draft():

@@ -68,7 +68,7 @@ def test_the_default_speed_applies_if_no_peer_is_measured() -> None:
     assert layer_seconds([peer(capacity=UNMEASURED)]) == DEFAULT_LAYER_SECONDS
 
 
-def test_a_fine_tune_does_not_complete_its_base_but_an_earlier_release_does() -> None:
+def test_a_fine_tune_does_not_complete_its_base_but_a_node_without_a_fingerprint_does() -> None:
     base, tuned = peer(span=range(2), fingerprint=ONE), peer(span=range(1, 4), fingerprint=OTHER)
     assert [model.fingerprint for model in served_models([base, tuned])] == [ONE, OTHER]
     assert [model.fingerprint for model in served_models([base, tuned, peer(span=range(1))])] == [OTHER]

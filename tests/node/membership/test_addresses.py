@@ -41,7 +41,7 @@ async def test_a_host_must_prove_that_it_has_the_code(tmp_path):
         await asyncio.gather(*(node.kill() for node in (founder, second, *strangers)))
 
 
-def test_further_addresses_are_in_fields_that_earlier_releases_skip():
+def test_further_addresses_are_in_fields_that_a_reader_may_skip():
     ((here, peer),) = JoinToken.decode(sealed(SEED)).seeds
     token = Seeds().token([(here, peer), (VPN, peer)])
     assert token.encode() == sealed(SEED + a_field(5, b"100.64.0.1:4100"))

@@ -70,7 +70,7 @@ def test_a_session_that_was_slow_to_return_is_not_waited_for(stage):
     assert stage.ready_at("a", 1.0) == AT_ONCE
 
 
-def test_an_earlier_releases_frame_neither_waits_nor_is_left_for_the_next_pass(stage):
+def test_a_frame_without_a_group_neither_waits_nor_is_left_for_the_next_pass(stage):
     arrive(stage, "x", 2, groups=0, wanted_rows=0)
     assert stage.ready_at("ax", 1.0) == AT_ONCE
     arrive(stage, "bc", 2)

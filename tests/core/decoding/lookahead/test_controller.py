@@ -19,7 +19,7 @@ BAD_INPUT = {
     "free rows": {"stages": (curve(40, 40, 40, 40, 40),) * STAGES},
     "costs far too high": {"stages": (curve(4e3, 4e4, 1e5, 2e5, 1e6),) * STAGES},
     "no costs": {"stages": (None,) * STAGES},
-    "one released node": {"stages": (COMPUTE_BOUND, None, COMPUTE_BOUND)},
+    "one node without a cost curve": {"stages": (COMPUTE_BOUND, None, COMPUTE_BOUND)},
     "sharing not advertised": {"stages_share_cores": False, "drafter_stage": None},
     "a stage slows down": {"slow_from": 16},
     "a slow drafter": {"draft": 100},

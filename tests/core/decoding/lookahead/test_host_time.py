@@ -91,7 +91,7 @@ def test_four_agents_use_the_better_source(profile):
 
 
 @pytest.mark.parametrize(("profile", "setting"), [("fast-moe", {"homes": True}), ("fast-moe-x3", {"hybrid": False})])
-def test_verdicts_that_do_not_wait_for_the_head_are_faster_than_an_older_stages(profile, setting, monkeypatch):
+def test_verdicts_that_do_not_wait_for_the_head_are_faster_than_those_that_do(profile, setting, monkeypatch):
     deferred = run(profile, model=None, **setting)[0]
     monkeypatch.setattr(head_world, "responses", lambda _, arrived: [(1000 * arrived.drafts.seconds, arrived)])
     assert run(profile, model=None, **setting)[0] / deferred > 1.05

@@ -21,7 +21,7 @@ def restored(tmp_path):
     return Ledger(tmp_path / "restored", FOUNDER, PROOF, CODE.secret)
 
 
-def test_unknown_invitations_are_revoked_by_their_keys_which_earlier_releases_check(lost, restored):
+def test_unknown_invitations_are_revoked_by_their_keys(lost, restored):
     given = [lost.invite("ann", may_serve=False)]
     lost.revoke(["ann"])
     given += [lost.invite("ann", may_serve=False), lost.invite("ann", may_serve=True)]

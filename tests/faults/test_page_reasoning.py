@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from dsd_client.chat import answer_reserve
 from tests.client.gateway.answer_script import FAILURE
 from tests.client.gateway.chat_page import (
     ask,
@@ -59,8 +58,9 @@ async def reasoning_fields(page):
     return {name: value for name, value in request.items() if name not in ("messages", "stream", "truncation", "dsd")}
 
 
-async def test_the_control_offers_the_templates_efforts_and_they_reach_the_prompt(page, reasoner, monkeypatch):
-    monkeypatch.setattr(answer_reserve, "MIN_RESERVE", 1)  # so that 8 tokens have any reasoning
+async def test_the_control_offers_the_templates_efforts_and_they_reach_the_prompt(page, reasoner):
+    reasoner.script[:] = [["hm", reasoner.target.tokenizer.convert_tokens_to_ids("</think>"), "yes"], "no"]
+    await change_setting(page, "max-tokens", "400")  # A lower limit is all kept for the answer.
     assert await page.texts("#reasoning option") == ["Default (extra high)", "Off", "Low", "Medium", "Extra high"]
     await choose(page, "low")
     await ask(page, "one")
@@ -69,8 +69,7 @@ async def test_the_control_offers_the_templates_efforts_and_they_reach_the_promp
     await page.reload()
     await page.until("document.getElementById('reasoning-level').textContent === 'Off'")
     await ask(page, "two")
-    assert reasoner.prompts[-1].startswith("[user]one[assistant]<think>")
-    assert reasoner.prompts[-1].endswith("</think>[user]two[assistant]<think></think>")
+    assert reasoner.prompts[-1] == "[user]one[assistant]<think>hm</think>yes[user]two[assistant]<think></think>"
 
 
 async def test_the_gateways_default_is_shown_and_not_sent(browser, reasoner):

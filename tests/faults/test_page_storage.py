@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import subprocess
 import sys
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
@@ -12,11 +13,13 @@ from dsd_client.chat_store import store as store_module
 from dsd_client.chat_store.records import Answer, Chat, ChatHeader, Output, Turn
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.gateway.chats import people
+from dsd_core.network.access.owner_key import owner_key, owners_link
 from testbed.processes import KILL, spawn_async
 from tests.client.gateway import halting_gateway
 from tests.client.gateway.answer_script import thought
 from tests.client.gateway.browser import SECONDS, Browser
 from tests.client.gateway.chat_page import (
+    ask,
     begin,
     browser,
     delete_chat,
@@ -36,13 +39,14 @@ from tests.client.gateway.chat_page import (
 from tests.client.gateway.conftest import OWNER_KEY, client, served, served_gateway
 from tests.client.gateway.page_storage import open_stored, restore, stored_keys
 from tests.conftest import eventually
+from tests.end_to_end.conftest import commands
 from tests.faults.images.test_page_images import start
 from tests.faults.test_page import OVERFLOWING, VERSION_1
 from tests.faults.test_page_machines import until_text
 
 pytestmark = pytest.mark.faults("web")
 
-__all__ = ["browser", "client", "page", "served_gateway"]
+__all__ = ["browser", "client", "commands", "page", "served_gateway"]
 
 FORMATS = Path(__file__).parents[1] / "stored_formats"
 RELEASED = FORMATS / "71a823b3" / "browser.json"
@@ -98,6 +102,29 @@ async def test_two_people_see_only_their_own_chats_and_the_owners_key_brings_the
         assert await bo.texts("#conversations a") == ["okapi"]
     assert [header.title for header in ChatStore(tmp_path).headers()] == ["from the terminal", "running", "quagga"]
     assert b"okapi" not in b"".join(path.read_bytes() for path in tmp_path.iterdir())
+
+
+async def test_a_chat_follows_its_owner_from_the_terminal_to_the_page_and_back(browser, commands, two_stages, target, tmp_path):
+    options = [f"--join={address}" for address in two_stages.addresses]
+    options += [f"--model={target}", "--drafter=none", "--max-new-tokens=6", "--logit-bias=0:-100", f"--data-dir={tmp_path}"]
+
+    async def say_in_terminal(line, *more):
+        process = commands.start("dsd-client", "chat", *options, *more, stdin=subprocess.PIPE)
+        _, errors = await asyncio.to_thread(process.communicate, f"{line}\n", 2 * SECONDS)
+        assert process.returncode == 0, errors
+
+    gateway = commands.start("dsd-client", "serve", *options, "--json", "--port", "0")
+    await say_in_terminal("one")
+    url = json.loads(await asyncio.to_thread(gateway.stdout.readline))["url"]
+    async with browser.page(owners_link(url, owner_key(tmp_path))) as page:
+        await page.until("document.querySelector('#ready.yes')")
+        await open_chat(page, "one")
+        await ask(page, "two")
+        await say_in_terminal("three", "--resume")
+        await until_text(page, ".turn:nth-child(3) .user", "three")
+        await page.reload()
+        assert await page.texts("#conversations a, .user, .error") == ["one", "one", "two", "three"]
+        assert len([text for text in await page.texts(".content") if text]) == 3
 
 
 async def test_chats_outlast_the_browsers_process_and_the_gateways_port(browser, client, tmp_path):

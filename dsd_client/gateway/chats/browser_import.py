@@ -56,7 +56,7 @@ class OldConversation(Body):
     """A conversation of version 1 or 2, with the `files` of its attachments that the browser still has, by key."""
 
     version: Literal[1, 2]
-    id: Text = Field(pattern=r"^[0-9a-z]{1,32}$")
+    id: Text = Field(pattern=r"^[0-9a-z-]{1,64}$")
     updated: Index
     system: Text = ""
     first_turn: Index = Field(0, alias="firstTurn")

@@ -86,7 +86,7 @@ function extendAnswer({ delta, progress: latest }) {
   const turn = chat.turns.at(-1);
   for (const part of ["reasoning", "content"]) {
     turn[part].text += delta[part].text;
-    turn[part].origins = turn[part].origins.concat(delta[part].origins);
+    for (const run of delta[part].origins) turn[part].origins.push(run);
   }
   Object.assign(turn, { stats: delta.stats, route: delta.route });
   progress = latest;

@@ -18,6 +18,8 @@ let chosen = null; // the chat of the dialog
 let polling = new AbortController();
 let deletedId = ""; // the chat that this tab is deleting
 let searchTimer = 0;
+let searching = Promise.resolve();
+let isSearchDue = false;
 let listeners = {};
 
 /** Follow the list. `onList(chats)` is called after each poll, and `onDelete(id)` when the user has deleted a chat. */
@@ -108,12 +110,18 @@ function listItem({ id, title, excerpt }) {
 
 // -- actions -----------------------------------------------------------------------------------------------------------------
 
-async function runSearch() {
-  const query = search.value.trim();
-  const found = query ? await searchChats(query).catch((error) => notify(`the search has failed: ${error.message}`)) : null;
-  if (query !== search.value.trim()) return;
-  hits = found ?? null;
-  draw();
+/** Search for the field's text. A search reads every chat, so only one runs at a time, and the next takes the latest text. */
+function runSearch() {
+  isSearchDue = true;
+  searching = searching.then(async () => {
+    if (!isSearchDue) return;
+    isSearchDue = false;
+    const query = search.value.trim();
+    const found = query ? await searchChats(query).catch((error) => notify(`the search has failed: ${error.message}`)) : null;
+    if (query !== search.value.trim()) return;
+    hits = found ?? null;
+    draw();
+  });
 }
 
 async function remove(id, title) {

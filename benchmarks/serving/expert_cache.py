@@ -218,7 +218,8 @@ async def _converse(http: httpx.AsyncClient, chat: Chat) -> tuple[list[str], int
 
 async def _answer(http: httpx.AsyncClient, messages: Sequence[dict[str, str]], tokens: int) -> tuple[str, int]:
     """Return the greedy answer, and its tokens."""
-    response = await http.post("/v1/chat/completions", json={"messages": messages, "max_tokens": tokens, "temperature": 0})
+    body = {"messages": messages, "max_tokens": tokens, "temperature": 0, "reasoning_budget_tokens": -1}
+    response = await http.post("/v1/chat/completions", json=body)
     if response.is_error:
         raise DsdError(f"the gateway answered {response.status_code}: {response.json()['error']['message']}")
     return response.json()["choices"][0]["message"]["content"] or "", response.json()["usage"]["completion_tokens"]

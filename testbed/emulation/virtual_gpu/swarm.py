@@ -198,8 +198,10 @@ class Conversation:
     async def turn(self, new_tokens: int, max_tokens: int = 16, **fields: Any) -> Turn:
         """Add a message of `new_tokens`, and its answer. A refusal raises DsdError, and leaves the history as it was."""
         messages = [*self.messages, {"role": "user", "content": words(new_tokens, f"{self.name} {len(self.messages)}")}]
+        # A reserve for the answer would split so few tokens into further passes.
+        body = {"messages": messages, "max_tokens": max_tokens, "reasoning_budget_tokens": -1, **fields}
         async with httpx.AsyncClient(base_url=self.url, timeout=REQUEST_SECONDS, trust_env=False) as http:
-            response = await http.post("/v1/chat/completions", json={"messages": messages, "max_tokens": max_tokens, **fields})
+            response = await http.post("/v1/chat/completions", json=body)
         if response.is_error:
             raise DsdError(f"{response.status_code}: {response.json()['error']['message']}")
         answer, usage = response.json()["choices"][0]["message"], response.json()["usage"]

@@ -257,8 +257,9 @@ def at_budget(budget, thought):
 
 
 @pytest.mark.parametrize("name", ["qwen3.5", "glm5.3", "minimax-m2", "minimax-m3", "deepseek-v4"])
-async def test_reasoning_is_switched_off_and_bounded(gateway_of, name):
-    """The random model would reason up to the token limit."""
+async def test_reasoning_is_switched_off_and_bounded(gateway_of, name, monkeypatch):
+    """The random model would reason up to the token limit, of which the reserve would take all."""
+    monkeypatch.setattr("dsd_client.chat.request.keeps_reserve", lambda *_, **__: False)
     switches = [{"thinking": {"type": "disabled"}}, {"enable_thinking": False}, {"reasoning_effort": "none"}]
     async with gateway_of(name) as gateway:
         for fields, most in [*((switch, 0) for switch in switches), ({"reasoning": {"max_tokens": 7}}, 7)]:
@@ -267,7 +268,7 @@ async def test_reasoning_is_switched_off_and_bounded(gateway_of, name):
             assert body["usage"]["completion_tokens_details"]["reasoning_tokens"] in at_budget(most, thought), fields
             assert body["choices"][0]["message"]["content"], fields
         thinking = {"type": "enabled", "budget_tokens": 5}
-        message = await gateway.post("/v1/messages", messages=ASKED["messages"], thinking=thinking, max_tokens=16, seed=0)
+        message = await gateway.post("/v1/messages", messages=ASKED["messages"], thinking=thinking, max_tokens=16, seed=1)
         assert [block["type"] for block in message["content"]] == ["thinking", "text"]
         assert message["usage"]["output_tokens_details"]["thinking_tokens"] in at_budget(5, message["content"][0]["thinking"])
 

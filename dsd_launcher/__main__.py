@@ -193,7 +193,14 @@ def _open_invitations(data_dir: Path | None) -> "Invitations":
     return Invitations(plain) if plain else invitations_of(home)
 
 
-for _command in invitation_commands(DATA_DIR, _open_invitations):
+def _node_dir(data_dir: Path | None) -> Path | None:
+    from dsd_launcher.home import Home
+
+    home = Home(data_dir)
+    return home.node_dir if home.setup_file.exists() else None
+
+
+for _command in invitation_commands(DATA_DIR, _open_invitations, _node_dir):
     cli.add_command(_command)
 
 

@@ -17,9 +17,14 @@ class _PerCall(click.Option):
 
 
 def invitation_commands(
-    data_dir_option: Callable[[Any], Any], open_invitations: Callable[[Path | None], "Invitations"]
+    data_dir_option: Callable[[Any], Any],
+    open_invitations: Callable[[Path | None], "Invitations"],
+    launchers_node_dir: Callable[[Path | None], Path | None] = lambda _: None,
 ) -> list[click.Command]:
-    """Return the three commands. `open_invitations` gets the value of the program's --data-dir."""
+    """Return the three commands. The two functions get the value of the program's --data-dir.
+
+    `launchers_node_dir` returns the directory of the owner's key, which every machine of `dsd up` has, founder or not.
+    """
     json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 
     @click.command()
@@ -49,13 +54,18 @@ def invitation_commands(
     @click.command()
     @click.argument("names", metavar="[NAME]...", nargs=-1)
     @click.option("--shared", cls=_PerCall, is_flag=True, help="Retire the shared join code and its tokens, for good.")
-    @click.option("--owner-key", cls=_PerCall, is_flag=True, help="Replace the key with which the page manages members.")
+    @click.option("--owner-key", cls=_PerCall, is_flag=True, help="Replace the owner's key, which opens the page's controls.")
     @data_dir_option
     def revoke(names: tuple[str, ...], shared: bool, owner_key: bool, data_dir: Path | None) -> None:
         """Exclude all machines of NAME from the swarm, within a minute.
 
         After --shared only invitations admit. It first names the running nodes that this expels, and replaces the owner's key.
         """
-        open_invitations(data_dir).revoke(names, shared_code=shared, owner_key=owner_key)
+        from dsd_node.commands.invitations import revoke_owner_key
+
+        if owner_key and not (names or shared) and (node_dir := launchers_node_dir(data_dir)):
+            revoke_owner_key(node_dir)
+        else:
+            open_invitations(data_dir).revoke(names, shared_code=shared, owner_key=owner_key)
 
     return [invite, invitations, revoke]

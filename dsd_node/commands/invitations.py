@@ -38,7 +38,7 @@ MAX_SEED_PEERS = 6
 """The machines that an invitation names. One of them must be on when it is first used, and it should fit a chat message."""
 OBJECTION_SECONDS = 10
 """How long `revoke --shared` waits in a terminal before it expels a node. A question would stop a script that is run there."""
-NEW_LINK = "to manage members on the page, run `dsd up` again, which prints the new link"
+NEW_LINK = "for the page's controls and your chats, run `dsd up` again, which prints the new link"
 NOT_FOUNDER = ErrorText(
     "only the machine that created a private swarm can invite and revoke",
     "run this there, with its --data-dir if it has one (a swarm that a relay created has no founder)",
@@ -52,6 +52,11 @@ class Issued:
     name: str
     code: str = field(repr=False)
     notes: list[str]
+
+
+def revoke_owner_key(node_dir: Path) -> None:
+    replace_owner_key(node_dir)
+    click.echo(f"revoked: the owner's key; {NEW_LINK}")
 
 
 class Invitations:
@@ -136,8 +141,7 @@ class Invitations:
 
     def revoke(self, names: Sequence[str], *, shared_code: bool, owner_key: bool = False) -> None:
         if owner_key:
-            replace_owner_key(self._node_dir)
-            click.echo(f"revoked: the owner's key; {NEW_LINK}")
+            revoke_owner_key(self._node_dir)
             if not names and not shared_code:
                 return
         if shared_code and not self._access.revocations.is_code_retired:

@@ -54,6 +54,14 @@ def test_a_member_and_a_plain_gateway_have_lasting_keys_of_their_own(north, new,
     assert keys[1:] == [key_of(new), owner_key.owner_key(tmp_path / "client")]
 
 
+def test_a_members_key_stays_the_same_in_later_releases_until_its_owner_replaces_it(north, new):
+    new.save_setup(Setup(north.read_setup().join))
+    private_file.replace(new.node_dir / owner_key.FILE, FROZEN.with_name(owner_key.FILE).read_bytes())
+    assert key_of(new) == "eecd61e73748b14678fe3a1eebedacef"
+    dsd(new, "revoke", "--owner-key")
+    assert key_of(new) != "eecd61e73748b14678fe3a1eebedacef"
+
+
 def test_only_retiring_the_shared_code_and_asking_for_it_replace_the_key(north):
     keys = [key_of(north)]
     dsd(north, "revoke", "east")

@@ -30,11 +30,11 @@ def owner_key(directory: Path, secret: bytes | None = None) -> str:
     path = directory / FILE
     if found := founders_key(directory, secret):
         identity, proof = found
-        material = identity.sign(_DOMAIN, proof + _salt(path))
+        material = identity.sign(_DOMAIN, proof + _salt(path, "run `dsd revoke --owner-key`"))
     else:
         if not path.exists():
             private_file.create(path, _new_salt())
-        material = _DOMAIN + _salt(path)
+        material = _DOMAIN + _salt(path, "delete it")
     return hashlib.sha256(material).digest()[:KEY_BYTES].hex()
 
 
@@ -59,7 +59,7 @@ def _new_salt() -> bytes:
     return json.dumps({"version": VERSION, "salt": secrets.token_hex(KEY_BYTES)}, indent=2).encode() + b"\n"
 
 
-def _salt(path: Path) -> bytes:
+def _salt(path: Path, remedy: str) -> bytes:
     """A damaged file is refused, since ignoring it would make the first key valid again."""
     if (content := private_file.read(path)) is None:
         return b""
@@ -67,4 +67,4 @@ def _salt(path: Path) -> bytes:
         match json.loads(content):
             case {"version": 1, "salt": str(text)} if len(salt := bytes.fromhex(text)) == KEY_BYTES:
                 return salt
-    raise UsageError(f"{path} is damaged or from a later release", "run `dsd revoke --owner-key`")
+    raise UsageError(f"{path} is damaged or from a later release", remedy)

@@ -169,7 +169,8 @@ def test_a_service_keeps_the_key_and_the_pause_and_prints_no_secret(lan):
     controls = f"http://{pc.host.ip}:4180/v1/dsd/machine"
     by_hand = pc.up(MODEL, "--host", "0.0.0.0", "--api-key", key)
     assert pc.opened_pages == [(pc.home / "open-page.html").as_uri()]
-    assert not [child for child in by_hand.descendants if key in " ".join(child.cmdline())]
+    processes = psutil.Process(by_hand.process.pid), *by_hand.descendants
+    assert not [each for each in processes if key in " ".join(each.cmdline())]
     assert '"is_paused":true' in phone.host.run(sys.executable, "-c", POST, f"{controls}/pause", key)
     assert pc.dsd("down").returncode == 0
 

@@ -11,7 +11,6 @@ import numpy as np
 from dsd_client.prompt_length import refuse_oversized
 from dsd_core.backends.find import find_model
 from dsd_core.chat.generation_settings import UNSUPPORTED_SETTINGS, end_tokens, sampling_defaults, suppressed_tokens
-from dsd_core.chat.markup import text_tags
 from dsd_core.chat.template import template_source
 from dsd_core.decoding.choice.sampling import MAX_LOGIT_BIAS, SamplingParams
 from dsd_core.decoding.ids import TokenId
@@ -41,8 +40,6 @@ class TargetModel:
     """The numeric precision of the model's stages, if their dtype does not determine it."""
     suppressed: tuple[int, ...] = ()
     """The ids of the tokens that the model's files forbid it to generate."""
-    has_text_tags: bool = False
-    """Whether the vocabulary has tags that are text and not markup, such as Gemma's `<html>`."""
     architecture: str = ""
 
     @classmethod
@@ -65,7 +62,6 @@ class TargetModel:
             sampling=defaults.params,
             arithmetic=source.arithmetic,
             suppressed=_suppressed(settings, source),
-            has_text_tags=bool(text_tags(tokenizer)),
             architecture=source.architecture,
         )
 

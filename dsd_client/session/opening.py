@@ -151,7 +151,7 @@ class SessionOpener:
             grammar = await asyncio.to_thread(schema_grammar, definition_of(schema))
         if grammar is None:
             return None
-        asked = Grammar(grammar, tuple(sorted(self.target.end_tokens)), tags_as_text=self.target.has_text_tags)
+        asked = Grammar(grammar, tuple(sorted(self.target.end_tokens)))
         await self.grammars.matcher(asked)
         return asked
 

@@ -27,8 +27,7 @@ class Grammars:
     def __init__(self, tokenizer: Callable[[], Tokenizer], vocab_size: int) -> None:
         self._tokenizer = tokenizer
         self._vocab_size = vocab_size
-        self._vocabularies: dict[bool, LLTokenizer] = {}
-        """By `Grammar.tags_as_text`. The client decides that, since it checks each token by its own chat template."""
+        self._vocabulary: LLTokenizer | None = None
         self._turn = asyncio.Lock()
         self._compiled: OrderedDict[Grammar, Matcher] = OrderedDict()
         """Matchers in their initial state, in LRU order. Agents repeat grammars, and audits and other lanes reuse them."""
@@ -49,13 +48,10 @@ class Grammars:
         return self._compiled[grammar].copy()
 
     async def _compile(self, grammar: Grammar) -> Matcher:
-        if grammar.tags_as_text not in self._vocabularies:
-            self._vocabularies[grammar.tags_as_text] = await asyncio.to_thread(self._read, grammar.tags_as_text)
+        if self._vocabulary is None:
+            self._vocabulary = await asyncio.to_thread(lambda: read_vocabulary(self._tokenizer(), self._vocab_size))
         try:
             async with asyncio.timeout(COMPILE_SECONDS):
-                return await asyncio.to_thread(Matcher, self._vocabularies[grammar.tags_as_text], grammar)
+                return await asyncio.to_thread(Matcher, self._vocabulary, grammar)
         except TimeoutError:
             raise UsageError(f"the schema takes more than {COMPILE_SECONDS:.0f} s to compile", "simplify it") from None
-
-    def _read(self, tags_as_text: bool) -> LLTokenizer:
-        return read_vocabulary(self._tokenizer(), self._vocab_size, tags_as_text=tags_as_text)

@@ -11,15 +11,14 @@ from dsd_core.errors import UsageError
 from dsd_core.model.interface import Tokenizer
 
 
-def read_vocabulary(tokenizer: Tokenizer, width: int, *, tags_as_text: bool = False) -> LLTokenizer:
+def read_vocabulary(tokenizer: Tokenizer, width: int) -> LLTokenizer:
     """Build an llguidance vocabulary for logits of size `width`. This takes tenths of a second, or seconds for the largest.
 
-    A grammar matches special tokens by id only. All added tags count as such, or with `tags_as_text` only the model's markup.
+    A grammar matches special tokens by id only. The model's markup counts as such, but added tags like `<html>` are text.
     """
     backend = getattr(tokenizer, "backend_tokenizer", None)
     source = _OfGguf(tokenizer, width) if backend is None else _OfTransformers(backend.to_str(), tokenizer, width)
-    if tags_as_text:
-        source.special_token_ids = sorted(set(source.special_token_ids) - text_tags(tokenizer))
+    source.special_token_ids = sorted(set(source.special_token_ids) - text_tags(tokenizer))
     source.encode = lru_cache(MAX_CACHED_TEXTS)(source.encode)  # type: ignore[method-assign]
     return LLTokenizer(TokenizerWrapper(source), n_vocab=width, eos_token=source.eos_token_id)
 

@@ -277,7 +277,7 @@ def rule_to_wire(rule: ChoiceRule) -> stage_pb2.Sampling:
     params = rule.params
     grammar = None
     if asked := rule.grammar:
-        grammar = stage_pb2.Grammar(text=asked.text, end_tokens=asked.end_tokens, tags_as_text=asked.tags_as_text)
+        grammar = stage_pb2.Grammar(text=asked.text, end_tokens=asked.end_tokens)
     return stage_pb2.Sampling(
         temperature=params.temperature,
         top_p=params.top_p,
@@ -331,7 +331,7 @@ def _grammar(message: stage_pb2.Grammar) -> Grammar:
         raise ProtocolError(f"a grammar has at most {MAX_GRAMMAR_CHARS} characters, not {len(message.text)}")
     if not 0 < len(message.end_tokens) <= MAX_END_TOKENS:
         raise ProtocolError(f"a grammar names 1 to {MAX_END_TOKENS} end tokens, not {len(message.end_tokens)}")
-    return Grammar(message.text, tuple(map(TokenId, message.end_tokens)), message.tags_as_text)
+    return Grammar(message.text, tuple(map(TokenId, message.end_tokens)))
 
 
 def _micros(seconds: float) -> int:

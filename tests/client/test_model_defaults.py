@@ -4,12 +4,9 @@ import json
 from dataclasses import replace
 
 import httpx
-import pytest
 
 from dsd_client import SamplingParams
 from dsd_client.client import Client
-from dsd_core.decoding.choice.target import ChoiceRule, Grammar
-from dsd_core.wire.codec import rule_from_wire, rule_to_wire
 from tests.client.gateway.conftest import served
 from tests.conftest import swarm_of
 
@@ -45,9 +42,3 @@ async def test_an_html_token_is_generated_under_a_schema(target, other_files, pr
     async with swarm_of(model) as swarm, Client(swarm.addresses, str(model), "none") as client:
         result = await client.generate(prompt, max_new_tokens=4, schema={"type": "string"}, sampling=sampling)
     assert result.text.endswith("<html><html>")
-
-
-@pytest.mark.parametrize("tags_as_text", [False, True])
-def test_a_grammar_keeps_its_text_tags_on_the_wire(tags_as_text):
-    rule = ChoiceRule(SamplingParams(seed=1), grammar=Grammar("{}", (0,), tags_as_text))
-    assert rule_from_wire(rule_to_wire(rule)) == rule

@@ -26,8 +26,6 @@ class Grammar:
     text: str
     end_tokens: tuple[TokenId, ...]
     """The tokens that end the completion. They are allowed wherever the grammar is satisfied."""
-    tags_as_text: bool = False
-    """Whether tokens such as `<html>`, which no template or format uses, match as text. Otherwise they count as special."""
 
 
 @dataclass(frozen=True, slots=True)

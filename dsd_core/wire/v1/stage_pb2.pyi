@@ -970,11 +970,8 @@ class Grammar(google.protobuf.message.Message):
 
     TEXT_FIELD_NUMBER: builtins.int
     END_TOKENS_FIELD_NUMBER: builtins.int
-    TAGS_AS_TEXT_FIELD_NUMBER: builtins.int
     text: builtins.str
     """JSON in the format of llguidance's LLMatcher. Each JSON schema is a separate subgrammar."""
-    tags_as_text: builtins.bool
-    """Whether added tokens such as <html>, which no template or format uses, match as text."""
     @property
     def end_tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """Tokens that end the completion. They are allowed where the grammar is satisfied."""
@@ -984,9 +981,8 @@ class Grammar(google.protobuf.message.Message):
         *,
         text: builtins.str = ...,
         end_tokens: collections.abc.Iterable[builtins.int] | None = ...,
-        tags_as_text: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["end_tokens", b"end_tokens", "tags_as_text", b"tags_as_text", "text", b"text"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["end_tokens", b"end_tokens", "text", b"text"]) -> None: ...
 
 global___Grammar = Grammar
 

@@ -37,14 +37,13 @@ def tagged(request, tmp_path_factory):
 async def test_html_tags_are_allowed_in_a_string_and_markup_is_not(tagged):
     ids, grammars = tagged.get_vocab(), Grammars(lambda: tagged, len(tagged))
     assert text_tags(tagged) == {ids[tag] for tag in TEXT}
-    for tags_as_text, expected in ((True, TEXT), (False, [])):
-        matcher = await grammars.matcher(Grammar(schema_grammar({"type": "string"}), (0,), tags_as_text))
-        allowed = allowed_ids(matcher, np.array([ids['"']]))
-        assert [tag for tag in (*TEXT, *MARKUP, END) if ids[tag] in allowed] == expected
+    matcher = await grammars.matcher(Grammar(schema_grammar({"type": "string"}), (0,)))
+    allowed = allowed_ids(matcher, np.array([ids['"']]))
+    assert [tag for tag in (*TEXT, *MARKUP, END) if ids[tag] in allowed] == TEXT
 
 
 async def test_a_constant_with_html_tags_is_spelled_exactly(tagged):
-    grammar = Grammar(schema_grammar({"const": "<html><think></html>"}), (0,), tags_as_text=True)
+    grammar = Grammar(schema_grammar({"const": "<html><think></html>"}), (0,))
     matcher, path = await Grammars(lambda: tagged, len(tagged)).matcher(grammar), []
     while 0 not in (allowed := allowed_ids(matcher, np.array(path, np.int64))):
         path.append(int(allowed[-1]))

@@ -1,20 +1,22 @@
 """The blocking client of the terminal's chat, which needs more than the SDK shows."""
 
-from contextlib import nullcontext
-from typing import Self
+from contextlib import AbstractContextManager, nullcontext
 
 from dsd_client.client import Client
 from dsd_client.images.encoder import ImageEncoder
-from dsd_client.sdk import sync_client
+from dsd_client.sdk import client, sync_client
 from dsd_client.sdk.sync_client import SyncAnswers as SyncAnswers
+
+
+class _ClientOfACommand(client.Client):
+    def _wording(self) -> AbstractContextManager[None]:
+        return nullcontext()
 
 
 class SyncClient(sync_client.SyncClient):
     """Use it in a `with` statement. Its errors name flags, and not Python's arguments."""
 
-    def __enter__(self) -> Self:
-        self._client._wording = nullcontext
-        return super().__enter__()
+    _client_class = _ClientOfACommand
 
     def replace_drafter(self, drafter: str) -> None:
         """Let later sessions draft with `drafter`. See `Client.replace_drafter`."""

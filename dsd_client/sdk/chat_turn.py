@@ -11,16 +11,21 @@ from dsd_client.arguments import FUNCTION, MAPPING, TEXT, WHOLE, CompletionOptio
 from dsd_client.chat.chat_answer import Call, ChatAnswer, ChatChunk
 from dsd_client.chat.chat_arguments import message_dicts, read_tools
 from dsd_client.chat.reasoning_effort import reasoning_variables
+from dsd_client.chat.schema_descriptions import outline
+from dsd_client.conversation_options import definition_of
 from dsd_client.deadline import Deadline
 from dsd_client.message_types import Message, Messages, Tool
 from dsd_client.sdk.history import set_system
 from dsd_client.sdk.tool_runner import run_tool
+from dsd_core.caller_errors import as_usage_error
 from dsd_core.errors import UsageError
 
 ReasoningEffort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"]
 
 MAX_TOOL_ROUNDS = 10
 """The bound of `run_tools=True`. Small models repeat a call without end."""
+LONG_PREFIX_CHARACTERS = 500
+"""From this length on, prefilling a batch's shared text only once is worth the wait for one answer."""
 INTERRUPTED = "Error: the request ended before this call had a result."
 
 
@@ -80,6 +85,15 @@ class ChatSettings:
         given |= {"max_new_tokens": max_new_tokens, "stop": request.stop, "schema": request.options.get("schema")}
         given |= {"template": template, "tools": tools, "tool_choice": tool_choice}
         return cls(system, history, tool_rounds, on_call, timeout, given)
+
+    @property
+    def has_long_prefix(self) -> bool:
+        """Whether the system prompt, the tools and the schema's descriptions, which begin every prompt, are long."""
+        schema, (choice, _) = self.completion["schema"], read_tools(self.completion["tools"], None)
+        with as_usage_error("the tools or schema cannot be put into a prompt", "use only what JSON can hold"):
+            tools = "".join(tool.model_dump_json() for tool in choice.told)
+            descriptions = "" if schema is None else outline(definition_of(schema))
+        return len(self.system or "") + len(tools) + len(descriptions) >= LONG_PREFIX_CHARACTERS
 
 
 class ChatTurn:

@@ -41,8 +41,9 @@ from dsd_client.embeddings.results import RankedDocument
 from dsd_client.message_types import Message, Messages
 from dsd_client.peers.peer_view import PeerView
 from dsd_client.results import Chunk, PromptScores, Result
-from dsd_client.sdk.batch import OnQueue, map_in_order
+from dsd_client.sdk.batch import map_in_order
 from dsd_client.sdk.chat_turn import BatchOptions, ChatOptions, ChatSettings, ChatTurn
+from dsd_client.sdk.concurrency_limit import ConcurrencyLimit, Slot
 from dsd_client.sdk.error_wording import naming_arguments
 from dsd_client.sdk.lazy_resource import LazyResource
 from dsd_client.sdk.retries import Retries
@@ -123,14 +124,13 @@ class Client:
                 keep_on_disk=keep_on_disk, image_max_tokens=image_max_tokens, trust=trust,
             )  # fmt: skip
 
-        self._wording: Callable[[], AbstractContextManager[None]] = naming_arguments
         with self._wording():
             create()  # It checks the arguments.
         self._create = create
         self._swarm: LazyResource[SwarmClient] = LazyResource(create)
         self._embedder = LazyResource(_open_embedder)
-        self._closed_swarm: SwarmClient | None = None
-        """The last connection, whose `target` stays readable after `close`."""
+        self._last_target: TargetModel | None = None
+        """It stays readable after `close`."""
         self._retries = retries
         self._is_closed = False
 
@@ -154,7 +154,8 @@ class Client:
         """Close the connections and unload the models. Later calls raise UsageError, until `async with` reopens the client."""
         self._swarm.require_own_loop()
         self._is_closed = True
-        self._closed_swarm = self._swarm.current or self._closed_swarm
+        if swarm := self._swarm.current:
+            self._last_target = swarm.target
         try:
             await self._embedder.close()
         finally:
@@ -229,23 +230,28 @@ class Client:
             raise UsageError("the inputs of a batch cannot share a history", "pass a list of messages for each input")
         settings = ChatSettings.of(schema, **options)
 
-        async def answer(messages: Messages, on_queue: OnQueue) -> ChatAnswer[Any, Result]:
-            return await self._answer(messages, replace(settings, completion=settings.completion | {"on_queue": on_queue}))
+        async def answer(messages: Messages, slot: Slot) -> ChatAnswer[Any, Result]:
+            own = replace(settings, completion=settings.completion | {"on_queue": slot.on_queue})
+            return await self._answer(messages, own, slot)
 
-        return self._batch(answer, inputs, concurrency, options.get("on_queue"))
+        limit = ConcurrencyLimit(concurrency, starts_alone=settings.has_long_prefix, on_queue=options.get("on_queue"))
+        return self._batch(answer, inputs, limit)
 
-    async def _answer(self, messages: Messages, settings: ChatSettings) -> ChatAnswer[Any, Result]:
-        async for chunk in self._turn(messages, settings, is_streamed=False):
+    async def _answer(self, messages: Messages, settings: ChatSettings, slot: Slot | None = None) -> ChatAnswer[Any, Result]:
+        async for chunk in self._turn(messages, settings, is_streamed=False, slot=slot):
             answer = chunk.answer
         return cast(ChatAnswer[Any, Result], answer)
 
-    def _turn(self, messages: Messages, settings: ChatSettings, *, is_streamed: bool) -> AsyncGenerator[ChatChunk, None]:
+    def _turn(
+        self, messages: Messages, settings: ChatSettings, *, is_streamed: bool, slot: Slot | None = None
+    ) -> AsyncGenerator[ChatChunk, None]:
         deadline = Deadline(settings.timeout)
 
         def complete(messages: list[Message], options: dict[str, Any]) -> AsyncGenerator[ChatChunk, None]:
-            return self._request(
-                lambda swarm: swarm.stream_chat(messages, deadline=deadline, **options), deadline, is_streamed=is_streamed
-            )
+            def attempt(swarm: SwarmClient) -> AsyncGenerator[ChatChunk, None]:
+                return swarm.stream_chat(messages, deadline=deadline, **options)
+
+            return self._request(attempt, deadline, is_streamed=is_streamed, slot=slot)
 
         return ChatTurn(messages, settings, complete, deadline).chunks()
 
@@ -256,9 +262,7 @@ class Client:
         **options: Unpack[RequestOptions],
     ) -> Result:  # fmt: skip
         """Return the full completion of a raw prompt (text or token ids)."""
-        items = self._complete(prompt, max_new_tokens, stop, options, is_streamed=False)
-        (result,) = [item async for item in items if isinstance(item, Result)]
-        return result
+        return await self._result(prompt, max_new_tokens, stop, options)
 
     def stream(
         self, prompt: Prompt, *, max_new_tokens: int = MAX_NEW_TOKENS, stop: Sequence[str] = (),
@@ -274,22 +278,29 @@ class Client:
         """Yield the result or the error of `generate` for each raw prompt, as `chat_many` does for chats."""
         stop = check_request(max_new_tokens, stop, options).stop
 
-        async def result(prompt: Prompt, on_queue: OnQueue) -> Result:
-            own: RequestOptions = {**options, "on_queue": on_queue}
-            return await self.generate(prompt, max_new_tokens=max_new_tokens, stop=stop, **own)
+        async def result(prompt: Prompt, slot: Slot) -> Result:
+            return await self._result(prompt, max_new_tokens, stop, {**options, "on_queue": slot.on_queue}, slot)
 
-        return self._batch(result, inputs, concurrency, options.get("on_queue"))
+        return self._batch(result, inputs, ConcurrencyLimit(concurrency, on_queue=options.get("on_queue")))
+
+    async def _result(
+        self, prompt: Prompt, max_new_tokens: int, stop: Sequence[str], options: RequestOptions, slot: Slot | None = None
+    ) -> Result:
+        items = self._complete(prompt, max_new_tokens, stop, options, is_streamed=False, slot=slot)
+        (result,) = [item async for item in items if isinstance(item, Result)]
+        return result
 
     async def _complete(
-        self, prompt: Prompt, max_new_tokens: int, stop: Sequence[str], options: RequestOptions, *, is_streamed: bool
-    ) -> AsyncGenerator[Chunk | Result, None]:
+        self, prompt: Prompt, max_new_tokens: int, stop: Sequence[str], options: RequestOptions, *, is_streamed: bool,
+        slot: Slot | None = None,
+    ) -> AsyncGenerator[Chunk | Result, None]:  # fmt: skip
         request = check_request(max_new_tokens, stop, options)
         prompt, deadline = raw_prompt(prompt), Deadline(request.timeout)
 
         def attempt(swarm: SwarmClient) -> AsyncGenerator[Chunk | Result, None]:
             return swarm.complete(prompt, max_new_tokens, request.stop, options, deadline)
 
-        async with aclosing(self._request(attempt, deadline, is_streamed=is_streamed)) as items:
+        async with aclosing(self._request(attempt, deadline, is_streamed=is_streamed, slot=slot)) as items:
             async for item in items:
                 yield item
 
@@ -379,7 +390,7 @@ class Client:
     @property
     def target(self) -> TargetModel:
         """The model's tokenizer and configuration. Reading it before the client has connected raises UsageError."""
-        return self._open_swarm.target
+        return self._last_target if self._is_closed and self._last_target else self._open_swarm.target
 
     async def peers(self) -> list[PeerView]:
         """Query every known peer of the model and return its status."""
@@ -407,13 +418,17 @@ class Client:
 
     # -- what all calls share ------------------------------------------------------------------------------------------
 
+    def _wording(self) -> AbstractContextManager[None]:
+        """Return the context in which errors are reworded for this client's users."""
+        return naming_arguments()
+
     def _require_not_closed(self) -> None:
         if self._is_closed:
             raise UsageError(CLOSED)
 
     @property
     def _open_swarm(self) -> SwarmClient:
-        swarm = self._swarm.current or self._closed_swarm
+        swarm = self._swarm.current
         if swarm is None:
             raise UsageError("the client is not connected", "call `await client.connect()` first")
         return swarm
@@ -439,8 +454,9 @@ class Client:
         return await Retries(self._retries, deadline).call(attempt)
 
     def _request(
-        self, request: Callable[[SwarmClient], AsyncGenerator[Value, None]], deadline: Deadline, *, is_streamed: bool
-    ) -> AsyncGenerator[Value, None]:
+        self, request: Callable[[SwarmClient], AsyncGenerator[Value, None]], deadline: Deadline, *, is_streamed: bool,
+        slot: Slot | None,
+    ) -> AsyncGenerator[Value, None]:  # fmt: skip
         """Connect if that is needed, and yield the items of a request, with retries."""
 
         async def attempt() -> AsyncGenerator[Value, None]:
@@ -450,29 +466,23 @@ class Client:
                     async for item in items:
                         yield item
 
-        return Retries(self._retries, deadline).stream(attempt, is_streamed=is_streamed)
+        return Retries(self._retries, deadline, slot).stream(attempt, is_streamed=is_streamed)
 
     def _batch(
         self,
-        request: Callable[[Input, OnQueue], Coroutine[Any, Any, Value]],
+        request: Callable[[Input, Slot], Coroutine[Any, Any, Value]],
         inputs: Iterable[Input] | AsyncIterable[Input],
-        concurrency: int | None,
-        on_queue: OnQueue | None,
+        limit: ConcurrencyLimit,
     ) -> Stream[Value | DsdError]:
-        async def outcome(value: Input, tell_batch: OnQueue) -> Value | DsdError:
-            def report(position: int | None) -> None:
-                tell_batch(position)
-                if on_queue:
-                    on_queue(position)
-
+        async def outcome(value: Input, slot: Slot) -> Value | DsdError:
             try:
-                return await request(value, report)
+                return await request(value, slot)
             except DsdError as error:
                 if self._is_closed or (isinstance(error, InvalidRequest) and error.param != "messages"):
                     raise  # No other input would fare better.
                 return error
 
-        return Stream(map_in_order(outcome, inputs, concurrency))
+        return Stream(map_in_order(outcome, inputs, limit))
 
 
 @asynccontextmanager

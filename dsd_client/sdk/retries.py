@@ -7,6 +7,7 @@ from contextlib import aclosing
 from typing import TypeVar
 
 from dsd_client.deadline import Deadline
+from dsd_client.sdk.concurrency_limit import Slot
 from dsd_core.errors import DsdError, OutOfCapacity
 
 Item = TypeVar("Item")
@@ -20,7 +21,9 @@ JITTER = 0.25
 class Retries:
     """The `count` retries of one request. None begins after its `deadline`."""
 
-    def __init__(self, count: int, deadline: Deadline) -> None:
+    def __init__(self, count: int, deadline: Deadline, slot: Slot | None = None) -> None:
+        """A request with a `slot` in a batch needs no retry if that batch has filled the swarm itself: it waits its turn."""
+        self._slot = slot
         self._left = count
         self._deadline = deadline
         self._pause = FIRST_PAUSE_SECONDS
@@ -48,6 +51,9 @@ class Retries:
                 await self._pause_or_raise(error)
 
     async def _pause_or_raise(self, error: DsdError) -> None:
+        is_full = isinstance(error, OutOfCapacity) and error.is_temporary
+        if is_full and self._slot and await self._deadline.wait(self._slot.wait_for_capacity):
+            return
         advised = error.retry_after if isinstance(error, OutOfCapacity) else None
         pause = max(self._pause, advised or 0.0) * random.uniform(1, 1 + JITTER)
         if not (self._left and error.is_temporary and pause < self._deadline.seconds_left):

@@ -6,7 +6,7 @@ import weakref
 from collections.abc import AsyncGenerator, Callable, Collection, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Generic, ParamSpec, Self, Unpack, cast, overload
 
 from typing_extensions import TypeVar
 
@@ -133,9 +133,11 @@ class SyncClient:
     Do not use it in a process with a running `Client`: gRPC's asyncio API supports one event loop per process.
     """
 
+    _client_class: ClassVar[type[Client]] = Client
+
     @_with_arguments_of(Client.__init__)
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        self._client = Client(*arguments, **options)
+        self._client = self._client_class(*arguments, **options)
         self._calls = BlockingCalls(self._client)
         weakref.finalize(self, self._calls.abandon, waits=False).atexit = False
         _alive.add(self._calls)
@@ -212,7 +214,7 @@ class SyncClient:
     @property
     def target(self) -> TargetModel:
         """The model's tokenizer and configuration."""
-        if self._client._swarm.current is None:
+        if self._client._swarm.current is None and not self._client._is_closed:
             self.connect()
         return self._client.target
 

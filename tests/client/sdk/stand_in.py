@@ -25,6 +25,7 @@ class StandIn:
     """The errors of the next attempts to connect."""
     events: ClassVar[list]
     running = 0
+    target = None
 
     def __init__(self, join, *arguments, **options):
         self.join = join

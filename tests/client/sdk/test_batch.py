@@ -7,10 +7,22 @@ import tracemalloc
 
 import pytest
 
-from dsd_client import Client, PeerLost, SyncClient, UsageError
+from dsd_client import Client, OutOfCapacity, PeerLost, SyncClient, UsageError
 from dsd_client.chat.messages import InvalidRequest
-from dsd_client.sdk.batch import INITIAL_CONCURRENCY, MAX_CONCURRENCY, READ_AHEAD, map_in_order
+from dsd_client.sdk.batch import READ_AHEAD, map_in_order
+from dsd_client.sdk.concurrency_limit import INITIAL_CONCURRENCY, MAX_CONCURRENCY, ConcurrencyLimit
 from tests.client.sdk.stand_in import RESULT, forever
+
+
+class Inputs:
+    """An async iterable, which a SyncClient reads without waiting for the caller's thread."""
+
+    def __init__(self, texts):
+        self._texts = texts
+
+    async def __aiter__(self):
+        for text in self._texts:
+            yield text
 
 
 def test_outputs_keep_the_order_of_the_inputs_and_a_failure_is_a_value(client, swarm):
@@ -39,6 +51,20 @@ def test_leaving_a_batch_cancels_its_requests(client, swarm):
         assert swarm.running > 0
     client.connect()  # A SyncClient's next call waits for the cancellation.
     assert swarm.running == 0
+
+
+@pytest.mark.parametrize(("system", "first"), [("Be brief.", 3), ("Be brief. " * 100, 1)], ids=["short", "long"])
+def test_the_first_request_caches_a_long_system_prompt_for_the_others(client, swarm, system, first):
+    running = []
+
+    async def note():
+        for _ in range(50):
+            await asyncio.sleep(0)
+        running.append(swarm.running)
+
+    swarm.script = [[note]] * 3
+    list(client.chat_many(Inputs("abc"), system=system))
+    assert running[:2] == [first, 2]
 
 
 def test_an_exception_of_the_input_comes_after_the_earlier_answers(client):
@@ -109,23 +135,36 @@ async def test_closing_the_client_ends_a_batch(swarm):
         [answer async for answer in answers]
 
 
+@pytest.mark.parametrize("places", [0, 2])
+def test_a_full_queue_fails_records_only_if_other_users_fill_it(client, swarm, places):
+    async def compute():
+        if swarm.running > places:
+            raise OutOfCapacity("the queue is full", retry_after=3600)
+        await asyncio.sleep(0.001)
+
+    swarm.script = [[compute]] * 1000
+    failed = [isinstance(answer, OutOfCapacity) for answer in client.chat_many(Inputs(["a"] * 40))]
+    assert failed == [places == 0] * 40
+    assert len(swarm.requests) < 100
+
+
 @pytest.mark.parametrize(("slots", "concurrency"), [(1, None), (3, None), (40, None), (500, None), (3, 10)])
 async def test_the_concurrency_settles_at_what_the_swarm_admits(slots, concurrency):
     admitted, present, seen = asyncio.Semaphore(slots), set(), []
 
-    async def request(index, on_queue):
+    async def request(index, slot):
         present.add(index)
         seen.append(len(present))
         if admitted.locked():
-            on_queue(1)
+            slot.on_queue(1)
         async with admitted:
-            on_queue(None)
+            slot.on_queue(None)
             for _ in range(min(4 * slots, 500) + index % 7):  # A request takes far longer than starting one.
                 await asyncio.sleep(0)
         present.remove(index)
 
     count = 60 + 3 * min(slots, MAX_CONCURRENCY)
-    assert len([output async for output in map_in_order(request, range(count), concurrency)]) == count
+    assert len([output async for output in map_in_order(request, range(count), ConcurrencyLimit(concurrency))]) == count
     settled = seen[-count // 4 :]
     expected = concurrency or min(slots, MAX_CONCURRENCY)
     assert expected <= max(settled) <= expected + 2
@@ -134,14 +173,14 @@ async def test_the_concurrency_settles_at_what_the_swarm_admits(slots, concurren
 
 @pytest.mark.faults("sessions")
 async def test_a_hundred_thousand_inputs_take_no_more_memory_than_a_thousand():
-    async def request(text, on_queue):
+    async def request(text, slot):
         await asyncio.sleep(0)
         return text
 
     async def peak_bytes(count):
         tracemalloc.start()
         try:
-            async for _ in map_in_order(request, (f"{number:1000}" for number in range(count)), None):
+            async for _ in map_in_order(request, (f"{number:1000}" for number in range(count)), ConcurrencyLimit()):
                 pass
             return tracemalloc.get_traced_memory()[1]
         finally:

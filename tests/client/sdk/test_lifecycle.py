@@ -23,6 +23,7 @@ from dsd_client import (
 from dsd_client.capacity import KvCacheTooSmall
 from dsd_client.sdk import retries
 from dsd_client.sdk.error_wording import naming_arguments
+from dsd_client.sync_client import SyncClient as TerminalClient
 from dsd_core.errors import Code, flags_in
 from tests.client.sdk.stand_in import forever
 
@@ -211,8 +212,10 @@ async def test_a_client_without_a_swarm_names_its_argument(monkeypatch, tmp_path
     assert flags_in(str(raised.value)) == []
 
 
-def test_the_constructors_errors_name_arguments_too(tmp_path):
+def test_the_constructors_errors_name_arguments_too_but_flags_in_the_terminal(tmp_path):
     (tmp_path / "swarm.token").write_text("damaged")
     (tmp_path / "swarm.token").chmod(0o600)
     with pytest.raises(UsageError, match="join again with `join=`"):
         SyncClient(data_dir=tmp_path)
+    with pytest.raises(UsageError, match="join again with --join"):
+        TerminalClient(data_dir=tmp_path)

@@ -91,8 +91,8 @@ async def test_the_model_sees_the_descriptions_of_a_list_of_models(client):
     assert "How many were ordered" in system
 
 
-async def test_a_batch_beyond_the_nodes_quota_fails_only_its_bad_record(new_swarm, target):
-    await new_swarm.start(target, range(LAYERS), Limits(2**26, sessions=4, peer_share=1))
+async def test_a_batch_beyond_the_nodes_sessions_and_queue_fails_only_its_bad_record(new_swarm, target):
+    await new_swarm.start(target, range(LAYERS), Limits(2**26, sessions=4, waiting=4, peer_share=1))
     prompts, positions = [[5, 6, 7 + index] for index in range(30)], []
     prompts[3] = [5] * 100_000
     async with Client(new_swarm.addresses, str(target), "none") as client:

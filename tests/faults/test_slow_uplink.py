@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from dsd_client import Client
+from dsd_client.client import Client
 from dsd_client.emulation.link import Link
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core import toy_model

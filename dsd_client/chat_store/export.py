@@ -1,18 +1,19 @@
-"""The version of a chat that is shown, as a Markdown or JSON file."""
+"""A chat as a Markdown or JSON file."""
 
 import json
 import re
+from typing import Any
 
 from markdown_it import MarkdownIt
 
 from dsd_client.chat_store.messages import LoadAttachment, in_openai_format, messages_of
-from dsd_client.chat_store.records import Attachment, Chat
+from dsd_client.chat_store.records import Attachment, Chat, Turn
 
 _MARKUP = re.compile(r"[\\`*_\[\]<>&#|~$!]")
 
 
 def as_markdown(chat: Chat) -> str:
-    """Return a chat for reading. Answers are Markdown already. Whatever a person has typed or named is shown as it is."""
+    """Return the version that is shown. Answers are Markdown already. Whatever a person has typed or named stays text."""
     sections = [f"# {_escaped(chat.header.title)}"]
     if chat.header.system:
         sections += ["**system**", _fenced(chat.header.system)]
@@ -28,11 +29,24 @@ def as_markdown(chat: Chat) -> str:
 
 
 def as_json(chat: Chat, load: LoadAttachment) -> str:
-    """Return a chat's `title`, `model` and `messages`. These are in OpenAI's format, and include the attachments."""
+    """Return a chat's `title`, `model`, and the `messages` that are shown, in OpenAI's format and with the attachments.
+
+    Any `other_versions` each have an `id`, a `parent` and `messages`. The ids of the turns that are shown are then in `path`.
+    """
+    shown = {turn.id: turn for turn in chat.path}
     messages = [{"role": "system", "content": chat.header.system}] if chat.header.system else []
-    messages += [in_openai_format(message) for turn in chat.path for message in messages_of(turn, load)]
-    exported = {"title": chat.header.title, "model": chat.header.model, "messages": messages}
+    messages += [message for turn in shown.values() for message in _messages(turn, load)]
+    exported: dict[str, Any] = {"title": chat.header.title, "model": chat.header.model, "messages": messages}
+    if others := [turn for turn in chat.turns if turn.id not in shown]:
+        exported["path"] = list(shown)
+        exported["other_versions"] = [
+            {"id": each.id, "parent": each.parent, "messages": _messages(each, load)} for each in others
+        ]
     return json.dumps(exported, ensure_ascii=False, indent=2) + "\n"
+
+
+def _messages(turn: Turn, load: LoadAttachment) -> list[dict[str, Any]]:
+    return [in_openai_format(message) for message in messages_of(turn, load)]
 
 
 def _label(attachment: Attachment) -> str:

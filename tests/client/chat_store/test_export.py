@@ -30,10 +30,11 @@ PIECES = [
 ]
 
 
-def test_json_has_the_shown_version_in_openais_format_with_its_attachments():
+def test_json_has_every_version_in_openais_format_with_its_attachments():
     edited = chat("c", "Look", "old", attachments=(PHOTO, NOTES)).with_turn(Turn("e", "0", "new", (), said("So.", "Hm.")))
     edited = replace(edited, header=replace(edited.header, system="Be kind", model="tiny"))
     image = {"type": "image_url", "image_url": {"url": "data:image/png;base64,iVBORyBwaXhlbHM="}}
+    old = [{"role": "user", "content": "old"}, {"role": "assistant", "content": "re: old"}]
     assert json.loads(as_json(edited, FILES.get)) == {
         "title": "Look",
         "model": "tiny",
@@ -44,6 +45,8 @@ def test_json_has_the_shown_version_in_openais_format_with_its_attachments():
             {"role": "user", "content": "new"},
             {"role": "assistant", "content": "So.", "reasoning_content": "Hm."},
         ],
+        "path": ["0", "e"],
+        "other_versions": [{"id": "1", "parent": "0", "messages": old}],
     }
     assert json.loads(as_json(edited, {}.get))["messages"][1]["content"] == f"{LOST_IMAGE}\n{LOST_DOCUMENT}\nLook"
 

@@ -42,7 +42,7 @@ class EnvironmentCopy:
         python, torch = self._directory / "bin/python", _version_of("torch")
         # The URL may have a password, which an argument would show in the process list.
         (self.source_dir / "wanted.txt").write_text(f"dsd[{','.join(installed_extras())}] @ {url}\n", "utf-8")
-        options = ["--requirement=wanted.txt", "--quiet"]
+        options = ["-r", "wanted.txt", "--quiet"]
         if self._original.match(INSTALLERS_ENVIRONMENT) and (self.source_dir / "constraints.txt").exists():
             options += ["--constraint=constraints.txt", "--only-binary=:all:", "--no-binary=dsd"]
         # pip has settings of its own, such as an index, but it cannot leave PyTorch out.

@@ -139,6 +139,19 @@ async def test_machines_appear_by_name_with_gpu_and_memory(browser, client, monk
         await assert_fits(page, "names", in_drawer=True)
 
 
+async def test_a_machine_of_another_protocol_is_named_whether_the_model_needs_it_or_not(browser, client, monkeypatch):
+    outdated = record_from_wire(record_to_wire(replace(LAPTOP, protocol=8, release="0.12.0")))
+    advice = "laptop runs DSD 0.12.0, which is too old for this machine; upgrade DSD there"
+    async with waiting_page(browser) as (gateway, page):
+        gateway.wait(what_is_missing([DESK, outdated]))
+        await until_text(page, "#waiting-title", "A machine needs an upgrade")
+        await until_text(page, "#waiting-text", advice)
+    found = Survey([PeerView.advertised(record("desk", range(64)))], None, set_aside=[outdated])
+    monkeypatch.setattr(client, "survey", AsyncMock(return_value=found))
+    async with served(client) as gateway, ready_page(browser, gateway) as page:
+        await until_text(page, "#departed li", advice)
+
+
 async def test_the_page_shows_work_the_bottleneck_and_a_missing_replica(browser, client, monkeypatch):
     work = {"sessions": 2, "waiting": 1, "served_requests": 7, "computed_tokens": 4200}
     desk = replace(PeerView.advertised(DESK), lacks_replica=True, **work)

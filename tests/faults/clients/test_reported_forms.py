@@ -268,9 +268,11 @@ async def test_reasoning_is_switched_off_and_bounded(gateway_of, name, monkeypat
             assert body["usage"]["completion_tokens_details"]["reasoning_tokens"] in at_budget(most, thought), fields
             assert body["choices"][0]["message"]["content"], fields
         thinking = {"type": "enabled", "budget_tokens": 5}
-        message = await gateway.post("/v1/messages", messages=ASKED["messages"], thinking=thinking, max_tokens=16, seed=1)
-        assert [block["type"] for block in message["content"]] == ["thinking", "text"]
-        assert message["usage"]["output_tokens_details"]["thinking_tokens"] in at_budget(5, message["content"][0]["thinking"])
+        # In a whole response, a second closing tag of the random model would lengthen the reasoning.
+        events = await gateway.events("/v1/messages", messages=ASKED["messages"], thinking=thinking, max_tokens=16, seed=0)
+        assert [event["content_block"]["type"] for event in events if "content_block" in event] == ["thinking", "text"]
+        thought = "".join(event.get("delta", {}).get("thinking", "") for event in events)
+        assert events[-2]["usage"]["output_tokens_details"]["thinking_tokens"] in at_budget(5, thought)
 
 
 async def test_harmony_reasoning_is_switched_off_and_bounded(gateway_of):

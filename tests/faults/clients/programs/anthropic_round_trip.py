@@ -19,10 +19,10 @@ def ask(**options):
     request = {"model": model.id, "system": system, "tools": tools, "messages": messages, **options}
     counted = client.messages.count_tokens(**request).input_tokens
     if mode == "stream":
-        with client.messages.stream(**request, max_tokens=200) as stream:
+        with client.messages.stream(**request, max_tokens=1024) as stream:
             message = stream.get_final_message()
     else:
-        message = client.messages.create(**request, max_tokens=200)
+        message = client.messages.create(**request, max_tokens=1024)
     print(json.dumps({"counted_tokens": counted, **message.to_dict(mode="json")}))
     return message
 

@@ -11,8 +11,8 @@ from fastapi import Request, Response
 from dsd_client.gateway.http.owner import OwnerKey, bears_owner_key
 from dsd_core.errors import DsdError, Fault
 
-COOKIE = re.compile(r"(?:^|;\s*)(dsd_chats_[0-9]{1,12}_[0-9a-f]{8})=([0-9a-f]{64})(?=;|$)")
-"""A cookie's name, with the Unix time of its creation, and its secret.
+COOKIE = re.compile(r"(?:^|;\s*)(dsd_chats_1_[0-9]{1,12}_[0-9a-f]{8})=([0-9a-f]{64})(?=;|$)")
+"""A cookie's name, with its version and the Unix time of its creation, and its secret.
 
 A name ends at random, because tabs that open at once all get a cookie, and the last one would replace a secret that is in use
 already. Browsers send the oldest cookie first (RFC 6265, 5.4), and that one counts.
@@ -76,13 +76,13 @@ def renew_cookie(request: Request, response: Response, now: float) -> float:
 
     The cookie names no path, so the browser sends it only to the directory of this request, also under a proxy's sub-path.
     """
-    new = (f"dsd_chats_{now:.0f}_{secrets.token_hex(4)}", secrets.token_hex(32))
+    new = (f"dsd_chats_1_{now:.0f}_{secrets.token_hex(4)}", secrets.token_hex(32))
     (name, secret), *surplus = _cookies(request) or [new]
     is_secure = request.headers.get("origin", "").startswith("https://")  # A proxy may have ended the TLS.
     response.set_cookie(name, secret, COOKIE_SECONDS, path=None, secure=is_secure, httponly=True, samesite="strict")
     for other, _ in surplus:
         response.set_cookie(other, "", 0, path=None, secure=is_secure, httponly=True, samesite="strict")
-    age_seconds = now - int(name.split("_")[2])
+    age_seconds = now - int(name.split("_")[3])
     return min(max(0, SETTLE_SECONDS - age_seconds), SETTLE_SECONDS)
 
 

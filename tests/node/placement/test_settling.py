@@ -21,7 +21,7 @@ def records_without_figures(monkeypatch):
 
 async def settled(layers, on_survey=None):
     """Settle with a plan whose choice is `layers(gossiper, records)`."""
-    gossiper = SimpleNamespace(records=[], round_trips={}, has_arrivals=False, announce=lambda _: None)
+    gossiper = SimpleNamespace(records=[], last_records=[], round_trips={}, has_arrivals=False, announce=lambda _: None)
     plan = SimpleNamespace(last_layers=None, all_layers=range(4), offer=PlacementInfo, sizes=dict, members=lambda _: [])
     plan.layers = lambda peer, records, *_: layers(gossiper, records)
     choice = LayerChoice("me", gossiper, round_seconds=0.001)
@@ -79,7 +79,7 @@ async def settled_among(monkeypatch, views):
 
     monkeypatch.setattr(layer_choice, "form_pipeline", covers)
     monkeypatch.setattr(layer_choice, "replace", lambda value, **_: value)
-    own, gossiper = [], SimpleNamespace(records=[], round_trips={}, has_arrivals=False, announce=announce)
+    own, gossiper = [], SimpleNamespace(records=[], last_records=[], round_trips={}, has_arrivals=False, announce=announce)
     plan = SimpleNamespace(last_layers=None, all_layers=range(3), offer=PlacementInfo, sizes=dict, members=list, layers=choose)
     choice = LayerChoice("me", gossiper, round_seconds=0.001)
     choice._let_spread = let_spread

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.commands.demo import MODES
+from dsd_client.conversation_options import SPECULATIONS
 from dsd_core import toy_model
 from tests.end_to_end.conftest import SECONDS, Commands, ended
 
@@ -62,11 +62,12 @@ def test_the_demo_compares_with_a_chat_model_too(commands: Commands, smollm2: st
 
 def compared(out: str) -> list[dict[str, list[str]]]:
     """The rows of each table, by mode. All modes wrote the same texts."""
-    rows = [cells for line in out.splitlines() if len(cells := re.findall(r"[\w.%/-]+", line)) > 6 and cells[0] in MODES]
-    assert [cells[0] for cells in rows] == [*MODES] * (len(rows) // len(MODES))
+    lines = (re.findall(r"[\w.%/-]+", line) for line in out.splitlines())
+    rows = [cells for cells in lines if len(cells) > 6 and cells[0] in SPECULATIONS]
+    assert [cells[0] for cells in rows] == [*SPECULATIONS] * (len(rows) // len(SPECULATIONS))
     assert {cells[-1] for cells in rows} == {"yes"}
-    tables = range(0, len(rows), len(MODES))
-    return [{cells[0]: cells for cells in rows[start : start + len(MODES)]} for start in tables]
+    tables = range(0, len(rows), len(SPECULATIONS))
+    return [{cells[0]: cells for cells in rows[start : start + len(SPECULATIONS)]} for start in tables]
 
 
 @pytest.mark.faults("benchmarks")

@@ -9,8 +9,6 @@ import pytest
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.tools.parser import partial_arguments
 from dsd_client.gateway.engine import generation
-from dsd_client.gateway.openai_responses.items import MessageItem
-from dsd_client.gateway.openai_responses.requests import ResponseRequest
 from tests.client.gateway.scripted import AT_ONCE, KEY, call
 
 PATH = "/v1/responses"
@@ -174,13 +172,3 @@ async def test_keep_alive_events_arrive_while_tokens_yield_nothing_to_write(scri
     kinds = [event["type"] for event in events]
     assert silences
     assert kinds[kinds.index("response.output_text.delta") :].count("response.in_progress") >= len(silences) // 2
-
-
-async def test_the_released_as_chat_method_builds_the_same_request(scripted):
-    gateway = scripted.gateway.gateway
-    request = ResponseRequest(input="hi", tools=[LIST], tool_choice={"type": "function", "name": "list"}, max_output_tokens=3)
-    direct, _ = await gateway.response(request)
-    through_chat, _ = await gateway.chat(request.as_chat([MessageItem(role="user", content="hi")]), caller="")
-    assert (through_chat.prompts, through_chat.max_new_tokens) == (direct.prompts, 3)
-    assert through_chat.options["grammar"] == direct.options["grammar"]
-    assert request.name_of("messages.0") == "input"

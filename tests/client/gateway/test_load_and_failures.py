@@ -256,7 +256,7 @@ async def test_each_api_ends_a_failed_stream_with_its_own_error_format(
 @pytest.mark.parametrize("path", ["/v1/responses", "/v1/messages"])
 async def test_typed_streams_say_why_they_have_stalled(fragile, new_swarm, monkeypatch, path):
     monkeypatch.setattr("dsd_client.session.driver.POLL_SECONDS", 0.01)
-    monkeypatch.setattr("dsd_client.session.waiting.describe_outage", lambda *_: "laptop is gone")
+    monkeypatch.setattr("dsd_client.peers.peer_list.describe_outage", lambda *_: "laptop is gone")
     async with in_mid_stream(fragile, path) as lines:
         await new_swarm.nodes[0].kill()
         assert sum(['"dsd":{"waiting":"laptop is gone"}' in line async for line in lines]) == 1

@@ -71,7 +71,7 @@ def test_a_first_prompt_takes_at_most_two_passes_besides_its_chunks(length, boun
     assert len(chat.library.passes) <= -(-length // 512) + 2
 
 
-def test_a_replay_takes_the_boundary_that_an_older_client_did_not_name():
+def test_a_replay_takes_the_boundary_that_an_earlier_request_did_not_name():
     chat = Conversation()
     chat.ask(0, 500)
     assert [chat.ask(301, 400, [300]) for _ in range(2)] == [0, 300]

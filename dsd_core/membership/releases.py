@@ -38,6 +38,19 @@ def needed_but_set_aside(model: ModelIdentity, records: Sequence[PeerRecord]) ->
     set_aside = [record for record in records if record.is_set_aside and is_same_model(record.unused_holding, model)]
     if not set_aside:
         return []
-    holdings = [record.holding for record in records if record.state is not State.DRAINING]
-    held = {layer for holding in holdings if is_same_model(holding, model) for layer in holding.span}
+    held = _held_layers(model, records)
     return [record for record in set_aside if not held.issuperset(range(record.unused_holding.num_layers))]
+
+
+def set_aside_with_missing_layers(model: ModelIdentity, records: Sequence[PeerRecord]) -> list[PeerRecord]:
+    """Return the machines of another protocol that hold a layer of `model` which no other machine holds."""
+    needed = needed_but_set_aside(model, records)
+    if not needed:
+        return []
+    held = _held_layers(model, records)
+    return [record for record in needed if not held.issuperset(record.unused_holding.span)]
+
+
+def _held_layers(model: ModelIdentity, records: Sequence[PeerRecord]) -> set[int]:
+    holdings = (record.holding for record in records if record.state is not State.DRAINING)
+    return {layer for holding in holdings if is_same_model(holding, model) for layer in holding.span}

@@ -7,7 +7,7 @@ from dsd_core.errors import ErrorText
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import ModelIdentity, PeerRecord, Role, State, is_same_model
 from dsd_core.membership.relays import lost_relays, sole_relay
-from dsd_core.membership.releases import describe_mismatch, needed_but_set_aside
+from dsd_core.membership.releases import describe_mismatch, needed_but_set_aside, set_aside_with_missing_layers
 from dsd_core.waiting import Reason
 
 MAX_NAMED_MACHINES = 3
@@ -74,11 +74,14 @@ def describe_set_aside(records: Iterable[PeerRecord]) -> ErrorText | None:
 
 
 def describe_needed_upgrade(
-    model: ModelIdentity, records: Sequence[PeerRecord], departed: Iterable[Departure] = ()
+    model: ModelIdentity, records: Sequence[PeerRecord], departed: Sequence[Departure] = ()
 ) -> ErrorText | None:
     """Name the machines of another protocol, running or stopped, without which `model` is incomplete."""
     stopped = [each.record for each in departed if each.record.is_set_aside]
-    return describe_set_aside(needed_but_set_aside(model, [*stopped, *records]))
+    members = [*stopped, *records]
+    if missed_machines(model, records, departed):  # A machine without the missing layers must not hide the one that has left.
+        return describe_set_aside(set_aside_with_missing_layers(model, members))
+    return describe_set_aside(needed_but_set_aside(model, members))
 
 
 def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departed: Sequence[Departure]) -> str | None:

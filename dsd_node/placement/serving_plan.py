@@ -16,7 +16,7 @@ from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.names import clean_name
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State, is_same_model
-from dsd_core.membership.releases import needed_but_set_aside
+from dsd_core.membership.releases import set_aside_with_missing_layers
 from dsd_core.membership.traffic import Traffic
 from dsd_core.model.interface import Model, Runtime, Span
 from dsd_core.model.shape import ModelShape
@@ -203,11 +203,11 @@ class ServingPlan:
         return self.rebalancer(peer).first_span(ordered, elders, on_gpu=self.runtime.device != "cpu")
 
     def awaits_upgrade(self, records: Sequence[PeerRecord]) -> bool:
-        """Return whether the model lacks a machine of another protocol. Its upgrade is cheaper than two moves.
+        """Return whether a machine of another protocol has layers that the swarm lacks. Its upgrade is cheaper than two moves.
 
         In a public swarm nobody is waited for, since any stranger could claim to be such a machine.
         """
-        return any(record.swarm for record in needed_but_set_aside(self.source.shape, records))
+        return any(record.swarm for record in set_aside_with_missing_layers(self.source.shape, records))
 
     def members(self, records: Iterable[PeerRecord]) -> list[SpanHolder]:
         """Describe the nodes with which this one can form a pipeline."""

@@ -122,3 +122,23 @@ async def test_a_request_the_status_and_a_waiting_gateway_name_the_outdated_mach
     async with in_background(ClientOpener(options, waits.append).open(None)):
         await asyncio.sleep(10)
     assert (waits[-1].reason, waits[-1].message) == (Reason.UPGRADE, f"{TOO_OLD}; upgrade DSD there")
+
+
+@pytest.mark.faults("simulation")
+@simulated
+async def test_an_outdated_machine_that_has_none_of_the_missing_layers_delays_no_repair(world):
+    desk, laptop = (world.add(name, Computer(memory=PART_OF_MODEL)) for name in ("desk", "laptop"))
+    desk.start(SMALL)
+    laptop.start()
+    await world.until_served()
+    await world.until_calm()
+    layers = desk.layers
+    await asyncio.gather(desk.stop(), laptop.stop())
+    attic = world.add("attic")
+    outdate(world, attic)
+    desk.computer = replace(desk.computer, memory=8 * GIB)
+    attic.start(SMALL, layers=f"{layers.start}:{layers.stop}")
+    await asyncio.sleep(40)
+    desk.start(SMALL)
+    await asyncio.sleep(900)
+    assert desk.layers == range(SMALL.num_layers)

@@ -7,6 +7,7 @@ import pytest
 
 from dsd_client.client import Client
 from dsd_core.errors import Refused
+from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import NO_HOLDING, PlacementInfo, Role
 from dsd_core.network.identity import Identity
 from dsd_core.release import PROTOCOL_VERSION, RELEASE
@@ -59,6 +60,18 @@ def test_a_machine_that_is_set_aside_causes_no_outage_if_the_others_hold_the_mod
     whole = said_in(PROTOCOL_VERSION)
     whole.holding.first_layer, whole.holding.end_layer = 0, HOLDING.num_layers
     assert describe_outage(HOLDING, [record_from_wire(whole), record_from_wire(said_in(OLDER))], ()) is None
+
+
+def test_a_machine_that_has_left_is_not_hidden_by_an_outdated_one_with_other_layers():
+    def holder(name, protocol, first, end):
+        said = said_in(protocol)
+        said.name, said.holding.first_layer, said.holding.end_layer = name, first, end
+        return record_from_wire(said)
+
+    desk = holder(b"desk", PROTOCOL_VERSION, 0, 1)
+    departed = [Departure(holder(b"laptop", PROTOCOL_VERSION, 1, HOLDING.num_layers), 0.0)]
+    assert describe_outage(HOLDING, [desk, holder(b"attic", OLDER, 0, 1)], departed).startswith("laptop (layers 1:")
+    assert describe_outage(HOLDING, [desk, holder(b"attic", OLDER, 1, 2)], departed).startswith("attic runs DSD")
 
 
 @pytest.mark.parametrize(("protocol", "side"), [(0, "there"), (OLDER, "there"), (NEWER, "here")])

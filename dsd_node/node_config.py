@@ -67,7 +67,7 @@ class NodeConfig:
     """The last stage's draft head: a GGUF file or hub name, "auto" for the model's own MTP layer if it has one, or "off"."""
     sizing: Sizing = DEFAULT_SIZING
     activations: str | None = None
-    """The format of hidden states between stages: "fp32", "bf16" or "int8". None adopts the swarm's."""
+    """The format of hidden states between stages, such as "auto", "fp32" or "rot8". None adopts the swarm's."""
     port_mapping: bool = False
     """Whether a node that peers cannot dial may ask its router for a port. The command line enables it by default."""
     name: str | None = None

@@ -22,7 +22,7 @@ from dsd_client.peers.switch_calls import Inventory
 from dsd_core.errors import ModelNotFound
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.orders import Order, OrderedModel
-from dsd_core.membership.record import MachineInfo, Reachability, State
+from dsd_core.membership.record import Capacity, MachineInfo, Reachability, State
 from dsd_core.membership.relays import sole_relay
 from dsd_core.network.identity import Identity
 from dsd_core.pipelines.model_mismatch import find_mismatch
@@ -41,7 +41,8 @@ GAP = InferenceRequest(Infill(["def f("], "):"))
 
 def node(model, span=range(4), swarm=b"private", **machine):
     holding = replace(HOLDING, model=model.name, manifest_hash=model.manifest_hash, span=span)
-    return record_of(Identity.ephemeral(), swarm=swarm, holding=holding, machine=MachineInfo("desk", **machine))
+    stated = {"capacity": Capacity(100, 200, context_tokens=175), "machine": MachineInfo("desk", **machine)}
+    return record_of(Identity.ephemeral(), swarm=swarm, holding=holding, **stated)
 
 
 FIRST, SECOND = node(BIG, second_model="small"), node(SMALL, voucher=bytes(96))

@@ -38,7 +38,7 @@ def test_an_exception_group_is_reported_as_its_first_error_in_one_line(
 HANGS_UP = """
 import asyncio, os, signal, sys
 signal.signal(signal.SIGHUP, signal.Handlers[sys.argv[1]])
-from dsd_core import command
+from dsd_core.cli import command
 async def hang_up():
     os.kill(os.getpid(), signal.SIGHUP)
     await asyncio.sleep(0.1)

@@ -10,7 +10,7 @@ from dsd_core.errors import StorageFull
 
 SAY = """
 import os, socket, sys, click
-from dsd_core import command
+from dsd_core.cli import command
 @click.command()
 def say():
     assert socket.socket().fileno() > 2

@@ -12,6 +12,7 @@ from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.wire.records import record_from_wire, record_to_wire
 from tests.core.membership.conftest import HOLDING, record_of
+from tests.core.membership.test_optional_fields import PROFILE
 
 FOUNDER, MEMBER = Identity.ephemeral(), Identity.ephemeral()
 CODE, PROOF = create_swarm(FOUNDER.peer_id, None)
@@ -79,10 +80,10 @@ def test_a_record_has_space_for_an_order_with_the_longest_names():
         MEMBER,
         holding=replace(HOLDING, model="m" * 128, num_layers=128),
         round_trips={bytes([number] * 10): 0.5 for number in range(16)},
-        placement=PlacementInfo(0.5, 0.5, b"\1" * 128),
+        placement=PlacementInfo(0.5, 0.5, b"\1" * 128, profile=PROFILE),
         machine=MachineInfo("n" * 40, "g" * 40),
         sharing=SharingInfo(is_on=True, root="66" * 32),
         order=sign_order(FOUNDER, replace(ORDER, current=model, proposed=model)),
-        switch=SwitchInfo(2**50, b"\1" * 128, 0.5, 0.5, range(1, 2), True, 2**40, 2**40),
+        switch=SwitchInfo(2**50, b"\1" * 128, 0.5, 0.5, range(1, 2), True, 2**40, 2**40, profile=PROFILE),
     )
     assert record_from_wire(record_to_wire(record)) == record

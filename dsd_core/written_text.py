@@ -1,13 +1,18 @@
 """Turns a file that a person has saved, or stdin, into text. Every reader of such a file calls `decode`."""
 
 import json
+import re
 from pathlib import Path
 
 SAVE_AS_UTF_8 = "save it as UTF-8"
 ENCODINGS = ("utf_8", "utf_16", "utf_32")
 """The last two need a BOM. Code pages are left out: nothing tells them apart, and a wrong guess garbles a text unnoticed."""
 ENCODINGS_WITHOUT_BOM = ("utf_16_le", "utf_16_be", "utf_32_le", "utf_32_be")
-"""Almost any bytes decode as these. So they are offered only if there is a zero byte, as in each of their line ends."""
+"""Almost any bytes decode as these, even a list that NULs separate. So they are offered only with a WIDE_SPACE."""
+WIDE_SPACE = re.compile(rb"\0[ \r\n]|[ \r\n]\0")
+"""A space or a line end in UTF-16 or UTF-32."""
+NEVER_IN_TEXT = re.compile("[\0\u0a0d]")
+"""U+0A0D is unassigned. It is how UTF-16 reads the CRLF of a line that cmd has appended to a file from PowerShell."""
 
 
 class NotText(ValueError):
@@ -18,11 +23,11 @@ def decode(content: bytes, *code_pages: str) -> str:
     """Return the text of UTF-8, UTF-16 or UTF-32, or of one of `code_pages`, without a BOM and with LF. Raises NotText."""
     from charset_normalizer import from_bytes  # Importing it would slow down every command's start.
 
-    encodings = ENCODINGS + (ENCODINGS_WITHOUT_BOM if b"\0" in content else code_pages)
+    encodings = ENCODINGS + (ENCODINGS_WITHOUT_BOM if WIDE_SPACE.search(content) else code_pages)
     matches = from_bytes(content, cp_isolation=list(encodings), preemptive_behaviour=False)
-    # `best()` would read "Hi" in the wrong byte order, as two Chinese characters.
+    # `best()` would read a few letters in the wrong byte order, as Chinese characters.
     match = min(matches, key=lambda each: (each.chaos, len(each.output())), default=None)
-    if match is None or "\0" in (text := str(match)):
+    if match is None or NEVER_IN_TEXT.search(text := str(match)):
         raise NotText(_why_not_text(content))
     return text.lstrip("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
 

@@ -3,6 +3,7 @@
 import base64
 import random
 import re
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -71,6 +72,31 @@ def test_a_short_text_in_a_code_page_is_not_taken_for_utf_16(text, code_page):
     for end in "", "!", "\r\n":
         with pytest.raises(NotText, match="line 1 is not UTF-8"):
             decode((text + end).encode(code_page))
+
+
+@pytest.mark.parametrize("encoding", UNMARKED)
+def test_text_without_a_bom_is_read_exactly_or_refused(encoding):
+    chance = random.Random(0)
+    texts = ["Hi", "a", "“Hi”", "“Hi”\n", "Привет, мир", "上海的天气\n", "안녕하세요 세계", "😀 ok"]
+    texts += [base64.b64encode(chance.randbytes(size)).decode() + "\n" for size in range(20)]
+    read = {}
+    for text in texts:
+        with suppress(NotText):
+            read[text] = decode(text.encode(encoding))
+    assert list(read.values()) == list(read)
+    assert len(read) >= 20
+
+
+@pytest.mark.parametrize("listed", ["a.txt\0b.txt\0", "hello world\0", "./dsd_core/address.py\0"])
+def test_a_list_that_nuls_separate_is_refused(listed):
+    with pytest.raises(NotText, match="binary data"):
+        decode(listed.encode())
+
+
+@pytest.mark.parametrize("appended", ["End\r\n", "End!\r\n", "One\r\nand more\r\n", "Größe\r\n"])
+def test_lines_that_cmd_has_appended_to_utf_16_are_refused(appended):
+    with pytest.raises(NotText):
+        decode("Log\r\n".encode("utf-16") + appended.encode())
 
 
 def test_no_other_module_detects_an_encoding():

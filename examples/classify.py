@@ -34,7 +34,7 @@ def parse(line: str) -> Row | str:
     try:
         return Row.model_validate_json(line.encode())
     except UnicodeEncodeError:
-        return "the line is not UTF-8"
+        return "the line is not UTF-8; save the file as UTF-8"
     except ValidationError as error:
         return "; ".join(": ".join([*map(str, each["loc"]), each["msg"]]) for each in error.errors())
 

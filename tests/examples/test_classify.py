@@ -70,7 +70,7 @@ def test_a_bad_row_fails_alone_with_its_line_number(nodes, source):
     good = '{"text": "Zoë has\u2028 3 shells."}'.encode()
     bad = {
         b'{"text": "cut': "Invalid JSON",
-        '{"text": "café"}'.encode("cp1252"): "not UTF-8",
+        '{"text": "café"}'.encode("cp1252"): "not UTF-8; save the file as UTF-8",
         json.dumps({"text": "1 2 3 " * 2000}).encode(): "context length",
         b'{"review": "fine"}': "text: Field required",
         b'{"text": null}': "text: Input should be a valid string",

@@ -34,11 +34,14 @@ def truncate(history: ChatHistory, max_tokens: int, context: int | None = None, 
     length have the same cuts, whatever their `max_tokens`.
 
     With `fills_context`, the prompt may exceed `max_tokens` to keep a whole history, a long document or the previous turn.
+    Nobody has asked for such a cut, so all messages since the last answer stay too.
     """
     most_tokens = max(max_tokens, context - context // MIN_COMPLETION_DIVISOR) if fills_context and context else max_tokens
     if fits(history, most_tokens):
         return history
     roles = [message["role"] for message in history.messages]
+    if fills_context:
+        roles = roles[: _first_unanswered(roles) + 1]
     last_user = max((index for index, role in enumerate(roles) if role == "user"), default=-1)
     starts = [index for index, role in enumerate(roles) if role == "user" or (role == "assistant" and index > last_user)] or [0]
 
@@ -70,6 +73,12 @@ def truncate(history: ChatHistory, max_tokens: int, context: int | None = None, 
             turn = starts[max(0, bisect_right(starts, documents[-1]) - 1)]
             cut = next((start for start in (turn, documents[-1]) if fits(starting_at(start), most_tokens)), cut)
     return starting_at(cut)
+
+
+def _first_unanswered(roles: Sequence[str]) -> int:
+    """Return the index of the first user message or tool result after the last answer, or else the number of messages."""
+    last_answer = max((index for index, role in enumerate(roles) if role == "assistant"), default=-1)
+    return next((index for index in range(last_answer + 1, len(roles)) if roles[index] != "system"), len(roles))
 
 
 def stable_cut(offsets: Sequence[int], total: int, fitting: int, *, step: int, max_share: float) -> int:

@@ -65,11 +65,21 @@ async def test_a_document_stays_while_the_prompt_fits(scripted, lengths, dropped
 async def test_a_new_message_beyond_the_context_is_refused(scripted, length):
     text, call = TOKEN * length, {"function": {"name": "read", "arguments": {}}}
     called = [*turns(9), {"role": "assistant", "tool_calls": [call]}, {"role": "tool", "content": text}]
-    chats = [("/api/chat", {"messages": messages}) for messages in (turns(length), turns(9, 9, length), called)]
+    histories = turns(length), turns(9, 9, length), called
+    chats = [("/api/chat", {"messages": [*history, *question]}) for history in histories for question in ([], turns(9))]
     prompts = [("/api/generate", {"prompt": text, **fields}) for fields in ({}, {"raw": True}, {"context": [40] * 9})]
     for path, body in *chats, *prompts:
         error = (await scripted.post(path, 400, **body))["error"]
         assert re.match(rf"this model's maximum context length is {CONTEXT} tokens, but .*; shorten it", error)
+
+
+async def test_all_new_messages_stay_and_old_turns_go(scripted):
+    request = await prepared(scripted, OllamaChatRequest, messages=[*turns(900, 2, 1500), *turns(9)])
+    assert request.truncated == {"messages": 2}
+    call = {"role": "assistant", "tool_calls": [{"function": {"name": "read", "arguments": {}}}]}
+    step = [call, {"role": "tool", "content": TOKEN * 1200}]
+    request = await prepared(scripted, OllamaChatRequest, messages=[*turns(9), *step, *step, *turns(9)])
+    assert request.truncated == {"messages": 2}
 
 
 @pytest.mark.parametrize("field", ["truncate", "shift"])

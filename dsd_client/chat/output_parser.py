@@ -120,7 +120,8 @@ class OutputParser:
         """Start to filter the content. A parser of messages reads a second closing tag as the end of a message anyway."""
         tags = self._form.thoughts
         if tags is not None and isinstance(self._parser, _TagParser) and not self._form.is_json:
-            self._second_closing = SecondClosing(list(filter(None, (tags.closes, tags.content))), self._due_closings)
+            closing = list(filter(None, (tags.closes, tags.content)))
+            self._second_closing = SecondClosing(tags.opens.strip(), closing, self._due_closings)
 
     def _filtered(self, parts: Sequence[OutputPart]) -> list[OutputPart]:
         filtered = list[OutputPart]()

@@ -52,6 +52,14 @@ def test_an_answer_may_quote_the_tag_after_its_own_closing_or_within_json():
     assert whole(output("Hm", '{"tag": "</think>"}'), replace(OPEN, is_json=True)) == ("Hm", '{"tag": "</think>"}')
 
 
+def test_an_answer_may_quote_a_pair_of_tags_after_a_forced_closing():
+    answer = 'Use `re.sub("<think>.*?</think>", "", text)`.'
+    parser = OutputParser(OPEN)
+    assert text_in([*parser.read(output("", f"\n\n{answer}")), *parser.flush()]) == answer
+    assert whole(output("", f"\n\n{answer}")) == ("", answer)
+    assert whole(output("It", f" is about <think>.\n</think>\n\n{answer}")) == ("It\nis about <think>.", answer)
+
+
 def test_a_call_after_the_second_tag_keeps_its_arguments():
     call = '<tool_call>\n{"name": "count", "arguments": {"of": "</think>"}}\n</tool_call>'
     parts = OutputParser(replace(OPEN, calls=TAGGED), SCHEMAS).read_whole(output("It", f" is.</think>\n\n{call}"))

@@ -10,12 +10,14 @@ import httpx
 import psutil
 import pytest
 
+from dsd_client.gateway.chats.people import PAGE_HEADER
 from dsd_client.gateway.protocol.bounds import MAX_DEPTH
 from tests.end_to_end.test_serve import started  # noqa: F401 (a fixture)
 
 pytestmark = [pytest.mark.faults("commands"), pytest.mark.skipif(sys.platform != "linux", reason="it needs prlimit")]
 
 HI = [{"role": "user", "content": "Hi"}]
+HEADERS = {"Content-Type": "application/json", PAGE_HEADER: "1"}
 EXTRA_BYTES, EXTRA_SECONDS = 256 << 20, 30
 """The caps beyond what the warm gateway has used. An error for each of 700,000 prompts would take 1 GiB."""
 
@@ -50,6 +52,8 @@ def beyond_bounds():
     yield "/v1/embeddings", {"input": [None] * 700_000}
     yield "/v1/rerank", {"query": "a", "documents": [0] * 700_000}
     yield "/v1/responses", {"input": empty}
+    yield "/v1/dsd/chats/import", {"version": 2, "files": {str(key): {} for key in range(300_000)}}
+    yield "/v1/dsd/chats/messages", {"prompt": "Hi", "options": {}, "attachments": [{}] * 700_000}
     for path in "/v1/chat/completions", "/v1/messages", "/v1/messages/count_tokens", "/api/chat", "/tokenize":
         yield path, {"messages": empty}
 
@@ -62,7 +66,7 @@ def test_a_refusal_costs_about_as_much_as_parsing(started):  # noqa: F811
         return sum(gateway.cpu_times()[:2])
 
     def post(path, content):
-        return http.post(path, content=content, headers={"Content-Type": "application/json"})
+        return http.post(path, content=content, headers=HEADERS)
 
     def stream():
         body = {"prompt": "the", "max_tokens": 100, "ignore_eos": True, "stream": True}
@@ -74,6 +78,8 @@ def test_a_refusal_costs_about_as_much_as_parsing(started):  # noqa: F811
             assert response.status_code == 200 or "levels of lists" not in response.text
             assert response.status_code in (200, 400), response.text
         stream()
+        post("/v1/dsd/chats/session", "")
+        assert http.get("/v1/dsd/chats", headers=HEADERS).status_code == 200
         gateway.rlimit(resource.RLIMIT_DATA, (gateway.memory_info().data + EXTRA_BYTES,) * 2)
         gateway.rlimit(resource.RLIMIT_CPU, (int(cpu_seconds()) + EXTRA_SECONDS,) * 2)
         contents = [(path, json.dumps(body | {"max_tokens": 1}, separators=(",", ":"))) for path, body in beyond_bounds()]

@@ -5,13 +5,14 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, Strict
+from pydantic import Field, Strict, field_validator
 
 from dsd_client.chat.messages import Body, Text
 from dsd_client.chat_store.errors import ChatNotFound
 from dsd_client.chat_store.records import Answer, Attachment, Chat, ChatHeader, Output, Turn, title_of
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.gateway.chats.bodies import Content, MediaType
+from dsd_client.gateway.protocol.bounds import MAX_MEMBERS
 
 Index = Annotated[int, Field(ge=0, lt=2**53)]
 
@@ -63,6 +64,14 @@ class OldConversation(Body):
     first_reasoning: Index = Field(0, alias="firstReasoning")
     turns: list[OldTurn] = Field(min_length=1)
     files: dict[str, OldFile]
+
+    @field_validator("files", mode="before")
+    @classmethod
+    def _require_few_files(cls, files: Any) -> Any:
+        """Count them first, since pydantic makes an error for every wrong member of an object."""
+        if isinstance(files, dict) and len(files) > MAX_MEMBERS:
+            raise ValueError(f"there are {len(files)}, but the limit is {MAX_MEMBERS}; send fewer")
+        return files
 
     def as_chat(self) -> Chat:
         turns: list[Turn] = []

@@ -15,6 +15,7 @@ from typing import Any, NoReturn, TypeVar
 import click
 
 from dsd_core.cli import child_process, standard_streams, stop_signals
+from dsd_core.cli.core_dumps import disable_core_dumps
 from dsd_core.cli.process_list import hide_secret_arguments
 from dsd_core.errors import DsdError, ErrorText, StorageFull, without_codes
 from dsd_core.event_loop import new_event_loop
@@ -38,6 +39,7 @@ def main(command: click.Command, program: str, *, terminated: int = TERMINATED) 
     `terminated`, and a broken pipe on stdout silently with 1.
     """
     hide_secret_arguments()
+    disable_core_dumps()
     os.environ.update(_OWN_VARIABLES)  # This precedes gRPC's import.
     _drop_unusable_key_log()
     standard_streams.prepare_streams()

@@ -13,6 +13,12 @@ def of_node(port: int) -> Path | None:
     return default(f"node-{port}") if port else None
 
 
+def of_all_nodes() -> list[Path]:
+    """Return the default data directories of the nodes that have run, on any port."""
+    pattern = default("node-*")
+    return list(pattern.parent.glob(pattern.name))
+
+
 def default(name: str) -> Path:
     """Return the path `dsd/<name>` under the platform's per-user data directory."""
     if sys.platform == "win32":

@@ -34,6 +34,7 @@ from dsd_launcher.supervisor import Supervisor
 from dsd_launcher.switching import apply_auto_switch
 from dsd_launcher.up_options import SAVED_OPTIONS
 from dsd_node.directory_lock import DirectoryLock
+from dsd_node.prefix_expiry import delete_plain_prefixes
 from dsd_node.reachability.announced_address import dns_advice, is_numeric_public
 
 LOCK_ATTEMPTS, LOCK_PAUSE_SECONDS = 5, 0.1
@@ -72,6 +73,8 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
             require_device(device)
         require_drafter(setup, previous, may_wait=True)
         _wait_for_orphans(home)
+        if not setup.seeds.may_serve:  # Otherwise its node does this.
+            delete_plain_prefixes(home.node_dir)
         require_memory(setup, previous, is_start=True)
         for wish in (Wish.STOP, Wish.RESTART, Wish.AT_ONCE):
             home.set_wish(wish, False)

@@ -1,6 +1,7 @@
 """What 0.8.0 wrote for a node, a client and `dsd up`. The prefix is from the first stage of a tiny LFM2."""
 
 import json
+import shutil
 from dataclasses import asdict
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from dsd_client.commands.drafter_offer import read_answers
 from dsd_launcher.home import Home
 from dsd_node.__main__ import cli
 from dsd_node.commands.saved_options import read_options
+from dsd_node.prefix_expiry import delete_plain_prefixes
 from dsd_node.stage.disk.store import DIRECTORY, expire_prefixes
 from tests.stored_formats.test_187da2ea import private_copy
 
@@ -50,3 +52,16 @@ def test_the_first_start_deletes_a_plain_prefix(stored):
     assert any((stored / "node" / DIRECTORY).glob("*.prefix"))
     expire_prefixes(stored / "node")
     assert not any((stored / "node" / DIRECTORY).iterdir())
+
+
+def test_a_start_deletes_the_plain_prefixes_of_nodes_that_do_not_run_and_keeps_encrypted_ones(stored, tmp_path, monkeypatch):
+    for variable in ("XDG_DATA_HOME", "LOCALAPPDATA"):
+        monkeypatch.setenv(variable, str(tmp_path))
+    unused = [stored / name / DIRECTORY for name in ("node/second", "node-4101", "home/node", "home/node/second")]
+    for directory in unused:
+        shutil.copytree(stored / "node" / DIRECTORY, directory)
+    encrypted = shutil.copytree(FROZEN.parents[1] / "node/stage/disk/format_4", stored / "node-4102" / DIRECTORY)
+    kept = set(encrypted.iterdir())
+    delete_plain_prefixes(stored / "node")
+    assert not [path for directory in unused for path in directory.iterdir()]
+    assert set(encrypted.iterdir()) == kept

@@ -29,6 +29,8 @@ from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.prefix_cache.eviction import Reuse, Usage
 
 MAGIC = b"dsd-prefix-4\n"
+PLAIN_MAGICS = (b"dsd-prefix-1\n", b"dsd-prefix-2\n", b"dsd-prefix-3\n")
+"""The formats of releases up to 0.12.0, which encrypted nothing."""
 DIGEST_BYTES = 32
 NONCE_BYTES = 12
 NAME = re.compile(r"[0-9a-f]{32}")

@@ -33,7 +33,19 @@ from dsd_core.model.prefix_archive import Block, SavedPrefix
 from dsd_core.network import private_file
 from dsd_core.prefix_cache.eviction import EvictionOrder, Reuse
 from dsd_core.retention.deletion import Kind, delete
-from dsd_node.stage.disk.entry import Entry, Header, Owner, StoredBlock, block_names, caller_hash, decode, decode_header, encode
+from dsd_node.stage.disk.entry import (
+    MAGIC,
+    PLAIN_MAGICS,
+    Entry,
+    Header,
+    Owner,
+    StoredBlock,
+    block_names,
+    caller_hash,
+    decode,
+    decode_header,
+    encode,
+)
 
 log = logging.getLogger(__name__)
 
@@ -385,6 +397,24 @@ def delete_all(data_dir: Path) -> None:
     """Delete the prefixes that an earlier run has left in a data directory."""
     with suppress(OSError):
         _delete(list((data_dir / DIRECTORY).iterdir()), "the prefix cache on disk is off")
+
+
+def delete_if_plain(data_dir: Path) -> None:
+    """Delete a data directory's prefixes if they are not encrypted.
+
+    This needs no lock: a node deletes every plain entry before it writes, so the files listed with one are not its own.
+    """
+    with suppress(OSError):
+        paths = sorted((data_dir / DIRECTORY).iterdir(), key=lambda path: path.suffix == ENTRY)
+        if any(map(_is_plain_entry, paths)):  # The entries go last, so that the next start finishes an interrupted deletion.
+            _delete(paths, "the prefixes are not encrypted")
+
+
+def _is_plain_entry(path: Path) -> bool:
+    if path.suffix != ENTRY or not path.is_file():
+        return False
+    with path.open("rb") as file:
+        return file.read(len(MAGIC)) in PLAIN_MAGICS
 
 
 def _read_entry(path: Path) -> bytes:

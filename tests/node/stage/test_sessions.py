@@ -398,6 +398,10 @@ async def test_a_downstream_refusal_is_forwarded_with_its_retry_hint() -> None:
     [
         (1, {"session_id": bytes(15)}, ProtocolError),
         (1, {"session_id": b""}, ProtocolError),
+        (1, {"reserved_tokens": 0}, ProtocolError),
+        (1, {"reserved_tokens": 9, "max_tokens": 8}, ProtocolError),
+        (1, {"max_tokens": 0}, ProtocolError),
+        (1, {"first_layer": 0, "end_layer": 0}, ProtocolError),
         (1, {"sampling": None}, ProtocolError),
         (1, {"downstream": "127.0.0.1:1"}, ProtocolError),
         (1, {"downstream": "127.0.0.1:1", "sampling": None}, ProtocolError),

@@ -12,7 +12,7 @@ from typing import Any
 from dsd_client.chat_store.errors import ChatNotFound
 from dsd_client.chat_store.messages import messages_of, turn_of
 from dsd_client.chat_store.records import Answer, Chat, ChatHeader, Output, TokenState, Turn, new_id, title_of
-from dsd_client.chat_store.store import ChatStore, now_milliseconds
+from dsd_client.chat_store.store import ChatStore, HeaderChanges, now_milliseconds
 from dsd_core.errors import DsdError
 
 SAVE_SECONDS = 1.0
@@ -56,6 +56,8 @@ class OpenChat:
         self.chat = chat
         self._tokens = tokens
         self._is_stored = is_stored
+        self._stored_system = chat.header.system
+        """The system prompt as this terminal last read or wrote it, which tells a change here from one elsewhere."""
         self._files: dict[str, bytes] = {}
         """The attachments that were added since the chat was opened."""
         self._unsaved: dict[str, Turn] = {}
@@ -83,7 +85,7 @@ class OpenChat:
             self.chat = replace(self.chat, header=replace(self.chat.header, first_turn=0, first_reasoning=0))
 
     def follow_store(self) -> bool:
-        """Take over what the page or another terminal has done to the chat, and return whether its turns have changed.
+        """Take over what the page or another terminal has done to the chat, and return whether its prompt has changed.
 
         If it has been deleted there, a new chat starts, so that none of its text is stored again.
         """
@@ -91,7 +93,10 @@ class OpenChat:
             return False
         try:
             stored = self.store.read(self.chat.header.id)
-            if self._unsaved or stored.path == self.chat.path:
+            if self._unsaved:
+                return False
+            if stored.path == self.chat.path and stored.header.system == self._stored_system:
+                self.chat = Chat(replace(self.chat.header, title=stored.header.title), stored.turns)
                 return False
             self.open(stored.header.id)
             self._note("This conversation has changed elsewhere; going on from there.")
@@ -171,9 +176,7 @@ class OpenChat:
         last = self.chat.path[-1]
         rest = self.chat.without(last.id)
         try:
-            if self._is_stored and self._writes and not rest.turns:
-                self.store.delete(rest.header.id)
-            elif self._is_stored and self._writes:
+            if self._is_stored and self._writes:
                 with suppress(ChatNotFound):  # It has not been saved.
                     self.store.remove_turn(rest.header.id, last.id)
         finally:
@@ -201,13 +204,11 @@ class OpenChat:
         header = self.chat.header
         try:
             self._save_turns()
-            self.store.update(
-                header.id,
-                system=header.system,
-                model=header.model,
-                first_turn=header.first_turn,
-                first_reasoning=header.first_reasoning,
-            )
+            changes = HeaderChanges(model=header.model, first_turn=header.first_turn, first_reasoning=header.first_reasoning)
+            if header.system != self._stored_system:
+                changes["system"] = header.system
+            self.store.update(header.id, **changes)
+            self._stored_system = header.system
         except ChatNotFound:
             self._unsaved.clear()
             self._note("This answer is not saved, since its conversation has been deleted elsewhere.")

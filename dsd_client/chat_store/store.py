@@ -151,10 +151,16 @@ class ChatStore:
             rows.put_header(rows.chat().selecting(turn_id).header)
 
     def remove_turn(self, chat_id: str, turn_id: str) -> None:
-        """Delete a turn and all below it. If the head is among them, the newest sibling is selected, or else the parent."""
+        """Delete a turn and all below it, and the chat if no turn is left.
+
+        If the head is among them, the newest sibling is selected, or else the parent.
+        """
         with self._writing(chat_id) as rows:
             chat = rows.chat()
             rest = chat.without(turn_id)
+            if not rest.turns:
+                self._delete(rows)
+                return
             for turn in chat.subtree(turn_id):
                 rows.remove(Kind.TURN, turn.id)
                 rows.remove(Kind.ANSWER, turn.id)
@@ -173,11 +179,7 @@ class ChatStore:
     def delete(self, chat_id: str) -> None:
         """Delete a chat, if it exists, overwrite its text in the file, and remove it from the terminal's typed lines."""
         with suppress(ChatNotFound), database.writing(self._path) as connection:
-            rows = ChatRows.find(connection, self._seal, chat_id)
-            with suppress(ChatDamaged):
-                chat = rows.chat()
-                self._forget_typed({*_prompts(chat), chat.header.system})
-            rows.delete()
+            self._delete(ChatRows.find(connection, self._seal, chat_id))
 
     def move_to_owner(self) -> int:
         """Make a guest's chats the owner's, and return their number. Each keeps its id, unless the owner has used that."""
@@ -207,6 +209,12 @@ class ChatStore:
             yield rows
             if rows.added_bytes > 0:
                 self._require_quota(connection)
+
+    def _delete(self, rows: ChatRows) -> None:
+        with suppress(ChatDamaged):
+            chat = rows.chat()
+            self._forget_typed({*_prompts(chat), chat.header.system})
+        rows.delete()
 
     def _forget_typed(self, messages: set[str]) -> None:
         if self._seal.person == OWNER:

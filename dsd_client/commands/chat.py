@@ -413,10 +413,13 @@ class _Chat:
         """Make the history that of the open chat."""
         self.history.restore(self._current.as_saved_chat())
 
-    def _follow_store(self) -> None:
-        if self._current.follow_store():
+    def _follow_store(self) -> bool:
+        """Take over and show what has happened to the chat elsewhere, and return whether anything has."""
+        has_changed = self._current.follow_store()
+        if has_changed:
             self._restore()
             show_last_turn(self._current.chat, self._screen)
+        return has_changed
 
     def _answer(self, prompt: Sequence[int]) -> None:
         """Answer the last message. If the context is too short for that, offer to answer without the oldest turns."""
@@ -505,9 +508,11 @@ class _Chat:
         self._current.begin(system)
 
     def _undo(self) -> None:
-        self._follow_store()
+        has_changed = self._follow_store()
         if not (path := self._current.chat.path):
             return self._fail("There is no message to take back.")
+        if has_changed:  # The user has meant another message.
+            return self._fail("Nothing was taken back; another /undo takes back the message above.")
         has_versions = len(self._current.chat.versions(path[-1])) > 1
         try:
             self._current.undo()

@@ -7,6 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from dsd_client.__main__ import cli
+from dsd_client.chat_store.records import Turn
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.commands.chat import REPEAT_NOTICE
 from dsd_core.network import private_file
@@ -51,6 +52,17 @@ def test_retry_samples_anew_and_undo_leads_back_to_the_earlier_answer(run, store
     [saved] = saved_chats(tmp_path / "data")
     assert [message["content"] for message in saved.messages[:-1]] == ["hello", first, "and then", original, "at last"]
     assert ("wrong" in saved.text, len(latest(store).turns)) == (False, 3)
+
+
+def test_undo_does_not_delete_a_message_that_the_terminal_has_not_shown(run, store, monkeypatch):
+    def lines():
+        store.add_turn("c", Turn("page", "0", "from the page"))
+        yield "/undo"
+
+    store.add(chat("c", "one"))
+    monkeypatch.setattr("dsd_client.commands.chat.piped_lines", lines)
+    assert "Nothing was taken back" in run("", "--resume", code=2).stderr
+    assert [turn.prompt for turn in store.read("c").path] == ["one", "from the page"]
 
 
 def test_a_retry_that_fails_keeps_the_answer(run, store):

@@ -143,8 +143,6 @@ class PersonChats:
         async with self._lock:
             self._require_idle(chat_id)
             await asyncio.to_thread(self.store.remove_turn, chat_id, turn_id)
-            if (await asyncio.to_thread(self.store.header, chat_id)).head is None:
-                await asyncio.to_thread(self.store.delete, chat_id)
             self.changes.notify()
 
     async def update(self, chat_id: str, fields: Mapping[str, Any]) -> None:

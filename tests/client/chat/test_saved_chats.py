@@ -151,6 +151,33 @@ def test_the_terminal_follows_new_turns_from_elsewhere_and_keeps_a_new_title(cur
     assert ([prompt for prompt, _ in stored(store)[0]], store.header(chat_id).title) == (["one", "two", "three"], "Renamed")
 
 
+@pytest.mark.parametrize("is_followed", [True, False], ids=["seen", "added meanwhile"])
+def test_undoing_the_only_message_spares_the_versions_that_the_page_has_added(current, store, is_followed):
+    exchange(current, "one")
+    chat_id, own = current.chat.header.id, current.chat.header.head
+    store.add_turn(chat_id, Turn("edit", None, "uno", (), said("re: uno")))
+    store.add_turn(chat_id, Turn("next", "edit", "dos", (), said("re: dos")))
+    store.select(chat_id, own)
+    if is_followed:
+        assert not current.follow_store()
+    current.undo()
+    assert stored(store) == [[("uno", "re: uno"), ("dos", "re: dos")]]
+    assert contents(current) == (["uno", "re: uno", "dos", "re: dos"] if is_followed else [])
+
+
+def test_a_system_prompt_from_the_page_is_followed_and_not_overwritten(current, store):
+    exchange(current, "one")
+    chat_id = current.chat.header.id
+    store.update(chat_id, system="Be brief")
+    exchange(current, "during the answer")
+    assert current.follow_store()
+    assert (current.as_saved_chat().system, store.header(chat_id).system) == ("Be brief", "Be brief")
+    current.use_system("From --system")
+    assert not current.follow_store()
+    exchange(current, "two")
+    assert (current.follow_store(), store.header(chat_id).system) == (False, "From --system")
+
+
 def test_two_terminals_that_answer_at_once_each_keep_a_version(store):
     store.add(chat("c", "yesterday"))
     terminals = {name: OpenChat(store, pytest.fail) for name in ("one", "other")}

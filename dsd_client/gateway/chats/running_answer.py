@@ -110,10 +110,15 @@ class RunningAnswer:
         if self.arriving.has_grown:
             self.store.save_answer(self.chat_id, self.turn.id, answer)
         elif self._replaced:
-            self.store.save_answer(self.chat_id, self._replaced.id, replace(self._replaced.answer, error=answer.error))
+            self._save_error(self._replaced.id, answer)
             self.store.remove_turn(self.chat_id, self.turn.id)
             self.store.select(self.chat_id, self._replaced.id)
         elif self.turn.answer.has_output and answer.finish in ("interrupted", "stopped"):  # It has not been continued.
-            self.store.save_answer(self.chat_id, self.turn.id, replace(self.turn.answer, error=answer.error))
+            self._save_error(self.turn.id, answer)
         else:
             self.store.save_answer(self.chat_id, self.turn.id, answer)
+
+    def _save_error(self, turn_id: str, attempt: Answer) -> None:
+        """Give a turn's answer the error of an attempt without text. It is read anew, since a terminal may have finished it."""
+        stored = self.store.read(self.chat_id).turn(turn_id).answer
+        self.store.save_answer(self.chat_id, turn_id, replace(stored, error=attempt.error))

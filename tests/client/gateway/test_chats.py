@@ -303,6 +303,16 @@ async def test_an_attempt_that_gives_no_text_leaves_the_answer_as_it_was(guest, 
     )
 
 
+@pytest.mark.parametrize("action", ["regenerate", "continue"])
+async def test_an_attempt_that_gives_no_text_keeps_what_a_terminal_has_finished_meanwhile(owner, script, data_dir, action):
+    chat = await exchange(owner, script, "first", "half", finish="length")
+    turn = ChatStore(data_dir).header(chat).head
+    await steer(owner, chat, action)
+    ChatStore(data_dir).save_answer(chat, turn, Answer(Output("half, and the rest"), finish="stop"))
+    await owner.post(f"{chat}/stop")
+    assert await owner.texts(chat) == [("first", "half, and the rest")]
+
+
 async def test_an_edit_keeps_the_attachments_and_the_earlier_version_with_what_followed_it(guest, script):
     chat = await exchange(guest, script, "first", "one", attachments=[attachment("document", b"[File]", name="a.txt")])
     await exchange(guest, script, "second", "two", chat=chat)

@@ -18,6 +18,7 @@ TYPES = {
     500: "api_error",
     503: "overloaded_error",
     504: "timeout_error",
+    507: "api_error",
 }
 """The error type of each HTTP status. All others are an `invalid_request_error`."""
 

@@ -9,7 +9,18 @@ from typing import Any, NotRequired
 from typing_extensions import TypedDict
 
 from dsd_client.chat.messages import InvalidRequest
-from dsd_core.errors import DsdError, Fault, ModelNotFound, NoPeers, OutOfCapacity, PromptTooLong, Refused, TimedOut, UsageError
+from dsd_core.errors import (
+    DsdError,
+    Fault,
+    ModelNotFound,
+    NoPeers,
+    OutOfCapacity,
+    PromptTooLong,
+    Refused,
+    StorageFull,
+    TimedOut,
+    UsageError,
+)
 
 RETRY_SECONDS = 2
 """The Retry-After value of a 503 response, in seconds: the swarm may have recovered by then."""
@@ -92,6 +103,8 @@ def _status(error: DsdError) -> int:
             return 503 if error.retry_after is None else 429
         case TimedOut():
             return 504
+        case StorageFull():
+            return 507
         case _ if error.fault is Fault.USER:
             return 400
         case _ if error.fault is Fault.PEER:

@@ -372,8 +372,8 @@ async def test_a_full_quota_refuses_a_message_and_keeps_the_older_chats(guest, s
     chat = await exchange(guest, script, "first", "one")
     monkeypatch.setattr(store_module, "MAX_PERSON_BYTES", 5000)
     large = [attachment("image", bytes(range(256)) * 40)]
-    response = await guest.http.post("messages", json={"prompt": "large", "attachments": large, "options": {}})
-    assert "your chats have reached their limit" in response.json()["error"]["message"]
+    refusal = await guest.refusal("messages", 507, prompt="large", attachments=large, options={})
+    assert "your chats have reached their limit" in refusal
     assert (await guest.titles(), await guest.texts(chat)) == (["first"], [("first", "one")])
 
 

@@ -98,7 +98,11 @@ def generate(prompt: str | None, logprobs: int, schema: Path | None, form: str |
 @with_reasoning
 @click.option("--system", type=UnsplitString(), metavar="TEXT", help="System prompt of the conversation.")
 @click.option("--resume", is_flag=True, help="Resume the latest saved conversation; /history lists the others.")
-@click.option("--no-history", is_flag=True, help="Do not save this conversation to disk. [default: kept until you delete it]")
+@click.option(
+    "--no-history",
+    is_flag=True,
+    help="Do not save this conversation, and keep it off the nodes' disks. [default: kept until you delete it]",
+)
 @click.argument("words", metavar="[QUESTION]", nargs=-1)
 def chat(words: tuple[str, ...], system: str | None, resume: bool, no_history: bool, **given: Any) -> None:
     """Chat with the model in the terminal. /help lists the chat commands.

@@ -5,6 +5,7 @@ import sqlite3
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import fields, replace
+from datetime import date
 from enum import StrEnum, auto
 from typing import Any, Self, TypeVar
 
@@ -71,8 +72,8 @@ class ChatRows:
         body = PADDING + self._seal.close(_encode(header), _place(self._id, Kind.HEADER))
         [old_bytes] = self._connection.execute("SELECT length(header) FROM chats WHERE number = ?", (self._number,)).fetchone()
         self.added_bytes += len(body) - (old_bytes or 0)
-        query = "UPDATE chats SET header = ?, revision = revision + 1, nbytes = nbytes + ? WHERE number = ?"
-        self._connection.execute(query, (body, self.added_bytes, self._number))
+        query = "UPDATE chats SET header = ?, revision = revision + 1, nbytes = nbytes + ?, day = ? WHERE number = ?"
+        self._connection.execute(query, (body, self.added_bytes, date.today().toordinal(), self._number))
 
     def chat(self) -> Chat:
         parts = defaultdict[str, list[Answer]](list)
@@ -133,15 +134,20 @@ class ChatRows:
         other.put_header(self.header())
 
     def delete(self) -> None:
-        self._connection.execute("DELETE FROM records WHERE chat = ?", (self._number,))
-        query = "UPDATE chats SET header = NULL, nbytes = ?, revision = revision + 1 WHERE number = ?"
-        self._connection.execute(query, (ROW_BYTES, self._number))
+        delete_rows(self._connection, self._number)
 
     def _insert(self, kind: Kind, name: str, content: bytes) -> None:
         body = PADDING + self._seal.close(content, _place(self._id, kind, _checked_name(name)))
         query = "INSERT INTO records (chat, kind, name, body) VALUES (?, ?, ?, ?)"
         self._connection.execute(query, (self._number, kind, name, body))
         self.added_bytes += len(body) + ROW_BYTES
+
+
+def delete_rows(connection: sqlite3.Connection, number: int) -> None:
+    """Delete the chat with this `number` in `chats`, which needs no seal."""
+    connection.execute("DELETE FROM records WHERE chat = ?", (number,))
+    query = "UPDATE chats SET header = NULL, nbytes = ?, revision = revision + 1 WHERE number = ?"
+    connection.execute(query, (ROW_BYTES, number))
 
 
 def open_header(seal: Seal, chat_id: str, revision: int, body: bytes) -> ChatHeader:

@@ -29,9 +29,10 @@ which `secure_delete` misses: without the padding, one deleted chat in 65 left s
 """
 SCHEMA = (
     # A deleted chat keeps its row, without a header, so that no late write or import brings it back.
+    # `day` is the ordinal of its last write's date, by which the owner tells a lost browser's chats from those in use.
     """CREATE TABLE chats (
         number INTEGER PRIMARY KEY, person BLOB NOT NULL, id TEXT NOT NULL, revision INTEGER NOT NULL DEFAULT 0,
-        nbytes INTEGER NOT NULL DEFAULT 0, header BLOB, UNIQUE (person, id))""",
+        nbytes INTEGER NOT NULL DEFAULT 0, day INTEGER NOT NULL DEFAULT 1, header BLOB, UNIQUE (person, id))""",
     """CREATE TABLE records (
         number INTEGER PRIMARY KEY, chat INTEGER NOT NULL, kind TEXT NOT NULL, name TEXT NOT NULL, body BLOB NOT NULL)""",
     "CREATE INDEX records_by_name ON records (chat, kind, name)",

@@ -26,6 +26,7 @@ from dsd_client.commands.chat_attachments import Attachments, NextAttachments, d
 from dsd_client.commands.chat_commands import HELP, NAMES, split_command
 from dsd_client.commands.chat_context import cut_answer_notice, drop_old_reasoning, offer_truncation, too_long_notice
 from dsd_client.commands.chat_files import ChatList, export, resume_latest, short_title, show_last_turn
+from dsd_client.commands.chat_guests import run_guests
 from dsd_client.commands.chat_models import absolute_name, open_client, with_model
 from dsd_client.commands.chat_reasoning import CLOSED_NOTICE, DEFAULT, DROPPED_NOTICE, describe_reasoning, missing_answer_notice
 from dsd_client.commands.chat_settings import apply_set
@@ -149,14 +150,6 @@ def _terminal(options: GenerationOptions, keeps: bool) -> tuple[Screen, Keyboard
     return screen, EditorKeyboard(NAMES, data_dir, screen.note)
 
 
-def _confirm(question: str) -> bool:
-    try:
-        return click.confirm(question)
-    except click.Abort:
-        click.echo()
-        return False
-
-
 class _Chat:
     """The state of a chat: its message history, and a session that stays open between turns."""
 
@@ -258,6 +251,8 @@ class _Chat:
                 self._set(setting)
             case "/delete", number:
                 self._delete(number)
+            case "/guests", typed:
+                self._note(run_guests(self.options.client["data_dir"], typed, self._is_confirmed))
             case "/accept", rule:
                 self._set_acceptance(rule)
             case "/think", setting:
@@ -526,7 +521,7 @@ class _Chat:
         if not (number or self._current.chat.turns):
             return self._fail("This conversation is empty; /delete N deletes number N of /history.")
         header = self._list.numbered(number) if number else self._current.chat.header
-        if self.may_ask and not _confirm(f'Delete "{strip_controls(short_title(header))}"?'):
+        if not self._is_confirmed(f'Delete "{strip_controls(short_title(header))}"?'):
             return None
         if header.id == self._current.chat.header.id:
             self._current.delete()
@@ -534,6 +529,14 @@ class _Chat:
         else:
             self._current.store.delete(header.id)
         self._note(f'Deleted "{short_title(header)}".')
+
+    def _is_confirmed(self, question: str) -> bool:
+        """Ask a person. A script's command is its own confirmation."""
+        try:
+            return not self.may_ask or click.confirm(question)
+        except click.Abort:
+            click.echo()
+            return False
 
     def _resume(self, number: str) -> bool:
         """Resume the saved conversation with this list number. Return False if that requires switching to another model."""

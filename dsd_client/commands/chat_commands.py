@@ -16,6 +16,7 @@ COMMANDS = {
     "/history [N]": "list the saved conversations, resume number N, or search them for any other text",
     "/talks [N]": "same as /history",
     "/delete [N]": "delete this conversation, or number N",
+    "/guests": "list the other browsers that keep chats here; /guests delete ID frees the space of one",
     "/model [NAME]": "show the current model, or switch to NAME",
     "/think [EFFORT]": "show the model's reasoning efforts, or switch to off, an effort or a number of tokens",
     "/accept [RULE]": "show the acceptance rule for drafts, or switch to exact, adaptive or late",

@@ -93,7 +93,7 @@ def test_only_delete_removes_a_chat(run, store, tmp_path):
     assert not any(text in on_disk(tmp_path) for text in (b"my secret", b"Question 20"))
 
 
-@pytest.mark.parametrize("command", ["/retry", "/undo", "/delete", "/edit"])
+@pytest.mark.parametrize("command", ["/retry", "/undo", "/delete", "/edit", "/guests delete"])
 def test_a_command_without_its_object_fails_in_one_line(run, command):
     assert re.fullmatch(r"line 1: .*\.\n", run(f"{command}\n", code=2).stderr)
 

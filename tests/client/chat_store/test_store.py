@@ -3,14 +3,17 @@
 import sqlite3
 from contextlib import closing
 from dataclasses import replace
+from datetime import date
 
 import pytest
 from prompt_toolkit.history import FileHistory
 
 from dsd_client.chat_store import chat_rows, database
 from dsd_client.chat_store.errors import ChatDamaged, ChatNotFound, QuotaExceeded, StoreUnavailable
+from dsd_client.chat_store.guests import list_guests
 from dsd_client.chat_store.records import Answer, Output, TokenState, Turn
 from dsd_client.chat_store.store import DAMAGED_TITLE, MAX_PERSON_BYTES, ChatStore
+from dsd_client.commands.chat_guests import run_guests
 from dsd_core.errors import UsageError
 from dsd_core.network import private_file
 from tests.client.chat_store.sample_chats import ADA, BOB, FILES, NOTES, PHOTO, chat, on_disk, said
@@ -186,6 +189,30 @@ def test_quotas_bound_each_guest_and_all_guests_but_not_the_owner(tmp_path, monk
         ada.save_answer("c", "0", said("x" * 10_000))
     ada.delete("c")
     assert bob.add(chat("c", "first"), large)
+
+
+def test_the_owner_frees_the_space_of_a_guest_whose_secret_is_lost(tmp_path, monkeypatch):
+    monkeypatch.setattr("dsd_client.chat_store.store.MAX_GUEST_BYTES", 150_000)
+    owner, bob, large = ChatStore(tmp_path), ChatStore(tmp_path, BOB), {"p": bytes(60_000)}
+    assert run_guests(tmp_path, "", pytest.fail) == "No other browser has chats here."
+    for chat_id in "ab":
+        ChatStore(tmp_path, ADA).add(chat(chat_id, "lost"), large)
+    execute(tmp_path, f"UPDATE chats SET day = {date(2020, 2, 29).toordinal()}")
+    owner.add(chat("c", "owner"))
+    bob.add(chat("c", "kept"))
+    with pytest.raises(QuotaExceeded, match="/guests"):
+        bob.add(chat("d", "more"), large)
+    lost, recent, _ = run_guests(tmp_path, "", pytest.fail).splitlines()
+    assert ("last wrote on 2020-02-29  2 chats" in lost, "2020-02-29" in recent, "1 chat," in recent) == (True, False, True)
+    for typed in ("delete", "delete 1", lost[:8]):
+        with pytest.raises(UsageError, match="names no guest"):
+            run_guests(tmp_path, typed, pytest.fail)
+    run_guests(tmp_path, f"delete {lost[:8]}", lambda _: False)
+    assert len(ChatStore(tmp_path, ADA).headers()) == 2
+    run_guests(tmp_path, f"delete {lost[:8]}", lambda _: True)
+    assert (len(list_guests(tmp_path)), prompts(owner), prompts(bob)) == (1, ["owner"], ["kept"])
+    assert len(on_disk(tmp_path)) < 60_000
+    assert bob.add(chat("d", "more"), large)
 
 
 def test_a_long_chat_with_four_photos_takes_at_most_a_200th_of_a_guests_bound(tmp_path, monkeypatch):

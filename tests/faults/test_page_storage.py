@@ -104,6 +104,21 @@ async def test_two_people_see_only_their_own_chats_and_the_owners_key_brings_the
     assert b"okapi" not in b"".join(path.read_bytes() for path in tmp_path.iterdir())
 
 
+async def test_a_replaced_owners_key_is_named_and_the_new_link_shows_all_chats_again(browser, client):
+    keys = [OWNER_KEY]
+    async with served(client, owner_key=lambda: keys[-1]) as gateway, ready_page(browser, gateway) as page:
+        await page.evaluate(f"location.hash = 'owner={OWNER_KEY}'")
+        await exchange(page, "before", "one")
+        keys.append("ab" * 16)
+        await page.until("document.getElementById('chats-place').textContent.includes('has been replaced')")
+        await until_listed(page)
+        await page.click("#new-chat")
+        await exchange(page, "meanwhile", "two")
+        await page.evaluate(f"location.hash = 'owner={keys[-1]}'")
+        await until_listed(page, "meanwhile", "before")
+        await until_text(page, "#chats-place", "Saved on the gateway's machine, and shared with dsd chat.")
+
+
 async def test_a_chat_follows_its_owner_from_the_terminal_to_the_page_and_back(browser, commands, two_stages, target, tmp_path):
     options = [f"--join={address}" for address in two_stages.addresses]
     options += [f"--model={target}", "--drafter=none", "--max-new-tokens=6", "--logit-bias=0:-100", f"--data-dir={tmp_path}"]

@@ -21,6 +21,7 @@ from dsd_client.gateway.http.backlog import RequestBacklog
 from dsd_client.gateway.http.edge import while_connected
 from dsd_client.gateway.http.endpoint import EventStream, caller_of, sender_of
 from dsd_client.gateway.http.owner import bears_owner_key
+from dsd_core.errors import StorageFull
 
 PRIVATE = {"Cache-Control": "no-store"}
 """Neither the browser's cache nor a proxy's may keep a chat."""
@@ -33,6 +34,7 @@ class Visit:
     """The chats of a request's person, and how their answers are generated."""
 
     chats: PersonChats
+    is_owner: bool
     completions: "partial[Completions]"
 
     def using(self, options: bodies.Options) -> Completions:
@@ -46,24 +48,33 @@ def chat_routes(gateway: Gateway, backlog: RequestBacklog) -> APIRouter:
     async def identify(request: Request) -> Visit:
         person = await person_of(request, gateway.config.owner_key)
         completions = partial(Completions, gateway, backlog, person.caller(caller_of(request)), sender_of(request))
-        return Visit(gateway.chats.of(person), completions)
+        return Visit(gateway.chats.of(person), person == OWNER, completions)
 
     visitor = Depends(identify)
 
     # -- all chats ---------------------------------------------------------------------------------------------------
 
     @routes.post("/session")
-    async def open_session(request: Request, response: Response) -> dict[str, bool | float]:
-        """Give a browser its cookie. One with the owner's key brings along the chats that it had without."""
+    async def open_session(request: Request, response: Response) -> dict[str, str | float]:
+        """Give a browser its cookie. One with the owner's key brings along the chats that it had without.
+
+        A full disk is only a `problem`, since the owner needs the session to delete chats.
+        """
+        problem = ""
         is_owner = await bears_owner_key(request, gateway.config.owner_key)
         if is_owner and (guest := guest_of(request)):
-            await gateway.chats.of(guest).move_to(gateway.chats.of(OWNER))
+            try:
+                await gateway.chats.of(guest).move_to(gateway.chats.of(OWNER))
+            except StorageFull as error:
+                problem = f"Some of this browser's own conversations cannot be shown yet: {error}. A reload tries again."
         unsettled_seconds = renew_cookie(request, response, time.time())
-        return {"is_owner": is_owner, "unsettled_seconds": 0 if is_owner else unsettled_seconds}
+        return {"problem": problem, "unsettled_seconds": 0 if is_owner else unsettled_seconds}
 
     @routes.get("")
     async def listing(request: Request, visit: Annotated[Visit, visitor], known: str = "") -> Response:
-        return _json(await while_connected(request.receive, list_chats(visit.chats, known)))
+        """Each list says whose it is, since the owner's key may be replaced while a tab is open."""
+        listed = await while_connected(request.receive, list_chats(visit.chats, known))
+        return _json({**listed, "is_owner": visit.is_owner})
 
     @routes.post("/search")
     async def search(body: bodies.Search, visit: Annotated[Visit, visitor]) -> Response:

@@ -16,8 +16,8 @@ let session = null;
 export const options = () => ({ ...modelField(), ...sampling(), ...reasoningFields() });
 
 /**
- * Get this browser's cookie, and hand over the conversations that it has stored itself. Resolves with `isOwner`, and with the
- * `problem` if one of them has to stay.
+ * Get this browser's cookie, and hand over the conversations that it has stored itself. Resolves with a sentence if one
+ * of its conversations cannot be shown, or else with "".
  */
 export function openSession() {
   session ??= startSession().catch((error) => {
@@ -33,9 +33,8 @@ export function resetSession() {
 }
 
 async function startSession() {
-  const { is_owner: isOwner, unsettled_seconds: unsettledSeconds } = await (await send("/session", { body: {} })).json();
-  const problem = await importOldChats((body) => send("/import", { body }), unsettledSeconds);
-  return { isOwner, problem };
+  const { problem, unsettled_seconds: unsettledSeconds } = await (await send("/session", { body: {} })).json();
+  return (await importOldChats((body) => send("/import", { body }), unsettledSeconds)) || problem;
 }
 
 function send(path, { body, method = body ? "POST" : "GET", signal = AbortSignal.timeout(TIMEOUT_MILLISECONDS) }) {
@@ -50,7 +49,7 @@ async function call(path, details = {}) {
   });
 }
 
-/** Return the list's `mark`, and its `chats` unless that is `known`. In that case the gateway first waits for a change. */
+/** Return the list's `mark` and `is_owner`, and its `chats` unless that is `known`. In that case the gateway first waits for a change. */
 export async function listChats(known, stopped) {
   await openSession();
   const signal = AbortSignal.any([stopped, AbortSignal.timeout(SILENCE_MILLISECONDS)]);

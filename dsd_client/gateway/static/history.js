@@ -3,11 +3,16 @@
 import { act, exportChat, listChats, openSession, resetSession, searchChats } from "./chats.js";
 import { takeFocus } from "./composer.js";
 import { byId, create, iconButton, notify, sentence } from "./dom.js";
+import { ownerKey } from "./owner_key.js";
 
 const RETRY_MILLISECONDS = 2000;
 const SEARCH_MILLISECONDS = 200; // after the last key
 const DOWNLOAD_MILLISECONDS = 60000; // for which an export's URL stays valid
-const PLACES = { owner: "Saved on the gateway's machine, and shared with dsd chat.", guest: "Saved on the gateway's machine, encrypted for this browser." };
+const PLACES = {
+  owner: "Saved on the gateway's machine, and shared with dsd chat.",
+  guest: "Saved on the gateway's machine, encrypted for this browser.",
+  formerOwner: "This browser's owner's key has been replaced. To see the owner's conversations again, open the new link from dsd up or dsd-client serve.",
+};
 
 const [list, search] = [byId("conversations"), byId("search")];
 let chats = [];
@@ -38,9 +43,9 @@ export async function followChats(given) {
 /** Wait for a list that differs from the one with the mark `known`, and return its mark, or "" after a failure. */
 async function poll(known, signal) {
   try {
-    const { isOwner, problem } = await openSession();
-    byId("chats-place").textContent = isOwner ? PLACES.owner : PLACES.guest;
+    const problem = await openSession();
     const listed = await listChats(known, signal);
+    showPlace(listed.is_owner);
     if (listed.chats) show(listed.chats);
     warn(describeUnsaved() || problem);
     listeners.onList(chats);
@@ -63,6 +68,11 @@ function show(listed) {
   chats = listed;
   draw();
   if (hits) runSearch();
+}
+
+function showPlace(isOwner) {
+  const place = isOwner ? PLACES.owner : ownerKey() ? PLACES.formerOwner : PLACES.guest;
+  if (byId("chats-place").textContent !== place) byId("chats-place").textContent = place; // which keeps a selection
 }
 
 function describeUnsaved() {

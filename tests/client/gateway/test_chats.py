@@ -10,6 +10,7 @@ import pytest
 import pytest_asyncio
 
 from dsd_client.chat_store import store as store_module
+from dsd_client.chat_store.chat_rows import ChatRows
 from dsd_client.chat_store.records import Answer, Output, Turn
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.gateway.app import create_app
@@ -172,6 +173,20 @@ async def test_a_browser_that_gets_the_owners_key_brings_its_chats_and_its_runni
     assert await owner.texts(running) == [("second", "half and the rest")]
     [key] = (await owner.ended(done))["turns"][0]["images"]
     assert (ChatStore(data_dir).attachment(done, key), await guest.titles()) == (b"pixels", [])
+
+
+async def test_a_disk_too_full_to_move_a_browsers_chats_still_lets_the_owner_in(gateway, guest, owner, script, monkeypatch):
+    def refuse(*_):
+        raise StorageFull("the disk is full", "free some space")
+
+    await exchange(guest, script, "as a guest", "one")
+    await exchange(owner, script, "as the owner", "two")
+    owner.http.cookies = guest.http.cookies
+    with monkeypatch.context() as full:
+        full.setattr(ChatRows, "copy_to", refuse)
+        assert "the disk is full" in (await owner.post("session"))["problem"]
+    assert await owner.titles() == ["as the owner"]
+    assert ((await owner.post("session"))["problem"], await owner.titles()) == ("", ["as the owner", "as a guest"])
 
 
 async def test_a_chat_goes_on_between_the_page_and_the_terminals_store(owner, script, data_dir):

@@ -236,7 +236,7 @@ class ChatStore:
             raise QuotaExceeded(f"your chats have reached their limit of {format_bytes(MAX_PERSON_BYTES)}", "delete some")
         if guest_bytes > MAX_GUEST_BYTES:
             cause = f"the chats of all guests have reached their limit of {format_bytes(MAX_GUEST_BYTES)}"
-            raise QuotaExceeded(cause, "delete some of yours", "ask the machine's owner to free space with /guests in `dsd chat`")
+            raise QuotaExceeded(cause, "delete some of yours", "ask the owner to free space with /guests in `dsd chat`")
 
 
 def now_milliseconds() -> int:

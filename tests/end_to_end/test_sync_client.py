@@ -150,7 +150,7 @@ def test_closing_a_client_ends_the_calls_of_other_threads(nodes: LocalSwarm, tar
     [
         "answer = SyncClient(**given).chat('hi', max_tokens=3)",
         "client = SyncClient(**given); next(unfinished := client.stream([5, 6], max_tokens=400)); answer = ask(client)",
-        "ask(first := SyncClient(**given)); *_, answer = ThreadPoolExecutor().map(ask, [first, SyncClient(**given)] * 4)",
+        "*_, answer = ThreadPoolExecutor().map(ask, [SyncClient(**given), SyncClient(**given)] * 4)",
         "client = Client(**given); asyncio.run(ask(client)); answer = asyncio.run(ask(client))",
     ],
     ids=["dropped", "held with an open stream", "several at once", "under two event loops"],

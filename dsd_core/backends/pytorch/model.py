@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsd_core import toy_model
 from dsd_core.backends.pytorch import families
+from dsd_core.backends.pytorch.import_lock import IMPORT_LOCK
 from dsd_core.backends.pytorch.stored_model import StoredModel
 from dsd_core.backends.pytorch.tokenizer import load_tokenizer
 from dsd_core.backends.torch_support import TorchMissing, has_torch
@@ -134,7 +135,8 @@ def _text_config(settings: dict[str, Any], repository: Repository) -> "Pretraine
     family = families.require_supported(model_type)
     if not has_torch():  # Checked this late so that nobody installs it for a misspelt or unsupported model.
         raise TorchMissing.for_model(str(repository))
-    config = _build_config(text_settings, family, repository)
+    with IMPORT_LOCK:
+        config = _build_config(text_settings, family, repository)
     families.require_servable(config)
     return config
 

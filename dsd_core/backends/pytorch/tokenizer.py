@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING
 
+from dsd_core.backends.pytorch.import_lock import IMPORT_LOCK
 from dsd_core.backends.pytorch.stored_model import StoredModel
 from dsd_core.errors import ModelNotFound
 from dsd_core.hub.checkpoint_files import TEMPLATE_FILES, has_optional, read_templates
@@ -27,20 +28,21 @@ TOKENIZER_FILES = (
 
 def load_tokenizer(source: StoredModel) -> "PreTrainedTokenizerBase":
     """Fetch and load the tokenizer alone. Raises ModelNotFound if the model comes without a usable one."""
-    from transformers import AutoTokenizer
-
     for file in TOKENIZER_FILES:
         if file == TEMPLATE_FILES["tool_use"]:
             has_optional(source.repository, file)
         else:
             source.repository.fetch(file)
     try:
-        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
-            source.repository.directory,
-            local_files_only=True,
-            trust_remote_code=False,
-            fix_mistral_regex=True,  # affects only tokenizers that transformers knows to have a wrong regex
-        )
+        with IMPORT_LOCK:
+            from transformers import AutoTokenizer
+
+            tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
+                source.repository.directory,
+                local_files_only=True,
+                trust_remote_code=False,
+                fix_mistral_regex=True,  # affects only tokenizers that transformers knows to have a wrong regex
+            )
     except UnicodeDecodeError:
         raise ModelNotFound(f"a file of the tokenizer in {source.repository} is not UTF-8", SAVE_AS_UTF_8) from None
     except (OSError, ValueError, KeyError, TypeError, ImportError) as error:

@@ -109,22 +109,17 @@ class BlockingCalls:
             for job in jobs:  # A second Ctrl-C may have cut their cleanup short.
                 job.abandon()
 
-    def abandon(self, *, waits: bool) -> None:
-        """Close a client that is garbage, or whose program exits, without finishing its audits."""
+    def abandon(self) -> None:
+        """Begin to close a client that is garbage, or whose program exits, without finishing its audits."""
 
         async def close(runner: EventLoopThread) -> None:
             await self._client._abandon()
-            if not waits:
-                runner.loop.call_soon(runner.release)
+            runner.loop.call_soon(runner.release)
 
         if (runner := self._runner) is None or not self.is_running:
             return
         self._is_closed, self._runner = True, None
-        closing = asyncio.run_coroutine_threadsafe(close(runner), runner.loop)
-        if waits:
-            with suppress(TimeoutError):
-                closing.result(CLEANUP_SECONDS)
-                runner.release()
+        asyncio.run_coroutine_threadsafe(close(runner), runner.loop)
 
     def _usable_loop(self) -> asyncio.AbstractEventLoop:
         if self._is_closed and threading.current_thread() is not self._closing_thread:

@@ -16,6 +16,7 @@ Value = TypeVar("Value")
 Errands = SimpleQueue[Callable[[], None]]
 """Functions that the event loop wants a waiting thread to run."""
 
+THREAD_NAME = "dsd-client"
 INTERRUPT_POLL_SECONDS = 0.1 if sys.platform == "win32" else None
 """How often a waiting thread wakes on Windows, where Ctrl-C cannot interrupt a wait."""
 
@@ -29,7 +30,7 @@ class EventLoopThread:
     def __init__(self) -> None:
         self.loop = new_event_loop()
         self.process = os.getpid()
-        self.thread = threading.Thread(target=self._run, name="dsd-client", daemon=True)
+        self.thread = threading.Thread(target=self._run, name=THREAD_NAME, daemon=True)
         self._users = 0
         self.thread.start()
 
@@ -51,6 +52,13 @@ class EventLoopThread:
         self.loop.call_soon_threadsafe(self.loop.stop)
         if threading.current_thread() is not self.thread:
             self.thread.join()
+
+    @staticmethod
+    def join_all(seconds: float) -> None:
+        """Wait up to `seconds` for the loop's thread to end, and for an earlier one that is still stopping."""
+        for thread in threading.enumerate():
+            if thread.name == THREAD_NAME:
+                thread.join(seconds)
 
     def _run(self) -> None:
         try:

@@ -17,10 +17,10 @@ from dsd_client.conversation_options import Parsed
 from dsd_client.message_types import Messages
 from dsd_client.results import Chunk, Result
 from dsd_client.sdk.batch import END, require_inputs
-from dsd_client.sdk.blocking_calls import BlockingCalls, read_by_caller
+from dsd_client.sdk.blocking_calls import CLEANUP_SECONDS, BlockingCalls, read_by_caller
 from dsd_client.sdk.chat_turn import BatchOptions, ChatOptions
 from dsd_client.sdk.client import Client
-from dsd_client.sdk.event_loop_thread import Errands
+from dsd_client.sdk.event_loop_thread import Errands, EventLoopThread
 from dsd_client.sdk.streams import ChatStream, CompletionStream, Stream
 from dsd_client.session.output_stream import AnswerStream
 from dsd_client.target_model import TargetModel
@@ -139,7 +139,7 @@ class SyncClient:
     def __init__(self, *arguments: Any, **options: Any) -> None:
         self._client = self._client_class(*arguments, **options)
         self._calls = BlockingCalls(self._client)
-        weakref.finalize(self, self._calls.abandon, waits=False).atexit = False
+        weakref.finalize(self, self._calls.abandon).atexit = False
         _alive.add(self._calls)
 
     connect = _blocking(Client.connect)
@@ -270,4 +270,5 @@ _alive: "weakref.WeakSet[BlockingCalls]" = weakref.WeakSet()
 def _close_at_exit() -> None:
     """gRPC may crash if its channels are still open when the interpreter ends."""
     for calls in list(_alive):
-        calls.abandon(waits=True)
+        calls.abandon()
+    EventLoopThread.join_all(CLEANUP_SECONDS)  # Clients that were dropped just before may still be closing too.

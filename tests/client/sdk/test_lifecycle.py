@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import threading
+import weakref
 
 import pytest
 
@@ -21,7 +22,7 @@ from dsd_client import (
     UsageError,
 )
 from dsd_client.capacity import KvCacheTooSmall
-from dsd_client.sdk import retries
+from dsd_client.sdk import retries, sync_client
 from dsd_client.sdk.error_wording import naming_arguments
 from dsd_client.sync_client import SyncClient as TerminalClient
 from dsd_core.errors import Code, flags_in
@@ -78,6 +79,18 @@ def test_a_dropped_sync_client_lives_as_long_as_its_stream_and_leaves_no_thread(
     assert len(list(stream)) == 1
     thread.join(60)
     assert (thread.is_alive(), swarm.events) == (False, ["open ", "abandon"])
+
+
+def test_the_exit_waits_for_a_client_that_was_dropped_just_before(swarm, monkeypatch):
+    async def close_slowly(self, *_):
+        await asyncio.sleep(0.05)
+        self.events.append("closed")
+
+    monkeypatch.setattr(swarm, "__aexit__", close_slowly)
+    monkeypatch.setattr(sync_client, "_alive", weakref.WeakSet())
+    SyncClient().chat("a")
+    sync_client._close_at_exit()
+    assert swarm.events == ["open ", "closed"]
 
 
 async def test_a_requests_timeout_covers_connecting_and_closing_ends_the_other_waits(swarm, monkeypatch):

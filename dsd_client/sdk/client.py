@@ -10,6 +10,7 @@ from collections.abc import (
     Callable,
     Coroutine,
     Iterable,
+    Iterator,
     Sequence,
 )
 from contextlib import AbstractContextManager, aclosing, asynccontextmanager
@@ -115,6 +116,7 @@ class Client:
         if retries is None or retries < 0:
             raise UsageError(f"retries is {retries}", "it must be 0 or more")
         seeds = join.split() if isinstance(join, str) else texts_of("join", join)
+        trust = list(trust) if isinstance(trust, Iterator) else trust  # Every attempt to connect reads it.
 
         def create() -> SwarmClient:
             """The defaults are looked up at each attempt to connect, since `dsd up` may start after this program."""
@@ -131,6 +133,8 @@ class Client:
         self._embedder = LazyResource(_open_embedder)
         self._last_target: TargetModel | None = None
         """It stays readable after `close`."""
+        self._connection_error: DsdError | None = None
+        """Why the latest attempt to connect has failed."""
         self._retries = retries
         self._is_closed = False
 
@@ -441,7 +445,11 @@ class Client:
     async def _connected(self, deadline: Deadline) -> SwarmClient:
         self._require_not_closed()
         with self._wording():
-            return await deadline.wait(self._swarm.get)
+            try:
+                return await deadline.wait(self._swarm.get)
+            except DsdError as error:
+                self._connection_error = error
+                raise
 
     async def _call(self, call: Callable[[SwarmClient], Awaitable[Value]]) -> Value:
         deadline = Deadline(None)
@@ -478,7 +486,9 @@ class Client:
             try:
                 return await request(value, slot)
             except DsdError as error:
-                if self._is_closed or (isinstance(error, InvalidRequest) and error.param != "messages"):
+                is_wrong_option = isinstance(error, InvalidRequest) and error.param != "messages"
+                cannot_connect = error is self._connection_error and not error.is_temporary
+                if self._is_closed or is_wrong_option or cannot_connect:
                     raise  # No other input would fare better.
                 return error
 

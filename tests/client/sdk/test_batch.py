@@ -7,7 +7,7 @@ import tracemalloc
 
 import pytest
 
-from dsd_client import Client, OutOfCapacity, PeerLost, SyncClient, UsageError
+from dsd_client import Client, ModelNotFound, NoPeers, OutOfCapacity, PeerLost, SyncClient, UsageError
 from dsd_client.chat.messages import InvalidRequest
 from dsd_client.sdk.batch import READ_AHEAD, map_in_order
 from dsd_client.sdk.concurrency_limit import INITIAL_CONCURRENCY, MAX_CONCURRENCY, ConcurrencyLimit
@@ -99,6 +99,14 @@ def test_a_schema_that_cannot_be_enforced_ends_the_batch(client, swarm):
     swarm.script = [[InvalidRequest("uniqueItems cannot be enforced", "response_format")]]
     with pytest.raises(UsageError, match="uniqueItems"):
         list(client.chat_many(["a", "b"]))
+
+
+def test_a_wrong_model_ends_the_batch_and_an_outage_fails_only_its_records(client, swarm):
+    swarm.outages = [NoPeers("down"), ModelNotFound("there is no smolm2")]
+    answers = client.chat_many([7, "a", "b", "c"], concurrency=1)
+    assert [type(next(answers)), type(next(answers))] == [UsageError, NoPeers]
+    with pytest.raises(ModelNotFound):
+        next(answers)
 
 
 def test_a_sync_batch_reads_its_input_on_the_callers_thread_so_batches_chain(swarm):

@@ -45,6 +45,13 @@ def test_a_client_whose_swarm_was_down_connects_at_a_later_call(client, swarm):
     assert client.chat("b").text == "b"
 
 
+def test_trusted_nodes_from_an_iterator_hold_for_every_connection(new_client, swarm, monkeypatch):
+    lists = []
+    monkeypatch.setattr(swarm, "__init__", lambda self, *_, trust, **__: lists.append(list(trust)) or setattr(self, "join", ""))
+    new_client(trust=map(str.strip, [" desk"])).connect()
+    assert lists == [["desk"]] * 2
+
+
 def test_a_closed_client_refuses_calls_until_a_with_block_reopens_it(client, swarm):
     client.chat("a")
     client.close()

@@ -78,7 +78,7 @@ if TYPE_CHECKING:
 UNWINDING_SECONDS = 0.05
 """Seconds allowed for in-flight calls to release their closed connections."""
 CONTEXT_PROBE_SECONDS = 3.0
-"""Seconds that `context_length` waits for the peers. Routing waits 1 s for a silent one, and may list the peers first."""
+"""Seconds that a question about the swarm waits. Routing waits 1 s for a silent peer, and may list the peers first."""
 NOT_OPEN = ErrorText("the client is not open", "use `async with Client(...) as client`")
 OTHER_LOOP = ErrorText(
     "this Client is connected on another event loop, which has not ended", "use SyncClient, which any thread may call"
@@ -301,6 +301,13 @@ class Client:
     async def successor(self) -> SwarmModel | None:
         """Return the model that has replaced this client's as the swarm's default, or None. `Client(model=...)` takes it."""
         return await self._opener.swarm.roster.successor(self.target.shape)
+
+    async def is_model_replaced(self) -> bool:
+        """Return whether the swarm serves another model instead of this client's. Silent peers are not waited for."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CONTEXT_PROBE_SECONDS):
+                return await self._opener.swarm.roster.has_replaced(self.target.shape)
+        return False
 
     async def has_draft_head(self) -> bool:
         """Return whether the best pipeline has a usable MTP or EAGLE-3 head. Raise DsdError if there is no pipeline."""

@@ -25,7 +25,7 @@ from dsd_core.errors import DsdError, ErrorText, NoPeers, Refused, StorageFull, 
 from dsd_core.membership.ids import PeerId, handle_of
 from dsd_core.membership.orders import Order
 from dsd_core.membership.recommendation import recommended_drafter
-from dsd_core.membership.record import PeerRecord, is_same_model
+from dsd_core.membership.record import PeerRecord, State, is_same_model
 from dsd_core.model.shape import ModelShape
 from dsd_core.network.access.founder import latest_order
 from dsd_core.network.joining.last_swarm import LastSwarm
@@ -316,6 +316,15 @@ class Roster:
             if found := await self._list_models():
                 return self._listing(found).successor(model)
         return None
+
+    async def has_replaced(self, model: ModelShape) -> bool:
+        """Return whether any swarm, even a public one, has another default, and no request for `model` can still finish."""
+        with suppress(DsdError):
+            if self.gossips and (found := await self._list_models()):
+                listing = self._listing(found)
+                is_draining = any(each.state is State.DRAINING and is_same_model(each.holding, model) for each in found.alive)
+                return listing.successor(model) is not None and not listing.is_ready(model) and not is_draining
+        return False
 
     def _listing(self, found: PeerList) -> SwarmListing:
         orders = filter(None, (self._order, latest_order(found.alive, self._seeds.anchor)))

@@ -13,7 +13,7 @@ from collections.abc import (
     Iterator,
     Sequence,
 )
-from contextlib import AbstractContextManager, aclosing, asynccontextmanager
+from contextlib import AbstractContextManager, AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, overload
@@ -42,11 +42,12 @@ from dsd_client.embeddings.results import RankedDocument
 from dsd_client.message_types import Message, Messages
 from dsd_client.peers.peer_view import PeerView
 from dsd_client.results import Chunk, PromptScores, Result
-from dsd_client.sdk.batch import map_in_order
+from dsd_client.sdk.batch import END, map_in_order
 from dsd_client.sdk.chat_turn import BatchOptions, ChatOptions, ChatSettings, ChatTurn
 from dsd_client.sdk.concurrency_limit import ConcurrencyLimit, Slot
 from dsd_client.sdk.error_wording import naming_arguments
 from dsd_client.sdk.lazy_resource import LazyResource
+from dsd_client.sdk.model_watch import ModelReplaced, ModelWatch
 from dsd_client.sdk.retries import Retries
 from dsd_client.sdk.streams import ChatStream, CompletionStream, Stream
 from dsd_client.session.output_stream import AnswerStream
@@ -71,7 +72,8 @@ class Client:
     - `join` is one or more seed peers as HOST[:PORT], CODE[@HOST] or join tokens. It defaults to $DSD_JOIN, and then to the
       last swarm in `data_dir`. Without these, the client takes the swarm, data directory and trusted nodes of a `dsd up` that
       runs on this machine.
-    - `model` is a path or Hugging Face id. It defaults to the model that the swarm serves.
+    - `model` is a path or Hugging Face id. It defaults to the model that the swarm serves, and follows a switch, unless the
+      program has read `target` or sent token ids.
     - `drafter` is a path, a Hugging Face id or a custom DrafterSource. `"auto"` downloads the swarm's recommendation, or a
       small model that suits the target. The default uses that model if it is cached, and otherwise `"recall"`: a draft cache of
       earlier verdicts and texts. `"recall:FILE"` preloads the output of `dsd-client remember`. `"ngram"` uses prompt lookup
@@ -135,6 +137,9 @@ class Client:
         """It stays readable after `close`."""
         self._connection_error: DsdError | None = None
         """Why the latest attempt to connect has failed."""
+        self._keeps_model = model is not None
+        """Also set once the program may hold token ids, which would mean something else to another model."""
+        self._watch: tuple[SwarmClient, ModelWatch] | None = None
         self._retries = retries
         self._is_closed = False
 
@@ -300,6 +305,7 @@ class Client:
     ) -> AsyncGenerator[Chunk | Result, None]:  # fmt: skip
         request = check_request(max_new_tokens, stop, options)
         prompt, deadline = raw_prompt(prompt), Deadline(request.timeout)
+        self._keeps_model |= not isinstance(prompt, str)
 
         def attempt(swarm: SwarmClient) -> AsyncGenerator[Chunk | Result, None]:
             return swarm.complete(prompt, max_new_tokens, request.stop, options, deadline)
@@ -322,6 +328,7 @@ class Client:
 
         Nothing is generated. Tokens before `start` may come from the prefix cache, and the prompt enters it.
         """
+        self._keeps_model |= not isinstance(prompt, str)
         return await self._call(
             lambda swarm: swarm.score(
                 prompt, logprobs=logprobs, start=start, caller=caller, on_prefill=on_prefill, on_wait=on_wait
@@ -334,6 +341,7 @@ class Client:
         **options: Unpack[SessionOptions],
     ) -> AsyncIterator[AnswerStream]:  # fmt: skip
         """Open a session of up to `positions` tokens for repeated requests in token ids. For chats, see `History`."""
+        self._keeps_model = True
         await self.connect()
         swarm = await self._connected(Deadline(None))
         session = swarm.conversation(positions=positions, at_once=at_once, answer_at=answer_at, beginning=beginning, **options)
@@ -394,7 +402,9 @@ class Client:
     @property
     def target(self) -> TargetModel:
         """The model's tokenizer and configuration. Reading it before the client has connected raises UsageError."""
-        return self._last_target if self._is_closed and self._last_target else self._open_swarm.target
+        target = self._last_target if self._is_closed and self._last_target else self._open_swarm.target
+        self._keeps_model = True
+        return target
 
     async def peers(self) -> list[PeerView]:
         """Query every known peer of the model and return its status."""
@@ -451,28 +461,48 @@ class Client:
                 self._connection_error = error
                 raise
 
+    async def _begin(self, start: Callable[[SwarmClient], Awaitable[Value]], deadline: Deadline) -> Value:
+        """Connect if that is needed, and return the result of `start`. If the swarm has replaced the model, connect anew."""
+        while True:
+            swarm = await self._connected(deadline)
+            if self._keeps_model:
+                return await start(swarm)
+            try:
+                return await self._watch_of(swarm).unless_replaced(partial(start, swarm))
+            except ModelReplaced:
+                if self._keeps_model:
+                    raise
+                if self._swarm.current is swarm:
+                    await self._swarm.close(at_once=True)
+
+    def _watch_of(self, swarm: SwarmClient) -> ModelWatch:
+        if self._watch is None or self._watch[0] is not swarm:
+            self._watch = swarm, ModelWatch(swarm.is_model_replaced)
+        return self._watch[1]
+
     async def _call(self, call: Callable[[SwarmClient], Awaitable[Value]]) -> Value:
         deadline = Deadline(None)
-
-        async def attempt() -> Value:
-            swarm = await self._connected(deadline)
-            with self._wording():
-                return await call(swarm)
-
-        return await Retries(self._retries, deadline).call(attempt)
+        with self._wording():
+            return await Retries(self._retries, deadline).call(partial(self._begin, call, deadline))
 
     def _request(
         self, request: Callable[[SwarmClient], AsyncGenerator[Value, None]], deadline: Deadline, *, is_streamed: bool,
         slot: Slot | None,
     ) -> AsyncGenerator[Value, None]:  # fmt: skip
-        """Connect if that is needed, and yield the items of a request, with retries."""
+        """Yield the items of a request, with retries."""
 
         async def attempt() -> AsyncGenerator[Value, None]:
-            swarm = await self._connected(deadline)
+            async def start(swarm: SwarmClient) -> tuple[ModelWatch, AsyncGenerator[Value, None], Value]:
+                items = await cleanup.enter_async_context(aclosing(request(swarm)))
+                return self._watch_of(swarm), items, await anext(items, END)
+
             with self._wording():
-                async with aclosing(request(swarm)) as items:
-                    async for item in items:
-                        yield item
+                async with AsyncExitStack() as cleanup:
+                    watch, items, item = await self._begin(start, deadline)
+                    with watch.explaining():
+                        while item is not END:
+                            yield item
+                            item = await anext(items, END)
 
         return Retries(self._retries, deadline, slot).stream(attempt, is_streamed=is_streamed)
 

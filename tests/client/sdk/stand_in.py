@@ -40,6 +40,9 @@ class StandIn:
     async def __aexit__(self, kind, *_):
         self.events.append("abandon" if kind else "close")
 
+    async def is_model_replaced(self):
+        return False
+
     async def pause(self): ...
 
     def resume(self): ...

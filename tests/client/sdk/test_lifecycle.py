@@ -22,7 +22,7 @@ from dsd_client import (
     UsageError,
 )
 from dsd_client.capacity import KvCacheTooSmall
-from dsd_client.sdk import retries, sync_client
+from dsd_client.sdk import model_watch, retries, sync_client
 from dsd_client.sdk.error_wording import naming_arguments
 from dsd_client.sync_client import SyncClient as TerminalClient
 from dsd_core.errors import Code, flags_in
@@ -129,6 +129,52 @@ def test_a_raw_stream_has_its_result_at_the_end(client):
             _ = stream.result
         assert [chunk.text for chunk in stream] == ["a"]
     assert stream.result == client.generate("a")
+
+
+# -- another model -----------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def switched(swarm, monkeypatch):
+    """The model of the first connection has been replaced."""
+
+    async def is_model_replaced(_):
+        return swarm.events == ["open "]
+
+    monkeypatch.setattr(swarm, "is_model_replaced", is_model_replaced)
+    monkeypatch.setattr(model_watch, "POLL_SECONDS", 0.02)
+
+
+@pytest.mark.parametrize("waits", [True, False], ids=["waiting", "failing"])
+def test_requests_without_output_move_to_the_swarms_new_model(client, swarm, switched, waits):
+    async def find_pipeline():
+        if swarm.events == ["open "]:
+            await (forever() if waits else asyncio.sleep(0))
+            raise NotCovered("no layers")
+
+    swarm.script = [[find_pipeline, "new"]] * 6
+    assert [answer.text for answer in client.chat_many(list("abc"))] == ["new"] * 3
+    assert swarm.events == ["open ", "abandon", "open "]
+
+
+def test_a_request_with_output_does_not_move_and_ends_with_a_temporary_error(client, swarm, switched):
+    swarm.script = [["a", UsageError("the client is closed")], [forever]]
+    stream = client.stream_chat("a")
+    assert [next(stream).text, client.chat("b").text] == ["a", "b"]
+    with pytest.raises(PeerLost, match="switched to another model"):
+        next(stream)
+
+
+@pytest.mark.parametrize("reason", ["named", "target", "token ids"])
+def test_a_client_keeps_a_model_that_is_named_or_whose_tokens_the_program_may_hold(new_client, swarm, switched, reason):
+    client = new_client(model="smollm2" if reason == "named" else None)
+    client.connect()
+    if reason == "target":
+        assert client.target is swarm.target
+    swarm.script = [[NotCovered("no layers")]]
+    with pytest.raises(NotCovered):
+        client.generate([5, 6] if reason == "token ids" else "a")
+    assert swarm.events == ["open "]
 
 
 # -- retries -----------------------------------------------------------------------------------------------------------

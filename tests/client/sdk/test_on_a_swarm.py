@@ -21,6 +21,9 @@ from dsd_core.network.transport import Secure
 from dsd_node.limits.quotas import Limits
 from tests.client.gateway.scripted import ScriptedClient, call, events_in, scripted_model
 from tests.conftest import LAYERS, eventually, swarm_of
+from tests.node.switching.swarm import LARGE, SMALL, started
+
+__all__ = ["started"]
 
 pytestmark = pytest.mark.faults("sessions")
 
@@ -146,3 +149,22 @@ async def test_the_swarms_status_needs_no_with_block(nodes, model):
         _ = client.target
     assert (len(await client.peers()), await client.context_length()) == (1, client.target.shape.max_positions)
     await client.close()
+
+
+@pytest.mark.parametrize("is_private", [True, False], ids=["switched by its founder", "restarted by hand"])
+async def test_a_held_client_follows_its_swarm_to_another_model(started, is_private):
+    async with started(SMALL, others=()) as swarm:
+        settings = {"private": False, "join": (), "memory": 2**29}
+        if is_private:
+            await swarm.start("laptop")
+        join = swarm.token if is_private else (await swarm.start("public", model=SMALL, **settings))["address"]
+        async with Client(join, drafter="none") as client:
+            await client.generate("hello", max_tokens=3)
+            if is_private:
+                await swarm.use(LARGE)
+            else:
+                await swarm.stop("public")
+                await swarm.start("public", model=LARGE)
+            results = [each async for each in client.generate_many(["hello"] * 3, max_tokens=3, timeout=120)]
+            assert [str(each) for each in results if isinstance(each, DsdError)] == []
+            assert ([len(result.tokens) for result in results], client.target.name) == ([3] * 3, LARGE)

@@ -45,13 +45,14 @@ async def watch_chat(chats: PersonChats, chat_id: str) -> AsyncGenerator[bytes, 
         yield await asyncio.to_thread(_encode_chat, chat, ahead, state, running.arriving.progress)
         if not state["answer"]:
             return
+        is_last = chat.header.head == running.turn.id  # A terminal may have gone on, and a tab extends the last turn.
         while not running.has_ended.is_set():
             if not await running.changes.wait(seen, KEEP_ALIVE_SECONDS):
                 yield KEEP_ALIVE
                 continue
             delta = running.arriving.since(position)
             seen, position = running.changes.count, running.arriving.position
-            yield encode_event({"delta": _answer_view(delta), "progress": running.arriving.progress})
+            yield encode_event({"delta": _answer_view(delta), "progress": running.arriving.progress}) if is_last else KEEP_ALIVE
 
 
 async def _listed(chats: PersonChats) -> Json:

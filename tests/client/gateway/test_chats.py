@@ -226,6 +226,19 @@ async def test_an_answer_runs_without_a_watcher_and_a_late_one_gets_all_of_it_on
     assert await guest.texts(chat) == [("first", "half of it")]
 
 
+async def test_a_running_answer_is_not_appended_to_a_turn_that_a_terminal_has_added(owner, script, data_dir):
+    chat = await owner.send("page")
+    store = ChatStore(data_dir)
+    store.add_turn(chat, Turn("t", store.header(chat).head, "terminal", answer=Answer(Output("two"), finish="stop")))
+    async with aclosing(owner.events(chat)) as events:
+        await anext(events)
+        await script.completions[-1].send("one")
+        await eventually(lambda: store.read(chat).path[0].answer.has_output)
+        await owner.post(f"{chat}/stop")
+        assert ["delta" in event async for event in events] == [False]
+    assert await owner.texts(chat) == [("page", "one"), ("terminal", "two")]
+
+
 async def test_a_person_has_four_answers_at_a_time_and_one_in_each_chat(gateway, guest, script):
     chats = [await guest.send(f"chat {number}") for number in range(MAX_RUNNING)]
     assert "4 answers are running" in await guest.refusal("messages", 429, prompt="fifth", options={})

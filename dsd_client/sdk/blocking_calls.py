@@ -150,9 +150,13 @@ class BlockingCalls:
         def resume() -> None:
             loop.call_soon_threadsafe(swarm.resume)
 
-        async with self._client._create() as swarm:
-            forks.opened(swarm, forks.Pause(pause, resume))
-            yield swarm
+        swarm = self._client._create()
+        try:
+            async with swarm:
+                forks.opened(swarm, forks.Pause(pause, resume))
+                yield swarm
+        finally:
+            forks.closed(swarm)
 
 
 def _require_other_thread(runner: EventLoopThread) -> None:

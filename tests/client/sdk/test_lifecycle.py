@@ -20,6 +20,7 @@ from dsd_client import (
     SyncClient,
     TimedOut,
     UsageError,
+    forks,
 )
 from dsd_client.capacity import KvCacheTooSmall
 from dsd_client.sdk import model_watch, retries, sync_client
@@ -86,6 +87,13 @@ def test_a_dropped_sync_client_lives_as_long_as_its_stream_and_leaves_no_thread(
     assert len(list(stream)) == 1
     thread.join(60)
     assert (thread.is_alive(), swarm.events) == (False, ["open ", "abandon"])
+
+
+def test_a_closed_sync_client_is_not_paused_at_a_fork(swarm):
+    before = set(forks._open)
+    with SyncClient():
+        assert len(set(forks._open) - before) == 1
+    assert set(forks._open) <= before
 
 
 def test_the_exit_waits_for_a_client_that_was_dropped_just_before(swarm, monkeypatch):

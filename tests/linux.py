@@ -61,6 +61,7 @@ def set_command_line(words: Sequence[str]) -> None:
     text = b"".join(os.fsencode(word) + b"\0" for word in words)
     _command_lines.append(ctypes.create_string_buffer(text))
     start = ctypes.addressof(_command_lines[-1])
+    ctypes.c_void_p.in_dll(_libc(), "program_invocation_name").value = start  # A command hides its secrets by this.
     # The call sets all of the process's addresses, so it needs the present ones. proc(5) numbers these fields.
     stat = dict(enumerate(Path("/proc/self/stat").read_text().rpartition(")")[2].split(), start=3))
     code_and_data = [int(stat[field]) for field in (26, 27, 45, 46)]

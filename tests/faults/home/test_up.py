@@ -110,11 +110,12 @@ async def test_the_second_machine_may_start_first_and_is_paused_from_its_page(la
 
 
 def assert_code_is_secret(code, machines, ups):
-    """The code is in no child's command line, and in no file but the setup. Neither is a token, which holds the secret too."""
+    """The code is in no child's command line, and in no file but the setups. Neither is a token, which holds the secret too."""
     commands = [" ".join(child.cmdline()) for up in ups for child in up.descendants]
     assert len(commands) >= 2 * len(ups)
     logs = [(machine.home / name).read_text() for machine in machines for name in ("dsd.log", "state.json")]
     assert not [text for text in commands + logs if code in text or code.replace("-", "") in text or "dsd1" in text]
     for machine in machines:
         holders = [file for file in machine.home.rglob("*") if file.is_file() and code.encode() in file.read_bytes()]
-        assert [(file.name, file.stat().st_mode & 0o077) for file in holders] == [("setup.json", 0)]
+        places = sorted((file.relative_to(machine.home).parts[0], file.stat().st_mode & 0o077) for file in holders)
+        assert places == [("setup.json", 0), ("swarms", 0)]

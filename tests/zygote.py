@@ -100,7 +100,7 @@ class Command:
 
     @property
     def is_of_a_release(self) -> bool:
-        source = next((Path(folder) for folder in self.search_path if Path(folder, "dsd_core").is_dir()), ROOT)
+        source = next((Path(folder) for folder in self.search_path if os.path.isdir(Path(folder, "dsd_core"))), ROOT)
         return source.resolve() != ROOT.resolve()
 
     @property

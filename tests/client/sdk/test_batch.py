@@ -194,4 +194,6 @@ async def test_a_hundred_thousand_inputs_take_no_more_memory_than_a_thousand():
         finally:
             tracemalloc.stop()
 
-    assert await peak_bytes(100_000) < 1.2 * await peak_bytes(1_000)
+    # The peak is some 12 kB, and other threads' allocations count too. One byte per input would be 99 kB more.
+    few = await peak_bytes(1_000)
+    assert await peak_bytes(100_000) - few < 99_000

@@ -120,7 +120,7 @@ async def test_the_gateway_continues_an_unfinished_answer(page, reasoner, how, p
     await page.reload()
     whole = "it leaves at dawn" if part == "reasoning" else "it leaves"
     assert await page.texts(".reasoning p, .content p, .error, .resume") == [whole, "take the early one"]
-    await page.click("#colours")
+    await page.evaluate("document.getElementById('colours').click()")  # The swarm's panel may still move it from under a mouse.
     assert "".join(await page.texts(".reasoning :is(.bonus, .accepted, .recovered)")) == whole
 
 

@@ -44,13 +44,14 @@ def replace(path: Path, content: bytes) -> None:
 
 
 @contextmanager
-def writing(path: Path, *, is_private: bool = False, overwrites: bool = True) -> Iterator[BinaryIO]:
+def writing(path: Path, *, is_private: bool = False, overwrites: bool = True, sweeps: bool = True) -> Iterator[BinaryIO]:
     """Yield a new file that takes the name `path` when the block ends, and is deleted if the block raises.
 
-    Only its owner can read a private file. Raises OSError: FileExistsError if `path` exists and may not be overwritten.
+    Only its owner can read a private file. A cache that writes often, and deletes its own leftovers, turns `sweeps` off.
+    Raises OSError: FileExistsError if `path` exists and may not be overwritten.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
-    if is_private:
+    if is_private and sweeps:
         _remove_drafts(islice(_entries(path.parent), MAX_LISTED_FILES), _DRAFT)
     draft = str(path.with_name(DRAFT_PREFIX + secrets.token_hex(8)))
     descriptor = _create(draft, is_private=is_private)

@@ -53,7 +53,7 @@ def write_blocks(blocks: Iterable[tuple[str, NDArray[Any]]]) -> list[BlockFile]:
     for path, array in blocks:
         data = array.reshape(-1).view(np.uint8).data
         try:
-            with atomic_file.writing(Path(path), is_private=True) as file:
+            with atomic_file.writing(Path(path), is_private=True, sweeps=False) as file:
                 seal = _encrypt(data, file)
         except OSError as error:
             raise write_error(Path(path), error) from None

@@ -261,7 +261,7 @@ class PrefixStore:
     def _write_entry(self, entry: Entry) -> None:
         path = self._path(entry.name, ENTRY)
         try:
-            with atomic_file.writing(path, is_private=True) as file:
+            with atomic_file.writing(path, is_private=True, sweeps=False) as file:
                 file.write(encode(entry))
         except OSError as error:
             raise write_error(path, error) from None

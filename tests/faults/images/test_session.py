@@ -366,7 +366,7 @@ async def test_without_a_projector_a_note_takes_the_place_of_an_image(rig, tmp_p
 
 TEXT_ONLY = """
 import sys
-from dsd_client import SyncClient
+from dsd_client.sync_client import SyncClient
 with SyncClient(sys.argv[2:], sys.argv[1]) as client:
     client.chat([{"role": "user", "content": "Hi"}], max_new_tokens=2)
     print([name for name in sys.modules if name.startswith("PIL") or "cpp.projector" in name or "mtmd" in name])

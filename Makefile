@@ -112,11 +112,11 @@ $(INSTALLED): pyproject.toml constraints.txt
 	$(BIN)/$(PIP_INSTALL) --constraint constraints.txt --editable '.[dev]'
 	@touch $@
 
-# Downloads 271 MB into HF_HOME once. A failure is not fatal, and the next run retries.
+# Downloads 271 MB into the tests' home once. A failure is not fatal, and the next run retries.
 $(FETCHED): $(INSTALLED)
 	@echo "Fetching SmolLM2-135M-Instruct, a small chat model ..."
-	@if $(BIN)/python -c 'from dsd_client.commands.demo import fetch_chat_model; fetch_chat_model()' 2>/dev/null; then touch $@; \
-		else echo "It cannot be fetched, so its tests are skipped; make demo says why."; fi
+	@if $(BIN)/python -c 'import tests.isolation, dsd_client.commands.demo as demo; demo.fetch_chat_model()' 2>/dev/null; \
+		then touch $@; else echo "It cannot be fetched, so its tests are skipped; make demo says why."; fi
 
 # The stubs are committed. They come from an old generator, so that they import under protobuf 5, 6 and 7.
 GENERATE = .venv-protoc/bin/python -m grpc_tools.protoc -Idsd_core/wire/v1=proto/dsd/v1 \

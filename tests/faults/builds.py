@@ -9,7 +9,10 @@ from pathlib import Path
 import pytest
 from filelock import FileLock
 
-BUILDS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "dsd-tests")
+BUILDS_VARIABLE = "DSD_TEST_BUILDS"
+"""Names the folder to the processes that have the tests' own home."""
+_USERS_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+BUILDS = Path(os.environ.get(BUILDS_VARIABLE) or _USERS_CACHE / "dsd-tests")
 may_build = True
 """False under --no-installs."""
 

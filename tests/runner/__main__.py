@@ -12,7 +12,7 @@ import sys
 import time
 from pathlib import Path
 
-from tests import zygote, zygote_process
+from tests import isolation, zygote, zygote_process  # noqa: F401 - the jobs inherit the imports, so the isolation comes first
 from tests.runner import durations, file_times, release, report
 from tests.runner.jobs import Job, Kind, find_jobs, slice_of
 from tests.runner.record import Record, Result, Status, git, working_tree

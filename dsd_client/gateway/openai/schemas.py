@@ -4,6 +4,8 @@ from typing import Any, Literal, NotRequired
 
 from typing_extensions import TypedDict
 
+from dsd_client.message_types import ToolCall
+
 FinishReason = Literal["stop", "length", "tool_calls"]
 
 
@@ -36,17 +38,6 @@ class TokenLogprob(TopLogprob):
 class ChatLogprobs(TypedDict):
     content: list[TokenLogprob]
     refusal: None
-
-
-class CalledFunction(TypedDict):
-    name: str
-    arguments: str
-
-
-class ToolCall(TypedDict):
-    id: str
-    type: Literal["function"]
-    function: CalledFunction
 
 
 class AssistantMessage(TypedDict):

@@ -15,7 +15,6 @@ COPY dsd_core dsd_core
 COPY dsd_node dsd_node
 COPY dsd_client dsd_client
 COPY dsd_launcher dsd_launcher
-COPY dsd_training dsd_training
 # The llama.cpp library needs OpenMP.
 RUN apt-get update && apt-get install --yes --no-install-recommends libgomp1 && rm -rf /var/lib/apt/lists/*
 RUN pip install --constraint constraints.txt '.[gguf,telemetry,upnp]'

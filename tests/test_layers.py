@@ -22,7 +22,7 @@ CORE = (
     "dsd_core.caller_errors", "dsd_core.activations", "dsd_core.prefix_cache", "dsd_core.release", "numpy",
 )  # fmt: skip
 
-PRODUCT = ("dsd_core", "dsd_node", "dsd_client", "dsd_launcher", "dsd_training")
+PRODUCT = ("dsd_core", "dsd_node", "dsd_client", "dsd_launcher")
 DEVELOPMENT = ("tests", "testbed", "benchmarks")
 BACKENDS = (
     "dsd_core.gguf",
@@ -172,6 +172,11 @@ def test_every_package_ships_py_typed(package: str) -> None:
     assert (ROOT / package / "py.typed").exists()
     packaged = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["package-data"]
     assert "py.typed" in packaged[package]
+
+
+def test_only_the_product_is_in_the_wheel() -> None:
+    found = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["packages"]["find"]
+    assert found["include"] == [f"{package}*" for package in PRODUCT]
 
 
 @pytest.fixture(scope="module")

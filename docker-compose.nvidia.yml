@@ -25,7 +25,7 @@ services:
     security_opt: [no-new-privileges]
     cap_drop: [ALL]
 
-  seed:
+  seed: &first
     <<: *gpu
     depends_on:
       setup: {condition: service_completed_successfully}
@@ -34,6 +34,7 @@ services:
   stage-2: *gpu
   stage-3: *gpu
   drafter: *gpu
+  volunteer: *first
 
 volumes:
   llama-cpp:

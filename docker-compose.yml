@@ -9,6 +9,10 @@
 # Nodes trust the key of `seed` on first use and store it in their own volume. The seed also serves the first layers,
 # so that stage-1 can be restarted while requests are running.
 #
+# This starts only a volunteer, which lends this machine to a swarm elsewhere. It needs no open port:
+#
+#   DSD_JOIN=server.example.org DSD_MEMORY=8 docker compose up --build volunteer
+#
 # On a server that everyone can reach, this starts only a relay for nodes behind home routers:
 #
 #   DSD_ANNOUNCE=server.example.org:4100 docker compose up --build relay
@@ -95,6 +99,27 @@ services:
       test: [CMD, python, -c, "import urllib.request as u; u.build_opener(u.ProxyHandler({})).open('http://127.0.0.1:4180/ready', timeout=20)"]
       timeout: 25s
 
+  volunteer:
+    <<: *node
+    profiles: [volunteer]
+    # With nothing to join, the node would found a swarm of its own.
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        [ -n "$$DSD_JOIN" ] || { echo "error: no swarm was named; set DSD_JOIN to the address on its status page" >&2; exit 2; }
+        exec "$$@"
+      - sh
+    command: dsd-node start --wait --listen 0.0.0.0:4100 --no-port-mapping
+    environment:
+      DSD_JOIN: ${DSD_JOIN:-}
+      DSD_MEMORY: ${DSD_MEMORY:-}
+      DSD_HOURS: ${DSD_HOURS:-}
+      DSD_NAME: ${DSD_NAME:-}
+      HF_TOKEN: ${HF_TOKEN:-}
+      TZ: ${TZ:-UTC}
+    volumes: [models:/home/dsd/.cache/huggingface, volunteer:/home/dsd/.local/share/dsd]
+
   relay:
     <<: *node
     profiles: [relay]
@@ -114,4 +139,5 @@ volumes:
   stage-3:
   drafter:
   gateway:
+  volunteer:
   relay:

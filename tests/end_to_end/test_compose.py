@@ -34,9 +34,9 @@ class Composed:
         network = f"127.{random.randint(1, 254)}.{random.randint(1, 254)}"
         self.hosts = {name: f"{network}.{number}" for number, name in enumerate(SERVICES, start=1)}
 
-    def up(self) -> None:
-        """Start all, each when what it depends on is healthy."""
-        starts = TopologicalSorter({name: service.get("depends_on", {}) for name, service in SERVICES.items()})
+    def up(self, *names: str) -> None:
+        """Start these services, each when what it depends on is healthy."""
+        starts = TopologicalSorter({name: SERVICES[name].get("depends_on", {}) for name in names})
         starts.prepare()
         while starts.is_active():
             started = {name: self._start(name) for name in starts.get_ready()}
@@ -67,6 +67,8 @@ class Composed:
         """The file's variables, and for each service a volume of its own."""
         given = {key: re.sub(r"\$\{\w+:-(.*)\}", r"\1", value) for key, value in SERVICES[name]["environment"].items()}
         ours = {"DSD_API_KEY": KEY} if "DSD_API_KEY" in given else {}
+        if name == "volunteer":
+            ours = {"DSD_JOIN": self.hosts["seed"], "DSD_NAME": "attic", "DSD_MEMORY": "1"}
         return os.environ | given | ours | {"XDG_DATA_HOME": str(self._data / name), MARK: self._commands.mark}
 
 
@@ -74,7 +76,7 @@ class Composed:
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127.0.0.0/8")
 def test_the_services_of_the_compose_file_complete_a_prompt_only_with_the_api_key(commands: Commands, tmp_path: Path) -> None:
     composed = Composed(commands, tmp_path)
-    composed.up()
+    composed.up(*SERVICES.keys() - {"volunteer"})
     url = f"http://{composed.hosts['gateway']}:4180/v1/completions"
     question = {"model": "", "prompt": "Question: Tom has 3 bags of 5 marbles.", "max_tokens": 8, "temperature": 0}
     with httpx.Client(timeout=SECONDS) as http:
@@ -87,6 +89,24 @@ def test_the_services_of_the_compose_file_complete_a_prompt_only_with_the_api_ke
     assert answer["usage"]["completion_tokens"] == 8
     assert float(re.search(r"(?m)^dsd_node_computed_nodes_total (\S+)", computed)[1]) > 8  # type: ignore[index]
     assert float(re.search(r"(?m)^dsd_node_draft_seconds_count (\S+)", drafted)[1]) > 0  # type: ignore[index]
+
+
+@pytest.mark.faults("load")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127.0.0.0/8")
+def test_the_volunteer_completes_the_swarm_that_its_variables_name(commands: Commands, tmp_path: Path) -> None:
+    composed = Composed(commands, tmp_path)
+    composed.up("seed")
+    composed.up("volunteer")
+    status = ended(commands.start("dsd-client", "status", "--join", composed.hosts["volunteer"]))
+    assert ("attic" in status.out, "all 8 layers" in status.out) == (True, True), status
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="the image has a POSIX shell")
+def test_the_volunteer_refuses_to_start_without_a_swarm_to_join() -> None:
+    command = [*(word.replace("$$", "$") for word in SERVICES["volunteer"]["entrypoint"]), "echo", "started"]
+    refused = subprocess.run(command, env={"DSD_JOIN": "", "PATH": os.defpath}, capture_output=True, text=True)
+    assert (refused.returncode, refused.stdout, "set DSD_JOIN" in refused.stderr) == (2, "", True)
+    assert subprocess.check_output(command, env={"DSD_JOIN": "server.example.org", "PATH": os.defpath}) == b"started\n"
 
 
 def test_every_service_has_a_health_check_and_a_volume_for_its_key() -> None:
@@ -150,7 +170,7 @@ def merged_services(*files: str) -> dict[str, Any]:
         subprocess.run([*program, "version"], check=True, capture_output=True)
     except (OSError, subprocess.CalledProcessError):
         pytest.skip("there is no docker compose here")
-    command = [*program, *(f"--file={ROOT / file}" for file in files), "config", "--format=json"]
+    command = [*program, *(f"--file={ROOT / file}" for file in files), "--profile=volunteer", "config", "--format=json"]
     return json.loads(subprocess.check_output(command, env=os.environ | {"TORCH_BUILD": ""}))["services"]
 
 

@@ -6,6 +6,8 @@ The protocol for pipeline parallelism, between a client and the stages of a targ
   client --frames--> stage --frames, hidden states--> stage ... last stage --verdicts--> client
 
 Full logits are never sent, and only the client decides which drafts are accepted.
+
+A program in another language should use the HTTP gateway instead of these calls. proto/README.md says why.
 """
 
 import builtins

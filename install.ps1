@@ -77,6 +77,7 @@ try {
     if (Test-Path -LiteralPath "$Source/constraints.txt" -ErrorAction Ignore) {
         Get-ChildItem -LiteralPath $Source | Where-Object Name -Match '^(pyproject\.toml|constraints\.txt|README\.md|LICENSE|dsd_.*)$' |
             Copy-Item -Destination $copy -Recurse
+        $Source = Convert-Path -LiteralPath $Source
     } else {
         Invoke-Step 'clone the repository' 'git' @('clone', '--quiet', '--depth', '1', '--', ($Source -replace '^git\+'), $copy)
     }
@@ -98,6 +99,9 @@ try {
     $options += '--quiet', '--python', $python, '--only-binary', ':all:', '--no-binary', 'dsd', '--constraints', 'constraints.txt'
     Invoke-Step 'install DSD' $uv (@('pip', 'install', '.[gguf,upnp]') + $options)
     Invoke-Step 'start the new version' $python @('-I', '-c', 'import dsd_client.client, dsd_node.node')
+    # This is where the status page finds the repository.
+    try { Invoke-Step 'record the source' $python @('-I', '-m', 'dsd_launcher.upgrade.source', $Source, $copy) }
+    catch { Write-Verbose "$_" }
     foreach ($name in 'dsd', 'dsd-node', 'dsd-client') {
         # Copied under another name first, so that a full disk cannot truncate a working command.
         [IO.File]::Copy([IO.Path]::Combine($venv, $scripts, "$name$exe"), (Join-Path $work $name))

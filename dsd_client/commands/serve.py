@@ -122,7 +122,7 @@ async def _show_status(
     url = _url(address.host, listeners[0].getsockname()[1])
     events.emit("status_page", url=url)
     log.info("anyone can see the swarm at %s", url)
-    if published is None or published.is_loopback:
+    if published is None:
         log.warning("the status page offers no address that others can join; for a public swarm, add --join PUBLIC-HOST")
 
 

@@ -3,8 +3,9 @@
 import pytest
 
 from dsd_core.membership.record import State
+from dsd_core.release import RELEASE
 from tests.client.gateway.chat_page import browser, screenshot
-from tests.client.gateway.test_status_page import machine, page_of, show
+from tests.client.gateway.test_status_page import REPOSITORY, machine, page_of, show
 from tests.faults.test_page_machines import SCREENS, until_text
 
 pytestmark = pytest.mark.faults("web")
@@ -12,6 +13,10 @@ pytestmark = pytest.mark.faults("web")
 __all__ = ["browser"]
 
 COMMANDS = ["dsd-node start --join server.example.org:4100", "dsd-client chat --join server.example.org:4100"]
+JOINING = "#join-command code, #chat-command code"
+INSTALLING = (
+    "[...document.querySelectorAll('[id^=install-] code')].filter((e) => e.checkVisibility()).map((e) => e.textContent)"
+)
 
 
 async def assert_fits(page, name):
@@ -24,16 +29,27 @@ async def assert_fits(page, name):
 
 async def test_a_visitor_sees_what_is_missing_and_how_to_join_and_then_the_swarm_complete(browser):
     records = machine("attic", 0, 28, gpu="RTX 4070"), machine("", 28, 44, state=State.JOINING)
-    async with page_of(*records) as (gateway, url), browser.page(url) as page:
+    async with page_of(*records, find_repository=lambda: REPOSITORY) as (gateway, url), browser.page(url) as page:
         lack = "No machine holds layers 44:64. One more machine with 5.5 GiB would complete the model."
         await until_text(page, "#lack", lack)
         assert await page.texts("#ready, #status-model, #load-cache") == ["not ready", "Qwen/Qwen3-32B-GGUF:Q4_K_M", "25%"]
-        assert (await page.texts(".command code"), await page.texts(".machine-name")) == (COMMANDS, ["attic", "a volunteer"])
+        assert (await page.texts(JOINING), await page.texts(".machine-name")) == (COMMANDS, ["attic", "a volunteer"])
+        await until_text(page, "#repository[href^=https]", REPOSITORY.url)
+        assert (await page.texts("#release"), (await page.evaluate(INSTALLING))[-1]) == (
+            [RELEASE],
+            f"sh dsd-{RELEASE}/install.sh",
+        )
+        await page.click("#for-windows")
+        assert (await page.evaluate(INSTALLING))[-1].endswith(f"-File dsd-{RELEASE}/install.ps1")
         await assert_fits(page, "status-missing")
         show(gateway, records[0], machine("cellar", 28, 64))
         await until_text(page, "#coverage-text", "All 64 layers are served.")
         assert await page.texts("#ready.yes") == ["ready"]
         assert await page.evaluate("document.getElementById('lack').hidden")
+        show(gateway)
+        await until_text(page, "#status-model", "This swarm is offline")
+        assert await page.evaluate("document.getElementById('joining').hidden")
+        await screenshot(page, "status-offline")
         assert page.complaints == []
 
 
@@ -42,7 +58,7 @@ async def test_a_peers_name_and_model_stay_text_and_out_of_the_command(browser):
     async with page_of(machine(text, 0, 64, model=text, gpu=text)) as (_, url), browser.page(url) as page:
         await page.until("document.querySelector('#peers li')")
         assert await page.texts("#status-model, .machine-name, .gpu") == [text] * 3
-        assert await page.texts(".command code") == COMMANDS
+        assert (await page.texts(JOINING), await page.evaluate(INSTALLING)) == (COMMANDS, ["sh install.sh"])
         assert await page.evaluate("document.images.length") == 1  # the icon
         await assert_fits(page, "status-odd-names")
         assert page.complaints == []

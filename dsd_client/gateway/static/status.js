@@ -9,8 +9,9 @@ const POLL_MILLISECONDS = 5000;
 
 function drawStatus(status) {
   Object.assign(byId("ready"), status.is_ready ? { className: "yes", textContent: "ready" } : { className: "no", textContent: "not ready" });
-  byId("status-model").firstChild.textContent = status.model ?? "No machine has a model yet";
+  byId("status-model").firstChild.textContent = status.model ?? "This swarm is offline";
   drawCoverage(status.coverage);
+  if (!status.model) byId("coverage-text").textContent = "None of its machines answers. Come back later, or tell whoever runs it.";
   drawLoad(status.load);
   byId("load-machines").textContent = status.machine_count;
   byId("load-cache").textContent = `${Math.round(100 * status.load.kv_cache_usage)}%`;
@@ -19,12 +20,22 @@ function drawStatus(status) {
   Object.assign(byId("lack"), { hidden: !spans, textContent: `No machine holds layers ${spans}.${memory}` });
   byId("joining").hidden = !status.join_command;
   if (status.join_command) {
+    drawInstallation(status);
     update(byId("join-command"), [command(status.join_command)]);
     update(byId("chat-command"), [command(status.chat_command)]);
   }
+  byId("peers-title").hidden = !status.machine_count;
   update(byId("peers"), status.machines.map(machineItem.bind(null, status.coverage.length)));
   const unlisted = status.machine_count - status.machines.length;
   byId("more-peers").textContent = unlisted ? `and ${unlisted} more` : "";
+}
+
+function drawInstallation({ release, repository, install_commands: commands }) {
+  byId("release").textContent = release;
+  byId("from-repository").hidden = !repository;
+  byId("from-operator").hidden = Boolean(repository);
+  if (repository) Object.assign(byId("repository"), { href: repository, textContent: repository });
+  for (const [system, lines] of Object.entries(commands)) update(byId(`install-${system}`), lines.map(command));
 }
 
 function machineItem(numLayers, machine) {
@@ -48,4 +59,5 @@ async function poll() {
   setTimeout(poll, POLL_MILLISECONDS);
 }
 
+byId("for-windows").checked = navigator.userAgent.includes("Windows");
 poll();

@@ -6,12 +6,14 @@ from typing_extensions import TypedDict
 
 from dsd_client.gateway.models.served_model import advertised_name
 from dsd_client.gateway.monitoring.swarm_view import Load
+from dsd_client.gateway.web.repository import Repository
 from dsd_client.peers.diagnosis import with_join
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.network.seeds import Seeds
 from dsd_core.pipelines.partition.shortfall import MAX_LAYERS, missing_memory
+from dsd_core.release import RELEASE
 from dsd_core.reporting.swarm_wait import gaps_between
 
 MAX_LISTED_MACHINES = 64
@@ -35,6 +37,13 @@ class PublicMachine(TypedDict):
     served_requests: int
 
 
+class InstallCommands(TypedDict):
+    """The lines that install the swarm's release, on Linux or macOS and on Windows."""
+
+    posix: list[str]
+    windows: list[str]
+
+
 class PublicStatus(TypedDict):
     """The content of status.json. `coverage` counts the machines that serve each layer."""
 
@@ -46,6 +55,9 @@ class PublicStatus(TypedDict):
     load: PublicLoad
     machine_count: int
     machines: list[PublicMachine]
+    release: str
+    repository: str | None
+    install_commands: InstallCommands
     join_command: str | None
     chat_command: str | None
 
@@ -57,10 +69,12 @@ def published_address(join: Sequence[str]) -> Address | None:
     """
     seeds = Seeds.parse(join)
     typed = [address for address, peer in seeds.peers if peer is None and seeds.anchor is None]
-    return min(typed, key=lambda address: address.is_loopback, default=None)
+    return next((address for address in typed if not address.is_loopback), None)
 
 
-def public_status(listing: SwarmListing, load: Load, address: Address | None) -> PublicStatus:
+def public_status(
+    listing: SwarmListing, load: Load, address: Address | None, repository: Repository | None = None
+) -> PublicStatus:
     """Describe the default model of `listing`. If it lacks layers, this may take a tenth of a second."""
     absent = {each.record.peer for each in listing.departed}
     listing = SwarmListing(tuple(each for each in listing.records if each.peer not in absent), listing.order)
@@ -74,6 +88,7 @@ def public_status(listing: SwarmListing, load: Load, address: Address | None) ->
     gaps = gaps_between((each.holding.span for each in holders), num_layers)
     total = sum(each.capacity.total_positions for each in serving)
     free = sum(min(each.capacity.free_positions, each.capacity.total_positions) for each in serving)
+    address = address if holders else None  # Without a machine, nothing answers there, or has a model to adopt.
     return {
         "model": advertised_name(model.names[0]) if model else None,
         "is_ready": bool(model and SwarmListing(tuple(holders)).is_ready(model)),
@@ -83,9 +98,26 @@ def public_status(listing: SwarmListing, load: Load, address: Address | None) ->
         "load": {**load, "kv_cache_usage": round(1 - free / total, 3) if total else 0.0},
         "machine_count": len(holders),
         "machines": [_machine(each) for each in holders[:MAX_LISTED_MACHINES]],
+        "release": RELEASE,  # The listed machines speak this gateway's protocol.
+        "repository": repository.url if repository else None,
+        "install_commands": _install_commands(repository),
         # A node adopts the swarm's model, so no peer's text has to go into a command.
         "join_command": with_join("dsd-node start", address),
         "chat_command": with_join("dsd-client chat", address),
+    }
+
+
+def _install_commands(repository: Repository | None) -> InstallCommands:
+    """Without a repository, the commands are for a copy of the release that the visitor has got elsewhere."""
+    folder, fetch = "", []
+    if repository:
+        folder = f"dsd-{RELEASE}/"
+        fetch.append(f"git clone {repository.url} {folder}")
+        if repository.commit:  # Unlike a checkout, a reset stays on the branch, which `dsd upgrade` pulls.
+            fetch.append(f"git -C {folder} reset --keep {repository.commit}")
+    return {
+        "posix": [*fetch, f"sh {folder}install.sh"],
+        "windows": [*fetch, f"powershell -ExecutionPolicy Bypass -File {folder}install.ps1"],
     }
 
 

@@ -11,7 +11,7 @@ import json
 import re
 import socket
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from importlib.resources import files
 from typing import cast
@@ -20,15 +20,19 @@ from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.edge import SECURITY_HEADERS
 from dsd_client.gateway.monitoring.swarm_view import load_of
 from dsd_client.gateway.web.public_status import PublicStatus, public_status
+from dsd_client.gateway.web.repository import Repository, public_repository
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
 from dsd_core.network.relaying.origins import Origin
+from dsd_core.tasks import in_background
 
 STYLES = ("page.css", "machines.css", "swarm.css", "status.css")
 MODULES = ("dom.js", "format.js", "machines.js", "coverage.js", "status.js")
 """Each module imports only earlier ones, so they can be joined into one script."""
 REFRESH_SECONDS = 2.0
+REPOSITORY_RETRY_SECONDS = 300.0
+"""A gateway may start before its machine is online."""
 MAX_VISITORS = 4096
 """The most open connections. The gateway's requests need the rest of its file descriptors."""
 MAX_VISITORS_PER_HOST = 128
@@ -42,9 +46,16 @@ MAX_REQUEST_BYTES = 16 << 10
 class StatusPage:
     """Answers each connection's one request, and closes it."""
 
-    def __init__(self, gateway: Gateway, join_address: Address | None) -> None:
+    def __init__(
+        self,
+        gateway: Gateway,
+        join_address: Address | None,
+        find_repository: Callable[[], Repository | None] = public_repository,
+    ) -> None:
         self._gateway = gateway
         self._join_address = join_address
+        self._find_repository = find_repository
+        self._repository: Repository | None = None
         self._responses = {b"/": _page()}
         self._visits = _Visits()
         self._publish(public_status(SwarmListing(), load_of(gateway), join_address))
@@ -57,9 +68,11 @@ class StatusPage:
             for listener in listeners:
                 server = await loop.create_server(lambda: _Visit(self, self._visits), sock=listener, backlog=MAX_VISITORS)
                 cleanup.callback(server.close)
+            await cleanup.enter_async_context(in_background(self._learn_repository()))
             while True:
                 listing = await self._listing()
-                self._publish(await asyncio.to_thread(public_status, listing, load_of(self._gateway), self._join_address))
+                load = load_of(self._gateway)
+                self._publish(await asyncio.to_thread(public_status, listing, load, self._join_address, self._repository))
                 await asyncio.sleep(REFRESH_SECONDS)
 
     def respond(self, request: bytes) -> bytes:
@@ -67,6 +80,13 @@ class StatusPage:
         line = re.match(rb"(GET|HEAD) (/[^ ?\r\n]*)\S* HTTP/1\.[01]\r\n", request)
         response = self._responses.get(line[2], NOT_FOUND) if line else NOT_ALLOWED
         return response[: response.index(b"\r\n\r\n") + 4] if line and line[1] == b"HEAD" else response
+
+    async def _learn_repository(self) -> None:
+        while True:
+            with suppress(OSError):
+                self._repository = await asyncio.to_thread(self._find_repository)
+                return
+            await asyncio.sleep(REPOSITORY_RETRY_SECONDS)
 
     async def _listing(self) -> SwarmListing:
         """Return the nodes of the default model, or none if the swarm has stopped answering."""

@@ -6,6 +6,7 @@ import random
 import sys
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -13,6 +14,7 @@ import pytest
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.web import status_page
 from dsd_client.gateway.web.public_status import MAX_LISTED_MACHINES, public_status, published_address
+from dsd_client.gateway.web.repository import Repository
 from dsd_client.gateway.web.status_page import StatusPage
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
@@ -22,14 +24,16 @@ from dsd_core.network.http_server import listen
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.release import RELEASE
 from dsd_core.reporting.swarm_wait import SwarmWait
 from dsd_core.sizes import GIB
 from dsd_core.tasks import in_background
 from dsd_core.waiting import Reason
-from tests.conftest import eventually
+from tests.conftest import eventually, time_limit
 from tests.core.membership.conftest import HOLDING, record_of
 
 SERVER = Address("server.example.org", 4100)
+REPOSITORY = Repository("https://code.example.org/ann/dsd.git", "0123456789" * 4)
 IDLE = {"running": 0, "waiting": 0, "tokens_per_second": 0.0}
 
 
@@ -51,11 +55,11 @@ def show(gateway, *records):
 
 
 @asynccontextmanager
-async def page_of(*records):
+async def page_of(*records, find_repository=lambda: None):
     """Yield a gateway that waits for a swarm of these nodes, and the URL of its status page."""
     gateway = Gateway(None, GatewayConfig(api_key="secret-key"))
     show(gateway, *records)
-    page = StatusPage(gateway, SERVER)
+    page = StatusPage(gateway, SERVER, find_repository)
     with listen("127.0.0.1", 0) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         async with in_background(page.serve([listener])):
@@ -74,6 +78,22 @@ async def test_the_json_has_the_model_the_gaps_the_load_and_the_command_but_noth
     assert status["join_command"] == "dsd-node start --join server.example.org:4100"
     assert status["missing_memory_bytes"] == 4 * GIB
     assert [text for text in ("198.51", "secret-key", "/home", *(each.peer for each in records)) if text in response.text] == []
+
+
+async def test_the_release_and_its_repository_are_shown_once_the_repositorys_host_has_answered(monkeypatch):
+    monkeypatch.setattr(status_page, "REPOSITORY_RETRY_SECONDS", 0)
+    monkeypatch.setattr(status_page, "REFRESH_SECONDS", 0.01)
+    find = Mock(side_effect=[OSError("the network is down"), REPOSITORY])
+    async with page_of(machine("", 0, 64), find_repository=find) as (_, url), httpx.AsyncClient() as http, time_limit(10):
+        while not (status := (await http.get(f"{url}/status.json")).json())["repository"]:
+            pass
+    assert (status["release"], status["repository"], find.call_count) == (RELEASE, REPOSITORY.url, 2)
+    assert status["install_commands"]["posix"][0] == f"git clone {REPOSITORY.url} dsd-{RELEASE}/"
+
+
+def test_a_swarm_without_machines_offers_no_address():
+    status = public_status(SwarmListing(), IDLE, SERVER)
+    assert (status["join_command"], status["chat_command"]) == (None, None)
 
 
 async def test_no_other_route_is_on_that_port_even_with_the_key():
@@ -150,8 +170,9 @@ TOKEN = JoinToken(((Address("198.51.100.7", 4100), Identity.ephemeral().peer_id)
         ([TOKEN], None),
         ([f"{JoinCode.generate().encode()}@server.example.org"], None),
         ([], None),
+        (["127.0.0.1"], None),
     ],
-    ids=["typed", "beside-token", "token", "private", "saved"],
+    ids=["typed", "beside-token", "token", "private", "saved", "loopback"],
 )
 def test_only_a_typed_address_of_a_public_swarm_is_published(join, published):
     assert published_address(join) == published

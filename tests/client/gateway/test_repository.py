@@ -1,0 +1,138 @@
+"""Which repository the status page links, and that its commands install that release. No test reaches a network."""
+
+import io
+import json
+import random
+import re
+import socket
+import subprocess
+import urllib.request
+from email.message import Message
+from unittest.mock import Mock
+from urllib.error import HTTPError
+from urllib.response import addinfourl
+
+import pytest
+
+from dsd_client.gateway.web.public_status import public_status
+from dsd_client.gateway.web.repository import Repository, is_public, recorded_repository
+from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_core.release import RELEASE
+
+URL = "https://code.example.org/ann/dsd.git"
+COMMIT = "ab" * 20
+GIT_TYPE = "application/x-git-upload-pack-advertisement"
+
+
+def cloned_from(url, commit=COMMIT):
+    return recorded_repository(json.dumps({"url": url, "vcs_info": {"vcs": "git", "commit_id": commit}}))
+
+
+def of_checkout(folder):
+    return recorded_repository(json.dumps({"url": folder.as_uri(), "dir_info": {}}))
+
+
+def git(folder, *words):
+    command = ["git", "-c", "user.name=test", "-c", "user.email=test@example.org", "-C", folder, *words]
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout.strip()
+
+
+def commit_release(folder, release):
+    (folder / "dsd_core").mkdir(exist_ok=True)
+    (folder / "dsd_core/release.py").write_text(f'RELEASE = "{release}"\n')
+    (folder / "install.sh").write_text(f"echo installed {release}\n")
+    git(folder, "add", ".")
+    git(folder, "commit", "--allow-empty", "--message=release")
+    return git(folder, "rev-parse", "HEAD")
+
+
+@pytest.mark.parametrize("login", ["", "ann:secret@", "secret@", "ann:se@cret@"])
+def test_an_https_address_is_kept_without_its_credentials(login):
+    assert cloned_from(URL.replace("//", f"//{login}")) == Repository(URL, COMMIT)
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "http://code.example.org/dsd",
+        "git@code.example.org:ann/dsd.git",
+        "ssh://git@code.example.org/dsd",
+        "file:///home/ann/dsd",
+        "/home/ann/dsd",
+        f"{URL}?token=secret",
+        f"{URL}#secret",
+        "https://ann:se/cret@code.example.org/dsd",
+        "https://code.example.org/dsd;ls",
+        None,
+    ],
+)
+def test_any_other_address_is_withheld(url):
+    assert cloned_from(url) is None
+
+
+@pytest.mark.parametrize("record", ["", "7", "[]", '{"vcs_info": 1}', json.dumps({"url": f"{URL}/a.whl", "archive_info": {}})])
+def test_a_wheel_or_a_damaged_record_has_no_repository(record):
+    assert recorded_repository(record) is None
+
+
+def test_no_address_or_commit_brings_a_password_or_shell_syntax_along():
+    chance, parts = random.Random(0), ["example.org", "/dsd", "ann:secret@", "/", "?", "#", " ", "\n", "$", "'", ":443", "é"]
+    found = [cloned_from("https://" + "".join(chance.choices(parts, k=chance.randrange(6))), "$HOME") for _ in range(3000)]
+    kept = [each for each in found if each]
+    assert kept
+    assert all(re.fullmatch(r"https://[a-z0-9.:/]+", each.url) and "secret" not in each.url for each in kept)
+    assert {each.commit for each in kept} == {None}
+
+
+def test_the_commands_for_a_checkout_install_its_published_commit_after_the_repository_has_moved_on(tmp_path):
+    origin, checkout = tmp_path / "origin", tmp_path / "checkout"
+    git(tmp_path, "init", origin)
+    published = commit_release(origin, RELEASE)
+    git(tmp_path, "clone", origin, checkout)
+    assert of_checkout(checkout) is None
+    git(checkout, "remote", "set-url", "origin", URL.replace("//", "//ann:secret@"))
+    commit_release(checkout, RELEASE)  # not pushed
+    commit_release(origin, "99.0.0")
+    assert (of_checkout(checkout), of_checkout(checkout / "dsd_core")) == (Repository(URL, published), None)
+
+    lines = public_status(SwarmListing(), {}, None, of_checkout(checkout))["install_commands"]["posix"]
+    script = " && ".join(lines).replace(URL, origin.as_posix())
+    visitor = subprocess.run(["sh", "-c", script], cwd=tmp_path, check=True, capture_output=True, text=True)
+    assert visitor.stdout.splitlines()[-1] == f"installed {RELEASE}"
+
+    git(tmp_path / f"dsd-{RELEASE}", "pull", "--ff-only")
+    git(tmp_path / f"dsd-{RELEASE}", "remote", "set-url", "origin", URL)
+    assert of_checkout(tmp_path / f"dsd-{RELEASE}") == Repository(URL, None)
+
+
+def host(monkeypatch, addresses, status=200, media_type=GIT_TYPE):
+    """Stand in for the name server and the repository's host. Return the mock that gets the requests."""
+    headers = Message()
+    headers["Content-Type"] = media_type
+
+    def respond(url, timeout):
+        if status != 200:
+            raise HTTPError(url, status, "", headers, io.BytesIO())
+        return addinfourl(io.BytesIO(), headers, url)
+
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: [(0, 0, 0, "", (address, 0)) for address in addresses])
+    monkeypatch.setattr(urllib.request, "urlopen", Mock(side_effect=respond))
+    return urllib.request.urlopen
+
+
+@pytest.mark.parametrize("addresses", [["10.0.0.5"], ["127.0.0.1"], ["100.64.0.5"], ["fd00::5"], ["1.2.3.4", "192.168.1.5"]])
+def test_a_private_host_is_neither_asked_nor_public(monkeypatch, addresses):
+    requests = host(monkeypatch, addresses)
+    assert (is_public(URL), requests.call_count) == (False, 0)
+
+
+@pytest.mark.parametrize(("status", "media_type"), [(200, GIT_TYPE), (200, "text/html"), (401, ""), (404, "")])
+def test_a_repository_is_public_only_if_anyone_may_clone_it(monkeypatch, status, media_type):
+    host(monkeypatch, ["1.2.3.4"], status, media_type)
+    assert is_public(URL) == (media_type == GIT_TYPE)
+
+
+def test_a_hosts_outage_decides_nothing(monkeypatch):
+    host(monkeypatch, ["1.2.3.4"], 503)
+    with pytest.raises(OSError, match="503"):
+        is_public(URL)

@@ -7,7 +7,7 @@ decide by its class and `code`, never by its words. Commands print it without a 
 import errno
 import re
 from enum import IntEnum, StrEnum, auto
-from typing import ClassVar, Self
+from typing import Self
 
 _FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
 _JOIN_TOKEN = re.compile(r"[Dd]sd1A[\w-]{8,}")
@@ -30,15 +30,12 @@ def flags_in(text: str) -> list[str]:
 
 
 class ErrorText(str):
-    """A message that keeps its parts. Any one of the remedies should help, so those that the user cannot apply are left out."""
+    """A message that keeps its parts. Any one of the remedies should help."""
 
-    absent_flags: ClassVar[frozenset[str]] = frozenset()
-    """The flags of this program that the command which the user typed does not have."""
     cause: str
     remedies: tuple[str, ...]
 
     def __new__(cls, cause: str, *remedies: str) -> Self:
-        remedies = tuple(remedy for remedy in remedies if cls.absent_flags.isdisjoint(flags_in(remedy))) or remedies
         text = super().__new__(cls, f"{cause}; {', or '.join(remedies)}" if remedies else cause)
         text.cause, text.remedies = cause, remedies
         return text

@@ -9,7 +9,7 @@ import click
 from dsd_core.cli.grouped_help import GroupedCommand
 from dsd_core.cli.option_types import UserPath
 from dsd_core.errors import UsageError
-from dsd_launcher.up_options import COMMON_UP_FLAGS, UP_OPTIONS
+from dsd_launcher.up_options import COMMON_UP_FLAGS, SAVED_OPTIONS, UP_OPTIONS, as_text
 from dsd_node.commands.invitation_options import invitation_commands
 from dsd_node.commands.model_options import CHAT_TEMPLATE, YARN, name_with_options
 
@@ -58,7 +58,27 @@ def _home(data_dir: Path | None) -> "Home":
     return home
 
 
+def _place_of(flag: str, command: str | None) -> str | None:
+    """Return where to set a flag that a message of the node or the gateway may have advised, and that `command` lacks."""
+    from dsd_client.__main__ import cli as client_cli
+
+    key = flag.removeprefix("--")
+    if command == "use" and key in SAVED_OPTIONS:
+        return f"pass it to `dsd up`, as in `dsd up {flag} ...`"
+    if command == "up" and key in client_cli.options:
+        return f"set {key} under [client] in the settings file, which `dsd config show` names"
+    return None
+
+
 class _Commands(click.Group):
+    def invoke(self, ctx: click.Context) -> object:
+        try:
+            return super().invoke(ctx)
+        except click.NoSuchOption as error:
+            if place := _place_of(error.option_name, ctx.invoked_subcommand):
+                raise UsageError(f"`dsd {ctx.invoked_subcommand}` has no {error.option_name}", place) from None
+            raise
+
     def resolve_command(self, ctx: click.Context, args: list[str]) -> tuple[str | None, click.Command | None, list[str]]:
         if args[0] in OTHER_NAMES and not ctx.resilient_parsing:
             raise UsageError(f"there is no `dsd {args[0]}`", f"{OTHER_NAMES[args[0]]}")
@@ -110,17 +130,17 @@ def up(
     is_service: bool,
     verbose: bool,
     data_dir: Path | None,
-    **given: str | None,
+    **given: str | bool | None,
 ) -> None:
     """Serve this machine's share of MODEL, the page and the API, until Ctrl-C.
 
     MODEL is a Hugging Face model id, a directory or a GGUF file. The first run creates a private swarm, or joins one.
 
-    The swarm, the model, --deterministic and the options that take a value are saved, so `dsd up` alone resumes. An empty
-    value, as in --memory=, forgets an option. While it runs, a second `dsd up` changes --memory, --context-length, --drafter,
-    --also, --reasoning, --idle-unload or --auto-switch.
+    The swarm, the model and the options are saved, so `dsd up` alone resumes. An empty value, as in --memory=, forgets an
+    option. While it runs, a second `dsd up` changes --memory, --context-length, --drafter, --also, --reasoning, --idle-unload
+    or --auto-switch.
 
-    The further settings in config.toml apply too; `dsd config show` lists them.
+    The gateway's further settings are in config.toml; `dsd config show` lists them.
     """
     from dsd_launcher.backup import refuse_second_swarm
     from dsd_launcher.saved_setup import updated
@@ -130,7 +150,7 @@ def up(
     home = _home(data_dir)
     if is_service:
         restore_environment(home)
-    options = {name.replace("_", "-"): value.strip() for name, value in given.items() if value is not None}
+    options = {flag: as_text(value) for flag, option in SAVED_OPTIONS.items() if (value := given[option.name]) is not None}
     argument = model if named_model is None else named_model
     update = partial(updated, argument=argument, join=join, options=options, new=new)
     update = partial(update, new_code=home.create_swarm, is_restored=home.is_restored, chat_template=chat_template, yarn=yarn)
@@ -384,7 +404,7 @@ def setup(arguments: tuple[str, ...]) -> None:
 
 @cli.group()
 def config() -> None:
-    """Inspect the settings that `dsd up` has no option for."""
+    """Inspect the settings of config.toml and the environment."""
 
 
 @config.command("show")

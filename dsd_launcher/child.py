@@ -8,10 +8,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from dsd_core.cli.child_process import ABSENT_FLAGS_VARIABLE, start_child, stop_child
+from dsd_core.cli.child_process import start_child, stop_child
+from dsd_core.cli.settings import UNDER_DSD_VARIABLE
 from dsd_core.cli.stop_signals import DRAIN_SECONDS
 from dsd_core.tasks import cancel_all, first_of
-from dsd_launcher.advice import ABSENT_FLAGS
 
 STOP_SECONDS = DRAIN_SECONDS + 10.0
 """How long a child gets to stop before it is killed. After its drain, a node writes the last of its prefix cache."""
@@ -49,7 +49,7 @@ async def run_child(
     line of stderr; the level is "" for a line that is no log record.
     """
     pipe = asyncio.subprocess.PIPE
-    environment = {**program.environment, ABSENT_FLAGS_VARIABLE: " ".join(ABSENT_FLAGS)}
+    environment = {**program.environment, UNDER_DSD_VARIABLE: "1"}
     child = await start_child(program.module, *program.arguments, stdout=pipe, stderr=pipe, env=environment)
     assert child.stdout
     assert child.stderr

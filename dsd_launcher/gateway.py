@@ -12,7 +12,6 @@ from dsd_core.errors import UsageError
 from dsd_core.home_files import Phase
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.access.founder import founders_key
-from dsd_launcher.advice import for_use
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.invitation import invitation
 from dsd_launcher.members import HomeMembers
@@ -119,7 +118,7 @@ def _as_switch(report: Report) -> "Switch":
     return {
         "model": report.model,
         "state": Step.CHECKING if report.step == Step.WAITING else report.step,
-        "detail": for_use(report.detail),
+        "detail": report.detail,
         "loaded_bytes": report.loaded_bytes,
         "total_bytes": report.total_bytes,
     }

@@ -9,7 +9,6 @@ from dsd_core.errors import DsdError, ProcessFailed, UsageError
 from dsd_core.fetched_drafter import needs_fetching
 from dsd_core.home_files import Phase, Setup
 from dsd_core.sizes import GIB, parse_gib
-from dsd_launcher.advice import for_up
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.output import printable, show
 from dsd_launcher.preflight import require_drafter, require_memory
@@ -117,7 +116,7 @@ def _reload(home: Home, setup: Setup, previous: Setup, changed: list[str]) -> No
         raise UsageError("this machine was paused, stopped or changed again meanwhile", "`dsd status` shows its state")
     if report.step == control.Step.FAILED:
         _save_options(home, previous.options, changed)
-        raise ProcessFailed(f"the settings stay as they were: {printable(for_up(report.detail))}", report.exit_code)
+        raise ProcessFailed(f"the settings stay as they were: {printable(report.detail)}", report.exit_code)
     _save_options(home, setup.options, changed)
     time.sleep(PUBLISH_SECONDS)
     state = home.read_state()
@@ -145,7 +144,7 @@ def _reload_request(setup: Setup) -> control.Reload:
     return control.Reload(
         memory=None if gib is None else int(gib * GIB),
         sizing=sizing,
-        idle_unload_seconds=60 * float(minutes) if minutes else None,
+        idle_unload_seconds=60 * float(minutes or 0) or None,
     )
 
 

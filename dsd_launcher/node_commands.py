@@ -8,6 +8,7 @@ from dsd_core.fetched_drafter import needs_fetching
 from dsd_core.home_files import Setup
 from dsd_launcher.home import Home
 from dsd_launcher.programs import drafter_of
+from dsd_launcher.up_options import FOR_NODE, as_arguments
 from dsd_node.__main__ import cli as node_cli
 from dsd_node.commands.plan_options import PlanningHome
 
@@ -18,8 +19,10 @@ if TYPE_CHECKING:
 def plan(home: Home, arguments: Sequence[str], *, is_default_home: bool) -> None:
     """Plan with the model and the options that `dsd up` has saved. The user's `arguments` may begin with another model."""
     setup = home.read_setup() or Setup(())
-    saved = {"model": setup.model or home.read_state().model, **setup.options}
-    options = [f"--{key}={value}" for key, value in saved.items() if value and key in settable(node_cli.commands["plan"])]
+    of_plan = settable(node_cli.commands["plan"])
+    options = as_arguments((option for flag, option in FOR_NODE.items() if flag in of_plan), setup.options)
+    if model := setup.model or home.read_state().model:
+        options.append(f"--model={model}")
     if arguments and not arguments[0].startswith("-"):
         options.append("--model")
 

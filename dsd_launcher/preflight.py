@@ -10,7 +10,6 @@ from contextlib import suppress
 from dsd_core.errors import ModelUnavailable, ProcessFailed, TimedOut
 from dsd_core.fetched_drafter import needs_fetching
 from dsd_core.home_files import Setup
-from dsd_launcher.advice import for_up
 from dsd_launcher.output import printable
 from dsd_launcher.saved_setup import chosen
 from dsd_launcher.supervisor import PERMANENT_ERRORS
@@ -86,4 +85,4 @@ def _run(module: str, *arguments: str, seconds: float) -> ProcessFailed | None:
     if not done.returncode:
         return None
     cause = done.stderr.strip().rpartition("\n")[2].removeprefix("dsd-node: ")
-    return ProcessFailed(printable(for_up(cause or f"the check ended with code {done.returncode}")), done.returncode)
+    return ProcessFailed(printable(cause or f"the check ended with code {done.returncode}"), done.returncode)

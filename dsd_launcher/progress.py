@@ -10,7 +10,6 @@ from dsd_core.network.links.interfaces import hosts_for_devices
 from dsd_core.reporting.swarm_news import SwarmNews
 from dsd_core.sizes import format_bytes
 from dsd_core.waiting import Reason
-from dsd_launcher.advice import for_up
 from dsd_launcher.child import Message
 from dsd_launcher.output import Output
 from dsd_launcher.programs import GATEWAY, NODE
@@ -85,7 +84,7 @@ class Progress:
         self._output.say("stopping: running requests get 30 s; Ctrl-C stops at once")
 
     def on_crash(self, name: str, cause: str, pause_seconds: float) -> None:
-        detail = f"the {name} stopped, and starts again in {pause_seconds:.0f} s: {for_up(cause)}"
+        detail = f"the {name} stopped, and starts again in {pause_seconds:.0f} s: {cause}"
         if name == NODE:
             self._node_listens = False
             self.enter(Phase.RESTARTING, detail)
@@ -127,7 +126,7 @@ class Progress:
                 state.peer_id, self._node_listens = peer_id, True
             case {"event": "waiting", "message": message}:
                 self.is_serving = self.is_serving and event.get("reason") != Reason.HOURS
-                state.phase, state.detail = Phase.WAITING, for_up(message)
+                state.phase, state.detail = Phase.WAITING, message
                 self._output.warn(Phase.WAITING, state.detail)
             case {"event": "loading", "layers": [first, end], "loaded_bytes": loaded, "total_bytes": total}:
                 self._on_loading(f"layers {first}:{end}", loaded, total)
@@ -143,11 +142,11 @@ class Progress:
             case {"event": "unloaded"}:
                 self.enter(Phase.SERVING, f"{self._serving}, unloaded until the next request")
             case {"event": "problem", "reason": reason, "message": message}:
-                state.problem = for_up(message)
+                state.problem = message
                 if state.phase == Phase.SERVING:
-                    state.detail = f"{self._serving}, but {for_up(message)}" if reason else self._serving
+                    state.detail = f"{self._serving}, but {message}" if reason else self._serving
                 if reason:
-                    self._output.warn("warning", for_up(message))
+                    self._output.warn("warning", message)
 
     def _on_loading(self, layers: str, loaded: int, total: int) -> None:
         self.state.phase, self.state.detail = Phase.LOADING, f"{layers}, {self._download.describe(loaded, total)}"
@@ -190,7 +189,7 @@ class Progress:
             case {"event": "waiting", "reason": reason, "message": message}:
                 is_news = reason in (Reason.LAYERS, Reason.HUB, Reason.UPGRADE)
                 is_news |= reason == Reason.PEERS and state.phase == Phase.USING
-                self._gateway_wait = for_up(message) if is_news else ""
+                self._gateway_wait = message if is_news else ""
                 self._say_gateway_wait()
             case {"event": "ready", "model": model}:
                 state.model, self._gateway_wait = model, ""
@@ -232,7 +231,7 @@ class Progress:
         # Waits arrive as events too, and until the gateway is ready its other warnings repeat the node's.
         is_news = not text.startswith("waiting: ") and (name == NODE or (name == GATEWAY and self.state.model is not None))
         if level in ("warning", "error", "critical") and is_news:
-            self._output.warn(level, for_up(text))
+            self._output.warn(level, text)
 
 
 def _lan_urls(url: str) -> list[str]:

@@ -2,21 +2,26 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import fields, replace
 
 import click
 
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.address import Address
 from dsd_core.cli import settings
+from dsd_core.cli.option_types import require_whole_list
 from dsd_core.errors import ErrorText, UsageError
 from dsd_core.home_files import HOW_TO_START, Setup
 from dsd_core.model_settings import split_name
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.seeds import Seeds, rejoin_tokens
 from dsd_launcher.model_names import is_host, model_name
-from dsd_launcher.up_options import LIMIT_FLAGS, SAVED_OPTIONS
+from dsd_launcher.up_options import FOR_NODE, LIMIT_FLAGS, SAVED_OPTIONS, as_text, for_another_model
 from dsd_node.commands.model_options import name_with_options
+from dsd_node.node_config import NodeConfig
+
+LISTS = ("device", "hours", "trust")
+"""The options whose value may be a list with commas."""
 
 
 def updated(
@@ -54,11 +59,14 @@ def updated(
         setup = saved
     if options.get("auto-switch") and not setup.is_founder:
         raise UsageError("only the machine that created this swarm switches its model", "pass --auto-switch there")
-    merged = {**(saved.options if saved else {}), **checked_options(options)}
     model = None if argument == "" else model or setup.model
     if model and setup.model and split_name(setup.model)[0] == model:  # Naming a model again keeps its settings.
         model = setup.model
     model = name_with_options(model, chat_template, yarn)
+    earlier = saved.options if saved else {}
+    if saved and not _keeps_model(saved, replace(setup, model=model), is_new=new):
+        earlier = for_another_model(earlier)
+    merged = {**earlier, **checked_options(options)}
     setup = replace(setup, model=model, options={flag: value for flag, value in merged.items() if value})
     require_valid_options(setup.options)
     if "also" in setup.options and setup.join and (obstacle := _why_no_second_node(setup.seeds)):
@@ -72,9 +80,27 @@ def updated(
     return setup if setup.join else replace(setup, join=(new_code().encode(),))
 
 
+def _keeps_model(saved: Setup, setup: Setup, *, is_new: bool) -> bool:
+    """A machine that names no model serves that of its swarm. A model's settings, such as --yarn, do not make it another."""
+    if saved.model and setup.model:
+        return split_name(saved.model)[0] == split_name(setup.model)[0]
+    return saved.model == setup.model and not is_new and saved.is_same_swarm(setup)
+
+
 def checked_options(given: Mapping[str, str]) -> dict[str, str]:
     """Return options from the command line in the form in which they are saved. Raises UsageError."""
-    return {flag: value and SAVED_OPTIONS[flag].check(flag, value) for flag, value in given.items()}
+    return {flag: value and _checked(flag, value) for flag, value in given.items()}
+
+
+def _checked(flag: str, value: str) -> str:
+    if flag in LISTS:
+        require_whole_list(flag, value)
+    option = SAVED_OPTIONS[flag]
+    typed = option.read(value)
+    if flag in FOR_NODE and option.name in {field.name for field in fields(NodeConfig)}:
+        with option.blamed():  # The node would refuse it only once it is saved.
+            replace(NodeConfig(None, None, Address("", 0)), **{option.name: option.convert(typed)})
+    return as_text(option.as_saved(typed))
 
 
 def require_valid_options(saved: Mapping[str, str]) -> None:
@@ -118,10 +144,12 @@ def chosen(setup: Setup, program: click.Group, key: str) -> str | None:
 
 def rolled_back(refused: Setup, previous: Setup | None) -> Setup:
     """Return `refused` with the earlier model and options. Its limits stay, and its swarm: the code may be in use by now."""
-    model = previous.model if previous and previous.is_same_swarm(refused) else None
+    back = replace(refused, model=previous.model if previous and previous.is_same_swarm(refused) else None)
     earlier = {flag: value for flag, value in (previous.options if previous else {}).items() if flag not in LIMIT_FLAGS}
+    if previous and not _keeps_model(previous, back, is_new=False):
+        earlier = for_another_model(earlier)
     limits = {flag: value for flag, value in refused.options.items() if flag in LIMIT_FLAGS}
-    return replace(refused, model=model, options=earlier | limits)
+    return replace(back, options=earlier | limits)
 
 
 def unsaved_flags(given: Mapping[str, str], before: Setup | None, after: Setup | None) -> list[str]:

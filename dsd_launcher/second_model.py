@@ -4,7 +4,6 @@ from dataclasses import dataclass
 
 from dsd_core.home_files import Phase, State
 from dsd_core.waiting import Reason
-from dsd_launcher.advice import for_up
 from dsd_launcher.child import Message
 from dsd_launcher.output import Output
 from dsd_launcher.transfer import Transfer
@@ -43,7 +42,7 @@ class SecondProgress:
                     self._enter(Phase.STARTING, model)
             case {"problem": problem}:
                 self.reserve = None
-                self._warn(Phase.WAITING, f"{for_up(problem)}; restart DSD to try again")
+                self._warn(Phase.WAITING, f"{problem}; restart DSD to try again")
             case _:
                 self.reserve = None
                 self._enter("", "")
@@ -61,9 +60,9 @@ class SecondProgress:
             case {"event": "started", "pid": pid}:
                 self._state.pids[SECOND] = pid
             case {"event": "waiting", "reason": Reason.HUB, "message": message}:
-                self._warn(Phase.WAITING, f"{reserve.model}: {for_up(message)}")
+                self._warn(Phase.WAITING, f"{reserve.model}: {message}")
             case {"event": "waiting", "message": message}:  # A busy first node may be slow to answer.
-                self._enter(Phase.STARTING, f"{reserve.model}: {for_up(message)}")
+                self._enter(Phase.STARTING, f"{reserve.model}: {message}")
             case {"event": "loading", "loaded_bytes": loaded, "total_bytes": total}:
                 is_first = self._state.second_phase != Phase.LOADING
                 self._enter(Phase.LOADING, f"{reserve.model}, {self._download.describe(loaded, total)}")

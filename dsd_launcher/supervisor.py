@@ -12,7 +12,6 @@ from dsd_core.cli.stop_signals import stop_signal
 from dsd_core.errors import ProcessFailed, StorageFull, UsageError
 from dsd_core.home_files import Phase, State
 from dsd_core.tasks import first_of, in_background
-from dsd_launcher.advice import for_up
 from dsd_launcher.child import Exit, Message, Program, run_child
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.programs import GATEWAY, NODE
@@ -98,7 +97,7 @@ class Supervisor:
                 return
             if not self._has_node and ended.code == errors.Refused.exit_code:  # The invitation is revoked or forged.
                 self._progress.is_expelled = True
-                raise ProcessFailed(for_up(ended.cause), ended.code)
+                raise ProcessFailed(ended.cause, ended.code)
             if name != SECOND and name not in self._progress.has_worked:
                 self._require_hope(program, ended, runs)
             if time.monotonic() - began_at > MAX_RESTART_SECONDS:
@@ -139,9 +138,9 @@ class Supervisor:
     def _require_hope(self, program: Program, ended: Exit, runs: int) -> None:
         """Raise ProcessFailed unless another try of a program that has never worked may help."""
         if ended.code in (error.exit_code for error in PERMANENT_ERRORS):
-            raise ProcessFailed(for_up(ended.cause), ended.code)
+            raise ProcessFailed(ended.cause, ended.code)
         if runs >= MAX_FAILED_STARTS:
-            raise ProcessFailed(f"the {program.name} does not start: {for_up(ended.cause)}; `dsd logs` has more", ended.code)
+            raise ProcessFailed(f"the {program.name} does not start: {ended.cause}; `dsd logs` has more", ended.code)
 
     async def _poll(self) -> None:
         is_stopping = False

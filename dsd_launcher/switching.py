@@ -11,7 +11,6 @@ from dsd_core.network.access.founder import PROOFS_FILE, saved_proof
 from dsd_core.network.identity import KEY_FILE, Identity
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
-from dsd_launcher.advice import for_use
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.model_names import model_name
 from dsd_launcher.output import printable, show
@@ -64,7 +63,7 @@ def use(home: Home, model: str, *, is_default_home: bool) -> None:
     if report.id != request.id:
         raise DsdError("a later request has replaced this one", f"it asks for {report.model}")
     if report.step == Step.FAILED:
-        raise ProcessFailed(printable(report.detail if plain else for_use(report.detail)), report.exit_code)
+        raise ProcessFailed(printable(report.detail), report.exit_code)
     lines.show_plan(report)
     show(printable(report.detail))
 

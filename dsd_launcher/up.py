@@ -32,7 +32,7 @@ from dsd_launcher.saved_setup import rolled_back, unsaved_flags
 from dsd_launcher.second_model import SECOND, SecondProgress
 from dsd_launcher.supervisor import Supervisor
 from dsd_launcher.switching import apply_auto_switch
-from dsd_launcher.up_options import SAVED_OPTIONS
+from dsd_launcher.up_options import OF_ONE_MODEL, SAVED_OPTIONS, for_another_model
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.prefix_expiry import delete_plain_prefixes
 from dsd_node.reachability.announced_address import dns_advice, is_numeric_public
@@ -184,7 +184,7 @@ class _Programs:
     def keep_model(self, model: str) -> None:
         """Start the node with the model of `dsd use` from now on. A founder orders the model that it is started with."""
         self._refresh()
-        self._setup = replace(self._setup, model=model)
+        self._setup = replace(self._setup, model=model, options=for_another_model(self._setup.options))
         try:
             self._home.save_setup(self._setup)
         except (StorageFull, UsageError) as error:
@@ -226,6 +226,8 @@ def _say_notes(output: Output, home: Home, setup: Setup, previous: Setup | None,
         output.say(f"note: this machine has left its last swarm, whose code is kept in {home.swarm_file(previous)}")
     if setup.model and not setup.is_founder:
         output.say("note: this machine keeps the model that you named, whatever `dsd use` orders; `dsd up --model=` ends that")
+    if previous and (ended := sorted((previous.options.keys() - setup.options.keys()) & OF_ONE_MODEL)):
+        output.say(f"note: this machine no longer has --{' or --'.join(ended)}")
     if unknown := sorted(setup.options.keys() - SAVED_OPTIONS.keys()):
         output.say(f"note: {home.setup_file} has options that this release ignores: {', '.join(unknown)}")
     if setup.seeds.anchor is None:

@@ -1,156 +1,110 @@
-"""The options of `dsd up`, each with everything that the launcher must know about it."""
+"""The options that `dsd up` saves: those of its node, from `option_table.py`, and those of its gateway and of itself."""
 
-from collections.abc import Mapping
-from typing import Any, Literal
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 
-from click import Option
+import click
 
 from dsd_core.decoding.choice.acceptance import SAFE_MODES
 from dsd_launcher import option_checks as checks
 from dsd_node.commands.model_options import CHAT_TEMPLATE, YARN
+from dsd_node.commands.option_table import NODE_OPTIONS, Kind, Option
 
+NOT_FOR_UP = ("model", "role")
+"""The model is the argument of `dsd up`, and its node always serves that model's layers."""
+PREFIX_CACHE_GIB = 20
+"""The disk budget of cached prefixes: a few long conversations of a large model."""
+OF_ONE_MODEL = frozenset({"layers", "draft-head"})
+"""The options that would be wrong for another model, and so are forgotten with theirs."""
 
-class SavedOption(Option):
-    """An option that holds for later runs too."""
-
-    def __init__(
-        self,
-        flag: str,
-        metavar: str,
-        help: str,
-        check: checks.Check,
-        *,
-        is_limit: bool,
-        goes_to: Literal["node", "gateway", "gateway's environment", "launcher"] = "node",
-        is_live: bool = False,
-        is_backed_up: bool = False,
-        is_reported: bool = False,
-        is_switch: bool = False,
-    ) -> None:
-        """`goes_to` is the program that takes the same flag. Other users can read a command line, but no environment.
-
-        One that `is_limit` can restrict what this machine gives, reveals or accepts, so a start that fails still saves it.
-        A running machine applies an option that `is_live`. One that `is_backed_up` concerns the swarm or its privacy, and not
-        only this machine. The doctor's report shows the value of one that `is_reported`, and of any other only the flag.
-        One that `is_switch` takes no value, and is saved as "on".
-        """
-        switch: dict[str, Any] = {"is_flag": True, "flag_value": "on", "default": None} if is_switch else {"metavar": metavar}
-        super().__init__([f"--{flag}"], help=help, **switch)
-        self.flag, self.check, self.goes_to, self.is_limit = flag, check, goes_to, is_limit
-        self.is_live, self.is_backed_up, self.is_reported = is_live, is_backed_up, is_reported
-
-
-UP_OPTIONS = (
-    Option(["--model", "named_model"], hidden=True),  # Errors of the node and the gateway advise --model.
-    Option(["--join"], multiple=True, metavar="CODE[@HOST]|TOKEN", help="The swarm to join. On a LAN its code is enough."),
-    CHAT_TEMPLATE,
-    YARN,
-    Option(["--new"], is_flag=True, help="Leave the saved swarm, and create one with a new code."),
-    SavedOption(
-        "memory", "GIB", "Memory for weights and KV cache, such as 8 or 8GB. [default: the free memory]",
-        checks.memory, is_limit=True, is_live=True, is_reported=True,
+FOR_NODE = {flag: option for flag, option in NODE_OPTIONS.items() if flag not in NOT_FOR_UP} | {
+    "listen": replace(  # Unlike a plain node, it listens on all addresses by default, so this option restricts it.
+        NODE_OPTIONS["listen"], help="Address of the node.", shown_default="all, on port 4100 or the next free one",
+        kind=Kind.LIMIT, type=checks.listen_address, convert=str,
     ),
-    SavedOption(
-        "device", "DEVICE", "Device to compute on: cpu, cuda:1, ...; for GGUF also all, or a list. [default: auto]",
-        checks.devices, is_limit=True, is_reported=True,
+    "prefix-cache-disk": replace(NODE_OPTIONS["prefix-cache-disk"], default=PREFIX_CACHE_GIB),
+    "draft-head": replace(NODE_OPTIONS["draft-head"], type=checks.draft_head),
+}  # fmt: skip
+FOR_GATEWAY = (
+    Option(
+        "--acceptance", "RULE", "adaptive or late accept near misses in prose: lossy.",
+        Kind.LIMIT, checks.one_of(*SAFE_MODES), shown_default="exact",
     ),
-    SavedOption(
-        "context-length", "TOKENS", "Session length to leave KV cache for. [default: 32768 if it fits]",
-        checks.tokens, is_limit=False, is_live=True, is_backed_up=True, is_reported=True,
+    Option(
+        "--host", "HOST", "Address of the page and API; others need --api-key.",
+        Kind.LIMIT, checks.host, shown_default="localhost",
     ),
-    SavedOption(
-        "expert-cache", "GIB|off", "GPU memory that caches the busiest experts in RAM. CUDA only. [default: off]",
-        checks.memory_or_off, is_limit=False, is_reported=True,
-    ),
-    SavedOption(
-        "expert-cache-cpu-share", "SHARE", "Share of that cache's misses that the CPU computes. [default: 0]",
-        checks.share, is_limit=False, is_reported=True,
-    ),
-    SavedOption(
-        "drafter", "MODEL|none", "Draft model for speculation. [default: auto, a small one that suits it]",
-        checks.drafter, is_limit=True, goes_to="launcher", is_live=True, is_reported=True,
-    ),
-    SavedOption(
-        "also", "MODEL", "A small model to keep loaded on this machine, as for autocomplete.",
-        checks.second_model, is_limit=False, goes_to="launcher", is_live=True,
-    ),
-    SavedOption(
-        "reasoning", "EFFORT", "Default of reasoning: off, low, high, ..., or tokens. [default: the model's]",
-        checks.reasoning, is_limit=False, goes_to="launcher", is_live=True, is_reported=True,
-    ),
-    SavedOption(
-        "acceptance", "RULE", "adaptive or late accept near misses in prose: lossy. [default: exact]",
-        checks.one_of(*SAFE_MODES), is_limit=True, goes_to="gateway",
-    ),
-    SavedOption(
-        "idle-unload", "MINUTES", "Free the model's memory after this long without a request.",
-        checks.minutes, is_limit=True, is_live=True, is_reported=True,
-    ),
-    SavedOption(
-        "auto-switch", "on|off", "Switch to a stored model that a request names. [default: on]",
-        checks.one_of("on", "off"), is_limit=True, goes_to="launcher", is_live=True, is_backed_up=True, is_reported=True,
-    ),
-    SavedOption(
-        "hours", "FROM-TO", "Lend this machine only at these local times, such as 22-7.",
-        checks.hours, is_limit=True, is_reported=True,
-    ),
-    SavedOption(
-        "prefix-cache-disk", "GIB", "Disk space for cached prompts; 0 for none. [default: 20]",
-        checks.disk_space, is_limit=True, is_backed_up=True,
-    ),
-    SavedOption(
-        "name", "TEXT", "This machine's name in the swarm. [default: the host name]",
-        checks.any_text, is_limit=True, is_backed_up=True,
-    ),
-    SavedOption(
-        "upload-limit", "MBITS", "Cap on the weights sent to other machines, in Mbit/s.",
-        checks.megabits, is_limit=True,
-    ),
-    SavedOption(
-        "listen", "HOST:PORT", "Address of the node. [default: all, on port 4100 or the next free one]",
-        checks.listen_address, is_limit=True, goes_to="launcher", is_reported=True,
-    ),
-    SavedOption(
-        "announce", "HOST:PORT", "Public address of the node, if the router forwards a port to it.",
-        checks.public_address, is_limit=False, is_backed_up=True, is_reported=True,
-    ),
-    SavedOption(
-        "trust", "NAMES", "Send prompts only to these: the founder, invited people or peer ids, as A,B.",
-        checks.trusted, is_limit=True, goes_to="gateway's environment", is_backed_up=True,
-    ),
-    SavedOption(
-        "host", "HOST", "Address of the page and API; others need --api-key. [default: localhost]",
-        checks.host, is_limit=True, goes_to="gateway",
-    ),
-    SavedOption(
-        "port", "PORT", "Port of the page and API. [default: 4180, or the next free one]",
-        checks.port, is_limit=False, goes_to="launcher",
-    ),
-    SavedOption(
-        "api-key", "KEY", "Key that the page and API require. [default: $DSD_API_KEY]",
-        checks.key, is_limit=True, goes_to="gateway's environment",
-    ),
-    SavedOption(
-        "deterministic", "", "The same text for a seed, but slower. Every machine needs it. GGUF on a CPU only.",
-        checks.one_of("on", "off"), is_limit=False, goes_to="launcher", is_reported=True, is_switch=True,
-    ),
-    Option(["--no-deterministic", "deterministic"], flag_value="", default=None, help="Forget --deterministic."),
-    Option(["--no-browser"], is_flag=True, help="Do not open the page."),
-    Option(["--service", "is_service"], is_flag=True, hidden=True),
-    Option(["-v", "--verbose"], is_flag=True, help="Also print the logs of the node and the gateway."),
 )  # fmt: skip
-COMMON_UP_FLAGS = "--join --memory --context-length --reasoning --also --name --announce --no-browser --new"
-UP_FLAGS = frozenset({"--data-dir", *(option.opts[-1] for option in UP_OPTIONS)})
-SAVED_OPTIONS = {option.flag: option for option in UP_OPTIONS if isinstance(option, SavedOption)}
+SECRETS = (
+    Option(
+        "--trust", "NAMES", "Send prompts only to these: the founder, invited people or peer ids, as A,B.",
+        Kind.LIMIT, checks.trusted, is_backed_up=True,
+    ),
+    Option("--api-key", "KEY", "Key that the page and API require.", Kind.LIMIT, checks.key, shown_default="$DSD_API_KEY"),
+)  # fmt: skip
+"""They reach the gateway in its environment, since other users can read a command line."""
+FOR_LAUNCHER = (
+    Option(
+        "--drafter", "MODEL|none", "Draft model for speculation.",
+        Kind.LIMIT, checks.drafter, shown_default="auto, a small one that suits it", is_live=True, is_reported=True,
+    ),
+    Option(
+        "--also", "MODEL", "A small model to keep loaded on this machine, as for autocomplete.",
+        Kind.MODEL, checks.second_model, is_live=True,
+    ),
+    Option(
+        "--reasoning", "EFFORT", "Default of reasoning: off, low, high, ..., or tokens.",
+        Kind.MODEL, checks.reasoning, shown_default="the model's", is_live=True, is_reported=True,
+    ),
+    Option(
+        "--auto-switch", "on|off", "Switch to a stored model that a request names.",
+        Kind.LIMIT, checks.one_of("on", "off"), shown_default="on", is_live=True, is_backed_up=True, is_reported=True,
+    ),
+    Option(
+        "--port", "PORT", "Port of the page and API.",
+        Kind.ADDRESS, checks.port, shown_default="4180, or the next free one",
+    ),
+)  # fmt: skip
+
+SAVED_OPTIONS = FOR_NODE | {option.flag: option for option in (*FOR_GATEWAY, *SECRETS, *FOR_LAUNCHER)}
 LIVE_FLAGS = frozenset(flag for flag, option in SAVED_OPTIONS.items() if option.is_live)
-LIMIT_FLAGS = frozenset(flag for flag, option in SAVED_OPTIONS.items() if option.is_limit)
+LIMIT_FLAGS = frozenset(flag for flag, option in SAVED_OPTIONS.items() if option.kind is Kind.LIMIT)
 REPORTED_FLAGS = frozenset(flag for flag, option in SAVED_OPTIONS.items() if option.is_reported)
 
+UP_OPTIONS = (
+    click.Option(["--model", "named_model"], hidden=True),  # Errors of the node and the gateway advise --model.
+    click.Option(
+        ["--join"], multiple=True, metavar="CODE[@HOST]|TOKEN", help="The swarm to join. On a LAN its code is enough."
+    ),
+    CHAT_TEMPLATE,
+    YARN,
+    click.Option(["--new"], is_flag=True, help="Leave the saved swarm, and create one with a new code."),
+    # click must not read the values, since an empty one forgets its option.
+    *(replace(option, type=click.STRING).for_click(default=None) for option in SAVED_OPTIONS.values()),
+    click.Option(["--no-browser"], is_flag=True, help="Do not open the page."),
+    click.Option(["--service", "is_service"], is_flag=True, hidden=True),
+    click.Option(["-v", "--verbose"], is_flag=True, help="Also print the logs of the node and the gateway."),
+)
+COMMON_UP_FLAGS = "--join --memory --context-length --reasoning --also --name --announce --no-browser --new"
 
-def options_for(goes_to: str, values: Mapping[str, str]) -> dict[str, str]:
-    """Return the saved `values` that go to a program. One of a later release goes to none."""
-    return {flag: value for flag, value in values.items() if flag in SAVED_OPTIONS and SAVED_OPTIONS[flag].goes_to == goes_to}
+
+def as_text(value: str | bool) -> str:
+    """Return a value as setup.json holds it."""
+    return value.strip() if isinstance(value, str) else "on" if value else "off"
+
+
+def as_arguments(options: Iterable[Option], values: Mapping[str, str]) -> list[str]:
+    """Return the command line that gives a program those of its `options` that have one of the saved `values`."""
+    given = [(option, values[option.flag]) for option in options if option.flag in values]
+    return [
+        option.switch_flag(is_on=click.BOOL(value)) if option.is_switch else f"--{option.flag}={value}"
+        for option, value in given
+    ]
 
 
 def backed_up(values: Mapping[str, str]) -> dict[str, str]:
     return {flag: value for flag, value in values.items() if flag in SAVED_OPTIONS and SAVED_OPTIONS[flag].is_backed_up}
+
+
+def for_another_model(values: Mapping[str, str]) -> dict[str, str]:
+    return {flag: value for flag, value in values.items() if flag not in OF_ONE_MODEL}

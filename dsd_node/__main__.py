@@ -4,6 +4,7 @@ import logging
 from collections.abc import Callable
 from contextlib import nullcontext
 from copy import copy
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -12,32 +13,23 @@ import click
 from dsd_core.cli.grouped_help import GroupedCommand
 from dsd_core.cli.interpreter import shorten_gil_waits
 from dsd_core.cli.log_options import with_log_options
-from dsd_core.cli.option_types import MEMORY, MEMORY_OR_OFF, MODEL_NAME, MODEL_NAMES, TokenCount, UserPath
+from dsd_core.cli.option_types import UserPath
 from dsd_core.cli.settings import NodeProgram, config
-from dsd_core.model.memory_options import AUTO_KV_TYPE, KV_CACHE_BITS
 from dsd_node.commands.invitation_options import invitation_commands
 from dsd_node.commands.model_options import CHAT_TEMPLATE, YARN
+from dsd_node.commands.option_table import NODE_OPTIONS
 from dsd_node.commands.plan_options import MACHINES, PlanningHome
 from dsd_node.commands.setup import setup
-from dsd_node.sizing import SESSION_POSITIONS, SESSIONS
 
 if TYPE_CHECKING:
     from dsd_node.commands.invitations import Invitations
 
 PROGRAM = "dsd-node"
-MEMORY_HELP = "Memory budget for weights and KV cache. [default: the free memory]"
-BANDWIDTH_HELP = "Cap on the traffic relayed for other nodes, in Mbit/s."
-DEVICE_HELP = (
-    "Device to compute on: cpu, cuda, cuda:1, ... For GGUF also a list such as cuda:1,cpu, and auto fills all GPUs, then RAM. "
-    "A safetensors model runs on one device, by default the first CUDA GPU or a Mac's mps."
-)
 JOIN_HELP = "The swarm to join: HOST[:PORT] of a node, a join code as CODE[@HOST], or a join token. [default: the last swarm]"
-LISTEN_DEFAULT = "[default: 0.0.0.0:4100 if --join has a code or names another machine, or else 127.0.0.1:4100]"
 SIZING = (
     "--memory", "--context-length", "--sessions", "--kv-cache-type", "--cpu-moe", "--expert-cache", "--swa-full",
     "--reserve-for-drafter",
 )  # fmt: skip
-DTYPES = click.Choice(["auto", "fp32", "bf16", "fp16"])
 
 
 @click.group(cls=NodeProgram, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110})
@@ -60,150 +52,20 @@ def cli() -> None:
 cli.command_class = GroupedCommand
 
 
-@cli.command(params=[CHAT_TEMPLATE, YARN])
-@click.option(
-    "--model",
-    metavar=MODEL_NAME,
-    help=f"{MODEL_NAMES} [default: the swarm's model, or else the embedded one; for --role drafter, the embedded drafter]",
-)
-@click.option("--layers", metavar="A:B|auto", help="Layers to serve, from A up to but excluding B. [default: auto]")
-@click.option("--memory", type=MEMORY, metavar="GIB", help=MEMORY_HELP)
-@click.option(
-    "--context-length",
-    type=TokenCount(1),
-    default=SESSION_POSITIONS,
-    show_default=True,
-    metavar="TOKENS",
-    help="Session length to leave KV cache for when choosing layers. Spare memory allows longer ones.",
-)
-@click.option(
-    "--sessions",
-    type=click.IntRange(1, 128),
-    default=SESSIONS,
-    metavar="N",
-    help=f"Number of such sessions to leave KV cache for. [default: {SESSIONS}, or one if that fits more layers]",
-)
-@click.option(
-    "--kv-cache-type",
-    type=click.Choice([AUTO_KV_TYPE, *KV_CACHE_BITS], case_sensitive=False),
-    default=AUTO_KV_TYPE,
-    show_default=True,
-    help="q8_0 nearly halves the KV cache. auto chooses it on a GPU of a private swarm, if the context needs it. GGUF only.",
-)
-@click.option("--cpu-moe", is_flag=True, help="Keep a mixture's experts in host memory, not on the GPU. GGUF only.")
-@click.option(
-    "--expert-cache",
-    type=MEMORY_OR_OFF,
-    metavar="GIB|off",
-    help="GPU memory that caches the busiest experts of a mixture that spills. It takes as much more RAM. CUDA only. "
-    "[default: off]",
-)
-@click.option(
-    "--expert-cache-cpu-share",
-    type=click.FloatRange(0, 1),
-    default=0.0,
-    metavar="SHARE",
-    help="Share of that cache's misses that the CPU computes. The others are uploaded. [default: 0]",
-)
-@click.option("--swa-full", is_flag=True, help="Keep all tokens in sliding-window layers, for more prefix cache hits.")
+@cli.command(params=[*(option.for_click() for option in NODE_OPTIONS.values()), CHAT_TEMPLATE, YARN])
 @click.option("--reserve-for-drafter", metavar="auto|NAME", hidden=True, help="Leave memory free for this draft model.")
 @click.option("--reserve-for-model", metavar="NAME", hidden=True, help="Leave memory free for a second node with this model.")
 @click.option("--beside", type=UserPath(), metavar="DIR", hidden=True, help="Run as the second node of the node in DIR.")
-@click.option(
-    "--role",
-    type=click.Choice(["target", "drafter"]),
-    default="target",
-    show_default=True,
-    help="Serve layers of the target model, or run a draft model for clients.",
-)
-@click.option(
-    "--listen",
-    metavar="HOST:PORT",
-    help=f"Address to listen on. Use 0.0.0.0:PORT to accept other machines, or port 0 for any free port. {LISTEN_DEFAULT}",
-)
-@click.option("--announce", metavar="HOST:PORT", help="Address to advertise to peers. [default: the --listen address]")
+@click.option("--pause-dir", type=UserPath(), metavar="DIR", hidden=True, help="Only relay while DIR has a file named pause.")
 @click.option("--join", multiple=True, metavar="ADDRESS|CODE|TOKEN", help=JOIN_HELP)
-@click.option(
-    "--recommend-drafter",
-    metavar="ID|none",
-    help="The hub model that clients' --drafter auto should use. [default: what the swarm recommends]",
-)
-@click.option("--name", metavar="TEXT", help="Name that peers see for this machine. [default: the host name, if private]")
 @click.option("--private", is_flag=True, help="Start a private swarm, which admits only holders of its join token.")
-@click.option("--relay", "relay_nodes", metavar="N|off", help="Relay for up to N nodes. [default: 16; off on loopback]")
-@click.option("--relay-bandwidth", type=float, default=20, show_default=True, metavar="MBITS", help=BANDWIDTH_HELP)
-@click.option(
-    "--relay-port",
-    type=click.IntRange(0, 65535),
-    metavar="PORT",
-    help="Port for relayed connections. [default: the --listen port + 1000, or else any free port]",
-)
-@click.option(
-    "--share-weights/--no-share-weights",
-    default=None,
-    help="Let peers download the model from this node, if its licence allows that. [default: in a private swarm]",
-)
-@click.option(
-    "--upload-limit", "upload_megabits", type=float, metavar="MBITS", help="Cap on the weights sent to peers, in Mbit/s."
-)
-@click.option("--no-port-mapping", "port_mapping", is_flag=True, help="Never ask the router to open a port by UPnP.")
-@click.option("--no-lan", "lan", is_flag=True, help="Disable mDNS, by which a private swarm meets on a LAN.")
 @click.option(
     "--data-dir",
     type=UserPath(),
     metavar="DIR",
     help="Directory for the node's key and known peers. [default: the user's data directory; none for port 0]",
 )
-@click.option(
-    "--peer-share",
-    type=float,
-    default=0.25,
-    show_default=True,
-    help="Quota of one peer, as a fraction of the node's KV cache, sessions and concurrent RPCs.",
-)
-@click.option(
-    "--keep",
-    "--prefix-cache-minutes",
-    "keep_seconds",
-    type=click.FloatRange(0, 30),
-    default=30,
-    show_default=True,
-    metavar="MINUTES",
-    help="Prefix cache lifetime; 0 disables it. Cached prefixes are evicted earlier if sessions need the memory.",
-)
-@click.option(
-    "--prefix-cache-disk",
-    "prefix_cache_disk_bytes",
-    type=click.FloatRange(0, 1 << 20),
-    default=0,
-    metavar="GIB",
-    help="Keep cached prefixes on the disk too, in at most this many GiB, so that they outlast a restart or a power cut.",
-)
-@click.option(
-    "--idle-unload",
-    "idle_unload_seconds",
-    type=click.FloatRange(0, min_open=True),
-    metavar="MINUTES",
-    help="Free the model's memory after this long without a request; the next one waits for the reload. [default: never]",
-)
-@click.option("--hours", metavar="FROM-TO", help="Serve only at these local times, such as 22-7 or 9-12,14:30-18.")
-@click.option("--pause-dir", type=UserPath(), metavar="DIR", hidden=True, help="Only relay while DIR has a file named pause.")
 @click.option("--insecure-loopback", is_flag=True, help="Disable TLS. Allowed only on a loopback address.")
-@click.option("--device", default="auto", show_default=True, help=DEVICE_HELP)
-@click.option("--dtype", type=DTYPES, default="auto", show_default=True, help="Compute precision. PyTorch backend only.")
-@click.option(
-    "--activations",
-    type=click.Choice(["auto", "fp32", "bf16", "int8", "rot8", "rot6", "rot5", "rot4"]),
-    help="Format of hidden states between stages. auto compresses on slow links; fp32 never. [default: the swarm's, or auto]",
-)
-@click.option("--deterministic", is_flag=True, help="Same logits in every mode and batch; slower prefill. GGUF on a CPU only.")
-@click.option(
-    "--draft-head",
-    default="auto",
-    metavar="NAME|auto|off",
-    help="MTP, EAGLE-3, DFlash or DSpark head in GGUF for the last stage. [default: auto, the model's own if it has one]",
-)
-@click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics over plain HTTP. [default: off]")
 @click.option("--fresh", is_flag=True, help="Forget the options of earlier starts, such as --memory and --hours.")
 @click.option("--wait", is_flag=True, help="Retry while the network, the peers or the hub are not up, instead of exiting.")
 @click.option("--json", is_flag=True, help="Print one line of JSON when ready; with --wait, one for each state.")
@@ -217,7 +79,7 @@ def start(**given: Any) -> None:
     from dsd_core.cli import command
     from dsd_node.commands.saved_options import with_saved_options
 
-    node, options = with_saved_options(given, start)
+    node, options = with_saved_options(given)
     with options.starting() if options else nullcontext():
         from dsd_node.commands.start import serve, serve_for_volunteer  # importing torch, transformers and grpc takes seconds
 
@@ -231,17 +93,20 @@ def _as_for_start(*flags: str, **changes: Any) -> Callable[[click.Command], clic
 
     def add(command: click.Command) -> click.Command:
         for flag in reversed(flags):
-            option = copy(next(option for option in start.params if flag in option.opts))
-            vars(option).update(changes)
+            if declared := NODE_OPTIONS.get(flag.removeprefix("--")):
+                option: click.Parameter = replace(declared, **changes).for_click()
+            else:
+                option = copy(next(option for option in start.params if flag in option.opts))
+                vars(option).update(changes)
             command.params.insert(0, option)
         return command
 
     return add
 
 
-@_as_for_start("--listen", default="0.0.0.0:4100", show_default=True, help="Address to listen on.")
+@_as_for_start("--listen", default="0.0.0.0:4100", shown_default="", help="Address to listen on.")
 @_as_for_start("--announce", "--join", "--private")
-@_as_for_start("--relay", default="256", show_default=True, help="Relay for up to N nodes.")
+@_as_for_start("--relay", default="256", shown_default="")
 @_as_for_start("--relay-bandwidth", default=200)
 @_as_for_start("--data-dir", help="Directory for the relay's key and known peers.")
 @_as_for_start("--metrics")
@@ -270,13 +135,13 @@ def status(data_dir: Path | None, json: bool) -> None:
     """Show what this machine's node serves, whether its swarm needs it, and what it has done. Exits with 0 if it runs."""
     from dsd_node.commands.status import print_status
 
-    print_status(data_dir, start, as_json=json)
+    print_status(data_dir, as_json=json)
 
 
-@_as_for_start("--model", help=f"{MODEL_NAMES} [default: the embedded one]")
-@_as_for_start("--layers", help="Layers to check, from A up to but excluding B. [default: auto]")
+@_as_for_start("--model", shown_default="the embedded one")
+@_as_for_start("--layers", help="Layers to check, from A up to but excluding B.")
 @_as_for_start(*SIZING)
-@_as_for_start("--listen", help=f"Listen address to check. {LISTEN_DEFAULT}")
+@_as_for_start("--listen", help="Listen address to check.")
 @_as_for_start("--no-port-mapping", "--announce")
 @_as_for_start("--join", metavar="ADDRESS|TOKEN", help="Peer to test the network with. [default: the last swarm]")
 @_as_for_start("--data-dir", help="Directory with the node's key and known peers.")
@@ -300,7 +165,7 @@ def doctor(**given: Any) -> None:
         click.get_current_context().exit(exit_code)
     if not (given["listen"] or given["join"] or given["model"]) and (nodes := running_nodes(given["data_dir"])):
         given["data_dir"] = next(iter(nodes))
-    node, _ = with_saved_options(given, start)
+    node, _ = with_saved_options(given)
     is_about_running = node.data_dir and not (given["model"] or given["layers"])
     state = next(iter(running_nodes(node.data_dir).values()), None) if is_about_running else None
     from dsd_node.commands.doctor import doctor  # importing torch, transformers and grpc takes seconds
@@ -312,9 +177,8 @@ def doctor(**given: Any) -> None:
         click.get_current_context().exit(1)
 
 
-@_as_for_start("--model", help=f"{MODEL_NAMES} [default: the embedded one]")
-@_as_for_start(*SIZING, "--device", "--dtype")
-@_as_for_start("--draft-head", show_default=True, help="Draft head, as for start.")
+@_as_for_start("--model", shown_default="the embedded one")
+@_as_for_start(*SIZING, "--device", "--dtype", "--draft-head")
 @_as_for_start("--json", help="Print the plan as one JSON object.")
 @cli.command(params=[MACHINES])
 @with_log_options

@@ -21,7 +21,7 @@ _NOT_IN_CHECKPOINT_NAMES = re.compile(r"^meta-|(-instruct|-it|-mtp|-\d{4})?(-ggu
 
 
 def advise_for_pytorch(refusal: UnsupportedModel, checkpoint: str) -> None:
-    """Give a refusal by the PyTorch backend the commands that serve the checkpoint's model."""
+    """Give a refusal by the PyTorch backend the names that serve the checkpoint's model."""
     ways = _gguf_remedies(checkpoint)
     _set_remedies(refusal, [*ways, *ErrorText.of(refusal).remedies] if isinstance(refusal, TorchMissing) else ways)
 
@@ -30,12 +30,12 @@ def advise_for_conversion(refusal: DsdError, checkpoint: str, open_on_pytorch: C
     """Do the same for a refusal of CHECKPOINT:QUANTISATION. One that is about a GGUF file stays as it is."""
     if isinstance(refusal, NoSuchConversion) and _converts(checkpoint):
         return  # It names the quantisations that there are.
-    ways, unquantised = _catalogue_remedies(checkpoint), _start_command(checkpoint)
+    ways, unquantised = _catalogue_remedies(checkpoint), _quoted(checkpoint)
     try:
         open_on_pytorch(checkpoint)
-        ways.append(f"serve it unquantised with {unquantised}")
+        ways.append(f"serve it unquantised, by naming {unquantised}")
     except TorchMissing:
-        ways.append(f"install PyTorch with `{torch_install_command()}` and serve it unquantised with {unquantised}")
+        ways.append(f"install PyTorch with `{torch_install_command()}` and serve it unquantised, by naming {unquantised}")
     except ModelNotFound:
         return
     except DsdError:
@@ -52,7 +52,7 @@ def needs_llama_cpp(flag: str, checkpoint: str) -> UsageError:
 
 def _gguf_remedies(checkpoint: str) -> list[str]:
     """Return the ways to serve a checkpoint's model on llama.cpp, if there are any. This may ask the hub for headers."""
-    quantised = f"quantise it on loading with {_start_command(f'{checkpoint}:{CONVERSION}')}"
+    quantised = f"quantise it on loading, by naming {_quoted(f'{checkpoint}:{CONVERSION}')}"
     return [*_catalogue_remedies(checkpoint), *[quantised] * _converts(checkpoint)]
 
 
@@ -70,7 +70,7 @@ def catalogue_name(checkpoint: str) -> str:
 
 def _catalogue_remedies(checkpoint: str) -> list[str]:
     name = catalogue_name(checkpoint)
-    return [f"serve the catalogue's GGUF model with {_start_command(name)}"] if name else []
+    return [f"serve the catalogue's GGUF model {_quoted(name)}"] if name else []
 
 
 def _converts(checkpoint: str) -> bool:
@@ -79,8 +79,9 @@ def _converts(checkpoint: str) -> bool:
     return False
 
 
-def _start_command(model: str) -> str:
-    return f"`{command_line(['dsd-node', 'start', '--model', model])}`"
+def _quoted(model: str) -> str:
+    """Return a model's name as it is typed. No command is named, since `dsd up`, `dsd use` and `dsd-node` all take it."""
+    return f"`{command_line([model])}`"
 
 
 def _set_remedies(refusal: DsdError, ways: list[str]) -> None:

@@ -19,7 +19,6 @@ from typing import IO, Any
 from dsd_core.cli.stop_signals import stop_once
 
 SUPERVISED_VARIABLE = "_DSD_SUPERVISED"
-ABSENT_FLAGS_VARIABLE = "_DSD_ABSENT_FLAGS"
 
 ORPHAN_SECONDS = 3.0
 """How long a child may drain after its parent has died: enough to leave the swarm, and to free its port for a restart."""

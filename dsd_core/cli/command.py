@@ -17,7 +17,7 @@ import click
 from dsd_core.cli import child_process, standard_streams, stop_signals
 from dsd_core.cli.core_dumps import disable_core_dumps
 from dsd_core.cli.process_list import hide_secret_arguments
-from dsd_core.errors import DsdError, ErrorText, StorageFull, without_codes
+from dsd_core.errors import DsdError, StorageFull, without_codes
 from dsd_core.event_loop import new_event_loop
 
 Value = TypeVar("Value")
@@ -43,7 +43,6 @@ def main(command: click.Command, program: str, *, terminated: int = TERMINATED) 
     os.environ.update(_OWN_VARIABLES)  # This precedes gRPC's import.
     _drop_unusable_key_log()
     standard_streams.prepare_streams()
-    ErrorText.absent_flags = frozenset(os.environ.get(child_process.ABSENT_FLAGS_VARIABLE, "").split())
     stop_signals.handle_console_events(supervised=child_process.watch_parent())
     try:
         # On Windows click would expand wildcards, ~ and %NAME% in every argument, even in a quoted prompt.

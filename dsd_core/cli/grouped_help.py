@@ -15,7 +15,7 @@ GROUPS = {
     ),
     "Images": "--mmproj --image-max-tokens",
     "Hardware": (
-        "--device --dtype --deterministic --no-deterministic --memory --context-length --sessions --kv-cache-type "
+        "--device --dtype --deterministic --memory --context-length --sessions --kv-cache-type "
         "--swa-full --idle-unload --prefix-cache-disk"
     ),
     "Mixtures of experts": "--cpu-moe --expert-cache --expert-cache-cpu-share",

@@ -1,5 +1,6 @@
 """Click parameter types for option values from the command line, the environment or config.toml."""
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -54,10 +55,15 @@ class Memory(click.ParamType[float]):
 
     name = "size"
 
+    def __init__(self, most: float = math.inf) -> None:
+        self._most = most
+
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         gib = parse_gib(str(value))
         if gib is None:
             self.fail(f"{str(value)[:40]!r} is not a size above 0; write it like 8, 8GB or 512MB", param, ctx)
+        if gib > self._most:
+            self.fail(f"{str(value)[:40]!r} is more than {self._most:,} GiB", param, ctx)
         return gib
 
 
@@ -66,6 +72,18 @@ class MemoryOrOff(Memory):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         return 0.0 if str(value).strip().lower() in OFF_SIZES else super().convert(value, param, ctx)
+
+
+class Number(click.FloatRange):
+    """A number in a range. click's own would take nan for one in any range."""
+
+    name = "number"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        number: float = super().convert(value, param, ctx)
+        if math.isnan(number):
+            self.fail("nan is not a number", param, ctx)
+        return number
 
 
 class TokenCount(click.ParamType[int]):

@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from dsd_core.cli.option_types import STRIPPED_STRING
-from dsd_core.errors import DsdError, ErrorText, UsageError, flags_in, without_codes
+from dsd_core.errors import DsdError, UsageError, flags_in, without_codes
 from dsd_core.written_text import SAVE_AS_UTF_8, NotText, read_text
 
 TABLES = ("client", "node")
@@ -24,6 +24,8 @@ _PER_CALL = {"json", "json-lines", "summary", "help", "version", "pause-dir", "b
 _SECRET = {"api-key"}
 _PASSED_BY_DSD = {"join", "trust", "api-key", "data-dir", "model", "drafter", "acceptance"}
 """Options that `dsd` puts into the environment of its programs, so their variables need not be the user's."""
+UNDER_DSD_VARIABLE = "_DSD_UP"
+"""It is set for the children of `dsd up`."""
 
 
 def config_file() -> Path:
@@ -95,7 +97,7 @@ def _noting_sources(callback: Callable[..., Any], table: str) -> Callable[..., A
     @wraps(callback)
     def run(*args: Any, **kwargs: Any) -> Any:
         context = click.get_current_context()
-        is_under_dsd = context.find_root().info_name == "dsd" or bool(ErrorText.absent_flags)
+        is_under_dsd = context.find_root().info_name == "dsd" or UNDER_DSD_VARIABLE in os.environ
         options = {key: each for key, each in settable(context.command).items() if not (is_under_dsd and key in _PASSED_BY_DSD)}
         sources = {key: source for key, option in options.items() if (source := _source_of(option, context, table))}
         try:

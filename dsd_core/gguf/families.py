@@ -159,7 +159,7 @@ RECURRENT = ("ssm.", "shortconv.", "wkv.", "kda.")
 """Metadata key prefixes of recurrent architectures."""
 DRAFT_HEADS = ("eagle3", "dflash", "gemma4-assistant")
 """Architectures that read another model's hidden states."""
-ANOTHER_HYBRID = "choose another hybrid, as with `dsd-node start --model qwen3.5-9b`"
+ANOTHER_HYBRID = "choose another hybrid, such as `qwen3.5-9b`"
 
 
 def family_of(model: Hyperparameters) -> Family:

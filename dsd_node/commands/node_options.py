@@ -1,44 +1,25 @@
 """Turns the options of `dsd-node` into a `NodeConfig`. An option sets the field that it is named after."""
 
-import operator
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
 import click
 
 from dsd_core import data_dirs
-from dsd_core.address import Address
-from dsd_core.hub.names import expand_short_name, strip_hub_url
 from dsd_core.membership.record import Role
 from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.sizes import GIB
-from dsd_node.limits.hours import Hours
+from dsd_node.commands.option_table import NODE_OPTIONS
 from dsd_node.node_config import NodeConfig
 from dsd_node.reachability.hosts import default_listen
-from dsd_node.relay.limits import RelayConfig, parse_nodes
+from dsd_node.relay.limits import RelayConfig
 from dsd_node.sizing import SECOND_CONTEXT_TOKENS, SESSIONS, Sizing
-
-CONVERSIONS: dict[str, Callable[[Any], object]] = {
-    "layers": lambda text: None if text == "auto" else text,
-    "role": Role,
-    "listen": Address.parse,
-    "activations": lambda name: "rot8" if name == "int8" else name,
-    "relay_nodes": parse_nodes,
-    "hours": lambda text: Hours.parse(text) if text else None,
-    "recommend_drafter": lambda name: name and expand_short_name(strip_hub_url(name)),
-    **dict.fromkeys(("announce", "metrics"), lambda text: Address.parse(text) if text else None),
-    **dict.fromkeys(("memory", "prefix_cache_disk_bytes", "expert_cache"), lambda gib: int(gib * GIB)),
-    **dict.fromkeys(("keep_seconds", "idle_unload_seconds"), lambda minutes: 60 * minutes),
-    **dict.fromkeys(("lan", "port_mapping"), operator.not_),
-}
-"""For the fields whose type or unit differs from their option's. click must not convert, since `config show` prints options."""
 
 
 def node_config(given: Mapping[str, Any]) -> NodeConfig:
     """Return the settings for the running command's arguments. Raises UsageError."""
     fields: dict[str, Any] = {"model": None, "layers": None, **given}
-    fields |= {name: convert(given[name]) for name, convert in CONVERSIONS.items() if given.get(name) is not None}
+    fields |= {each.name: each.convert(given[each.name]) for each in NODE_OPTIONS.values() if given.get(each.name) is not None}
     is_plain = given.get("insecure_loopback")
     listen = fields["listen"] = fields.get("listen") or default_listen(() if is_plain else given.get("join", ()))
     if is_plain:

@@ -17,13 +17,13 @@ from click.core import ParameterSource
 from dsd_core.cli.settings import settable
 from dsd_core.cli.shell import command_line
 from dsd_core.cli.unsaved_options import naming_unsaved
-from dsd_core.errors import StorageFull, UsageError, cause_of
-from dsd_core.hub.names import absolute_name
+from dsd_core.errors import StorageFull, UsageError
 from dsd_core.network import private_file
 from dsd_core.network.private_json import MAX_FILE_BYTES, write_json
 from dsd_core.written_text import SAVE_AS_UTF_8, NotText, decode, describe_fault
 from dsd_node.commands.model_options import name_with_options
-from dsd_node.commands.node_options import CONVERSIONS, node_config
+from dsd_node.commands.node_options import node_config
+from dsd_node.commands.option_table import NODE_OPTIONS, Kind, flags_of
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.node_config import NodeConfig
 
@@ -32,25 +32,10 @@ log = logging.getLogger(__name__)
 FILE, VERSION = "options.json", 1
 Options = dict[str, str | bool]
 
-LIMITS = (
-    "memory", "hours", "name", "device", "idle-unload", "keep", "prefix-cache-disk", "peer-share", "relay", "relay-bandwidth",
-    "share-weights", "upload-limit", "no-port-mapping", "no-lan", "activations",
-)  # fmt: skip
-"""What the volunteer gives or allows. It holds in any swarm, and is saved even by a start that fails."""
-OF_NETWORK = ("listen", "announce", "relay-port")
-OF_MODEL = (
-    "model", "layers", "role", "context-length", "sessions", "kv-cache-type", "cpu-moe", "swa-full", "dtype", "deterministic",
-    "draft-head", "expert-cache", "expert-cache-cpu-share",
-)  # fmt: skip
+LIMITS, OF_NETWORK, OF_MODEL = flags_of(Kind.LIMIT), flags_of(Kind.ADDRESS), flags_of(Kind.MODEL)
 SAVED = (*LIMITS, *OF_NETWORK, *OF_MODEL)
 OF_SWARM = ("join", "private")
 """A node that listens saves these as its swarm's token."""
-IN_MODEL_NAME = ("chat-template", "yarn")
-NOT_SAVED = (
-    "data-dir", "fresh", "wait", "json", "verbose", "quiet", "log-format", "metrics", "insecure-loopback", "recommend-drafter",
-    "reserve-for-drafter", "reserve-for-model", "pause-dir", "beside",
-)  # fmt: skip
-"""Leaving one of these out lifts no restriction. Every option of `start` must be in one of the lists, which a test checks."""
 ENDED_BY = {
     "join": (*OF_NETWORK, *OF_MODEL),
     "listen": OF_NETWORK,
@@ -126,7 +111,7 @@ class SavedOptions:
         self._written = options
 
 
-def with_saved_options(given: Mapping[str, Any], start: click.Command) -> tuple[NodeConfig, SavedOptions | None]:
+def with_saved_options(given: Mapping[str, Any]) -> tuple[NodeConfig, SavedOptions | None]:
     """Return the settings of the running command, with the saved options that it does not override. Raises UsageError.
 
     Flags and the environment precede the saved options, and those precede config.toml. `dsd up` saves its own.
@@ -139,14 +124,13 @@ def with_saved_options(given: Mapping[str, Any], start: click.Command) -> tuple[
     if (data_dir := config.data_dir) is None or config.pause_dir:
         return replace(config, model=name_with_options(config.model, *settings)), None
     context = click.get_current_context()
-    options = {flag: option for flag, option in settable(start).items() if option.name in given}
-    names = {flag: str(option.name) for flag, option in options.items()}
+    names = {flag: str(option.name) for flag, option in settable(context.command).items() if option.name in given}
     explicit = {flag: given[name] for flag, name in names.items() if context.get_parameter_source(name) in EXPLICIT}
-    earlier = {} if given.get("fresh") else read_options(data_dir, start)
+    earlier = {} if given.get("fresh") else read_options(data_dir)
     ended = {*explicit, *(each for flag in explicit for each in ENDED_BY.get(flag, ()))}
-    reused = {flag: value for flag, value in earlier.items() if flag in options and flag not in ended}
+    reused = {flag: value for flag, value in earlier.items() if flag in names and flag not in ended}
     for flag, value in reused.items():
-        given[names[flag]] = options[flag].type.convert(value, options[flag], context)
+        given[names[flag]] = NODE_OPTIONS[flag].read(value)
         context.set_parameter_source(names[flag], ParameterSource.DEFAULT_MAP)
     if settings != (None, None):  # They are saved as a part of the model's name.
         given["model"] = explicit["model"] = name_with_options(given["model"], *settings)
@@ -156,7 +140,8 @@ def with_saved_options(given: Mapping[str, Any], start: click.Command) -> tuple[
         error.add_note(f"{data_dir / FILE} adds {as_flags(reused)}")
         raise
 
-    current = reused | {flag: _as_saved(flag, value) for flag, value in explicit.items() if flag in SAVED and value != ""}
+    to_save = {flag: value for flag, value in explicit.items() if flag in SAVED and value != ""}
+    current = reused | {flag: NODE_OPTIONS[flag].as_saved(value) for flag, value in to_save.items()}
     if "join" in explicit and not config.listen.is_loopback:  # Without --join, the default is loopback.
         current.setdefault("listen", str(config.listen))
     forgotten = {flag: value for flag, value in earlier.items() if current.get(flag) != value and flag not in explicit}
@@ -164,26 +149,20 @@ def with_saved_options(given: Mapping[str, Any], start: click.Command) -> tuple[
     return config, SavedOptions(data_dir, earlier, current, reused, forgotten, named)
 
 
-def _as_saved(flag: str, value: object) -> str | bool:
-    if flag == "model" or (flag == "draft-head" and value not in ("auto", "off")):
-        return absolute_name(str(value)) or str(value)  # The next start may have another working directory.
-    return value if isinstance(value, bool) else f"{value:.12g}" if isinstance(value, float) else str(value)
-
-
-def read_options(data_dir: Path, start: click.Command) -> Options:
+def read_options(data_dir: Path) -> Options:
     """Return the saved options by flag. Raises UsageError unless every one is understood, since it may be a limit."""
     path = data_dir / FILE
     if (content := private_file.read(path, MAX_FILE_BYTES)) is None:
         return {}
     try:
-        return _parse(decode(content), settable(start))
+        return _parse(decode(content))
     except ValueError as error:
         repair = SAVE_AS_UTF_8 if isinstance(error, NotText) else "repair the file"
         remedy = "give your limits again with `dsd-node start --fresh --memory GIB ...`"
         raise UsageError(f"the options in {path} cannot be used: {error}", repair, remedy) from None
 
 
-def _parse(text: str, options: Mapping[str, click.Option]) -> Options:
+def _parse(text: str) -> Options:
     try:
         stored = json.loads(text)
     except (ValueError, RecursionError) as error:
@@ -192,22 +171,22 @@ def _parse(text: str, options: Mapping[str, click.Option]) -> Options:
         raise ValueError("it must have a version and options")
     if stored["version"] != VERSION:
         raise ValueError(f"its version is not the number {VERSION}, so it may be from a later release")
-    return {flag: _checked(flag, value, options) for flag, value in stored["options"].items()}
+    return {flag: _checked(flag, value) for flag, value in stored["options"].items()}
 
 
-def _checked(flag: str, value: object, options: Mapping[str, click.Option]) -> str | bool:
+def _checked(flag: str, value: object) -> str | bool:
     """Return a stored value, with a number as its text. Raises ValueError, which names the flag and the reason."""
     if flag not in SAVED:
         raise ValueError(f"{flag[:40]!r} is no saved option")
-    option = options[flag]
+    option = NODE_OPTIONS[flag]
     if type(value) in (int, float):
-        value = _as_saved(flag, value)
-    if not isinstance(value, str | bool) or value == "" or isinstance(value, bool) != option.is_flag:
-        raise ValueError(f"{flag!r} must be {'true or false, without quotes' if option.is_flag else 'a text or a number'}")
+        value = option.as_saved(value)
+    if not isinstance(value, str | bool) or value == "" or isinstance(value, bool) != option.is_switch:
+        raise ValueError(f"{flag!r} must be {'true or false, without quotes' if option.is_switch else 'a text or a number'}")
     try:
-        CONVERSIONS.get(str(option.name), str)(option.type.convert(value, option, None))
-    except (click.BadParameter, UsageError, ValueError) as error:
-        raise ValueError(f"the value of {flag!r} is invalid: {cause_of(error).rstrip('.')}") from None
+        option.read(value)
+    except UsageError as error:
+        raise ValueError(error.cause) from None
     return value
 
 
@@ -215,8 +194,5 @@ def as_flags(options: Options) -> str:
     """Return options as they would be typed."""
     words = []
     for flag, value in options.items():
-        if isinstance(value, str):
-            words += [f"--{flag}", value]
-        elif value or flag == "share-weights":
-            words.append(f"--{flag}" if value else f"--no-{flag}")
+        words += [f"--{flag}", value] if isinstance(value, str) else [NODE_OPTIONS[flag].switch_flag(is_on=value)]
     return command_line(words)

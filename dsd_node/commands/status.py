@@ -14,7 +14,7 @@ from dsd_node.commands.findings import Finding, Level
 from dsd_node.commands.saved_options import as_flags, read_options
 
 
-def print_status(data_dir: Path | None, start: click.Command, *, as_json: bool) -> None:
+def print_status(data_dir: Path | None, *, as_json: bool) -> None:
     """Print the state of the node in `data_dir`, or else of all running ones. Raises NoPeers if none runs."""
     nodes = running_nodes(data_dir)
     if not nodes:
@@ -25,7 +25,7 @@ def print_status(data_dir: Path | None, start: click.Command, *, as_json: bool) 
     blocks = []
     for path, state in nodes.items():
         try:
-            options = as_flags(read_options(path, start))
+            options = as_flags(read_options(path))
         except UsageError as error:
             options = str(error)
         lines = state.lines() | {"options": options, "data": str(path)}

@@ -84,8 +84,7 @@ def test_settings_that_fail_to_load_are_not_kept(home, monkeypatch):
     failure = {"step": "failed", "detail": "too large; add a machine, or lower --sessions", "exit_code": 15}
     script_node(home, monkeypatch, {"step": "loading"}, failure)
     error = dsd_up(home, "--context-length", "99999", "--drafter", "none").exception
-    where = "set --sessions in the settings file, which `dsd config show` names"
-    assert (error.exit_code, str(error)) == (15, f"the settings stay as they were: {failure['detail']} ({where})")
+    assert (error.exit_code, str(error)) == (15, f"the settings stay as they were: {failure['detail']}")
     assert (home.read_setup(), error.__notes__) == (SETUP, ["not saved for the next start: --context-length, --drafter"])
 
 

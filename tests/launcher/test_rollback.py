@@ -18,25 +18,11 @@ from dsd_launcher.__main__ import cli
 from dsd_launcher.child import Exit
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.programs import GATEWAY, NODE
-from dsd_launcher.up_options import LIMIT_FLAGS, SAVED_OPTIONS, UP_FLAGS
+from dsd_launcher.up_options import LIMIT_FLAGS, SAVED_OPTIONS, as_arguments
 from dsd_node.directory_lock import DirectoryLock
+from tests.launcher.test_option_table import VALUES
 
-VALUES = {
-    "memory": "2", "device": "cpu", "context-length": "512", "drafter": "none", "acceptance": "exact", "idle-unload": "10",
-    "auto-switch": "off", "hours": "22-7", "prefix-cache-disk": "0", "name": "attic", "upload-limit": "5",
-    "listen": "127.0.0.1:4100", "announce": "home.example.org:4100", "trust": "west", "host": "localhost", "port": "4180",
-    "api-key": "a-key-of-mine", "deterministic": "on", "also": "org/small", "expert-cache": "4",
-    "expert-cache-cpu-share": "0.95", "reasoning": "low",
-}  # fmt: skip
 EARLIER = {"memory": "8", "trust": "east,west", "listen": "0.0.0.0:4100", "acceptance": "late", "port": "4181"}
-IN_SETUP = {"--model", "--join", "--new", "--chat-template", "--yarn"}
-NOT_SAVED = {"--data-dir", "--no-browser", "--service", "--verbose", "--no-deterministic"}
-
-
-def test_every_option_declares_whether_it_is_saved():
-    assert UP_FLAGS - {f"--{flag}" for flag in SAVED_OPTIONS} == IN_SETUP | NOT_SAVED
-    no_limits = {"context-length", "announce", "port", "deterministic", "also", "expert-cache", "expert-cache-cpu-share"}
-    assert SAVED_OPTIONS.keys() - LIMIT_FLAGS == no_limits | {"reasoning"}
 
 
 class Machine:
@@ -81,7 +67,7 @@ class Machine:
 
     def up(self, options):
         """Return the flags that `dsd up` names as not saved."""
-        arguments = [f"--{flag}" if flag == "deterministic" else f"--{flag}={value}" for flag, value in options.items()]
+        arguments = as_arguments(SAVED_OPTIONS.values(), options)
         notes = ()
         try:
             cli.main(["up", "--service", f"--data-dir={self.home.directory}", *arguments, *self.more], standalone_mode=False)

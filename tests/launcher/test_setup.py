@@ -119,7 +119,7 @@ def test_a_refused_model_is_rolled_back_but_the_code_and_the_limits_stay():
         (["up", TOKEN], "looks like a join code"),
         (["up", "--join", "attic"], "CODE@HOST"),
         (["up", "--new", "--join", CODE], "leave out one"),
-        (["up", "smollm2", "--memory", "lots"], "such as 8, 8GB"),
+        (["up", "smollm2", "--memory", "lots"], "like 8, 8GB"),
         (["up", "smollm2", "--context-length", "32kB"], "such as 32768"),
         (["logs"], "no log yet"),
         (["ps"], "`dsd status` shows"),
@@ -157,10 +157,23 @@ INVALID_VALUES = {
     "host": ["localhost:4180", "http://localhost", "0.0.0.0"],
     "port": ["http", "65536"],
     "api-key": ["cl\u00e9"],
-    "deterministic": ["yes"],
     "reasoning": ["lots", "-1", "1.5"],
     "expert-cache": ["auto", "-1", "nan"],
     "expert-cache-cpu-share": ["95%", "1.5", "nan"],
+    "layers": ["3", "a:b"],
+    "draft-head": [CODE],
+    "recommend-drafter": ["small.gguf", CODE],
+    "sessions": ["0"],
+    "kv-cache-type": ["q3"],
+    "dtype": ["int4"],
+    "keep": ["31", "nan"],
+    "peer-share": ["0", "1.5"],
+    "activations": ["rot1"],
+    "relay": ["many"],
+    "relay-bandwidth": ["0"],
+    "relay-port": ["65536"],
+    "metrics": ["9100"],
+    **{flag: ["maybe"] for flag, option in SAVED_OPTIONS.items() if option.is_switch},
 }
 """Any text is a name."""
 
@@ -182,7 +195,7 @@ def test_a_host_of_any_form_is_saved_with_a_key(host):
 def test_an_invalid_value_that_an_earlier_release_saved_is_named_and_can_be_forgotten(tmp_path, command):
     Home(tmp_path).save_setup(saved := Setup((CODE,), "smollm2", True, {"announce": "home.example.org"}))
     error = CliRunner().invoke(cli, [command, "--data-dir", str(tmp_path)]).exception
-    assert "--announce is 'home.example.org'" in str(error)
+    assert "--announce is invalid: 'home.example.org'" in str(error)
     assert "forget it with `dsd up --announce=`" in str(error)
     assert after(saved, announce="").options == {}
 
@@ -195,14 +208,13 @@ def test_a_device_that_this_machine_lacks_is_not_saved(tmp_path, monkeypatch):
     assert ("no device 'gpu9'" in str(error), home.read_setup()) == (True, FOUNDER)
 
 
-def test_deterministic_reaches_the_node_in_every_run_until_it_is_forgotten(tmp_path, monkeypatch):
+def test_deterministic_reaches_the_node_in_every_run_until_it_is_turned_off(tmp_path, monkeypatch):
     monkeypatch.setattr("dsd_launcher.up.up", lambda home, update, _: home.save_setup(update(home.read_setup())))
     (home := Home(tmp_path)).save_setup(FOUNDER)
     for flags, is_on in [([], False), (["--deterministic"], True), ([], True), (["--no-deterministic"], False)]:
         CliRunner().invoke(cli, ["up", *flags, "--data-dir", str(tmp_path)], catch_exceptions=False)
         arguments = node_program(home, home.read_setup(), Ports(Address("127.0.0.1", 4100), "4180", {})).arguments
         assert node_cli.commands["start"].make_context("start", list(arguments[1:])).params["deterministic"] is is_on
-    assert home.read_setup() == FOUNDER
 
 
 def test_the_help_lists_only_options_as_common_and_a_switch_beside_its_opposite():
@@ -210,10 +222,17 @@ def test_the_help_lists_only_options_as_common_and_a_switch_beside_its_opposite(
     assert ("[MODEL]" in common, "deterministic" in common, "--no-deterministic" in others) == (False, False, True)
 
 
-def test_each_saved_option_goes_to_a_program_that_has_it():
-    programs = {"node": node_cli, "gateway": client_cli, "gateway's environment": client_cli}
-    passed_on = [option for option in SAVED_OPTIONS.values() if option.goes_to != "launcher"]
-    assert [option.flag for option in passed_on if option.flag not in programs[option.goes_to].options] == []
+def test_layers_and_a_draft_head_end_with_their_model():
+    fixed = {"layers": "0:4", "draft-head": "org/head"}
+    founder, member = after(FOUNDER, **fixed), after(Setup((CODE,)), **fixed)
+    assert after(founder, "smollm2") == after(founder, None, CODE) == founder
+    assert after(founder, new=True).options == founder.options
+    assert after(member, None, "attic").options == fixed
+    assert after(founder, "qwen3-8b").options == FOUNDER.options
+    assert after(founder, "qwen3-8b", layers="0:9").options == {"memory": "8", "layers": "0:9"}
+    assert after(member, None, OTHER_CODE).options == {}
+    assert rolled_back(after(member, None, OTHER_CODE), member).options == {}
+    assert rolled_back(after(founder, "qwen3-8b"), founder) == founder
 
 
 def test_the_documented_file_opens_and_unknown_keys_are_ignored(tmp_path):

@@ -6,14 +6,10 @@ from contextlib import closing
 import pytest
 from click.testing import CliRunner
 
-from dsd_core import install_command
-from dsd_core.backends.torch_support import TorchMissing
-from dsd_core.errors import ErrorText
 from dsd_core.home_files import State
 from dsd_core.reporting.swarm_news import SETTLED_SECONDS, UNSPLIT, SwarmNews
 from dsd_launcher import logs, progress
 from dsd_launcher.__main__ import cli
-from dsd_launcher.advice import ABSENT_FLAGS, UP_FLAGS, for_up, for_use
 from dsd_launcher.child import Exit, Program, run_child
 from dsd_launcher.output import Output
 from dsd_launcher.progress import Progress
@@ -27,48 +23,23 @@ DOWN = WELL | {"is_ready": False, "outage": f"{LEFT}; do this", "departed": {"id
 DOWN |= {"missed_machine": "laptop"}
 
 
-@pytest.mark.parametrize(
-    ("remedies", "shown"),
-    [
-        (["raise --memory", "serve fewer layers"], "raise --memory, or serve fewer layers"),
-        (["choose another head", "pass --draft-head off"], "choose another head"),
-        (["use --cpu-moe", "start with --device cpu"], "start with --device cpu"),
-        (["raise --memory (9, or 10 for all)", "serve fewer --layers"], "raise --memory (9, or 10 for all)"),
-        (["run `dsd plan --layers 0:4`"], "run `dsd plan --layers 0:4`"),
-        (["select fewer --layers"], "select fewer --layers (set --layers in the settings file, which `dsd config show` names)"),
-    ],
-)
-def test_advice_prefers_the_flags_of_dsd_up(monkeypatch, remedies, shown):
-    monkeypatch.setattr(ErrorText, "absent_flags", ABSENT_FLAGS)
-    assert for_up(ErrorText("it failed", *remedies)) == f"it failed; {shown}"
-
-
-@pytest.mark.parametrize("reword", [for_up, for_use])
-@pytest.mark.parametrize("error", [TorchMissing.for_model, TorchMissing.for_swarm])
-def test_advice_keeps_the_flags_of_an_install_command(monkeypatch, error, reword):
-    monkeypatch.setattr(install_command, "_has_pip", lambda: False)
-    message = str(error("smollm2"))
-    assert "--python" in message
-    assert reword(message) == message
-
-
-async def test_a_child_leaves_out_the_remedies_that_dsd_up_cannot_apply(tmp_path):
+async def test_a_childs_error_arrives_as_it_is(tmp_path):
     (tmp_path / "failing.py").write_text(
         "import click\nfrom dsd_core import errors\nfrom dsd_core.cli.command import main\n"
         "def fail(): raise errors.UsageError('too large', 'serve fewer --layers', 'raise --memory')\n"
         "main(click.command(fail), 'dsd-node')"
     )
     program = Program("node", "failing", [], {"PYTHONPATH": str(tmp_path)})
-    assert await run_child(program, asyncio.Event(), print, print) == Exit(2, "too large; raise --memory")
+    ended = await run_child(program, asyncio.Event(), print, print)
+    assert ended == Exit(2, "too large; serve fewer --layers, or raise --memory")
 
 
-def test_the_list_of_flags_is_that_of_the_command():
-    assert {flag for option in cli.commands["up"].params for flag in option.opts if flag.startswith("--")} == UP_FLAGS
-
-
-def test_advice_of_dsd_use_names_the_command_that_has_the_flag():
-    assert for_use("too large; raise --memory") == "too large; raise --memory (`dsd up` takes --memory)"
-    assert for_use("too large; run `dsd up` with more --memory") == "too large; run `dsd up` with more --memory"
+@pytest.mark.parametrize(
+    ("arguments", "place"),
+    [(["use", "a", "--memory", "8"], "`dsd up --memory"), (["up", "--mmproj=a"], "mmproj under [client]")],
+)
+def test_a_flag_that_belongs_elsewhere_is_refused_with_its_place(arguments, place):
+    assert place in str(CliRunner().invoke(cli, arguments).exception)
 
 
 def test_a_download_shows_its_recent_speed_and_not_that_of_its_resumption():

@@ -12,7 +12,6 @@ from dsd_core.network.access.founder import verified_order
 from dsd_core.network.access.owner_key import owner_key
 from dsd_launcher.backup import read_backup
 from dsd_launcher.home import Home
-from dsd_node.__main__ import cli
 from dsd_node.commands.saved_options import read_options
 from dsd_node.switching.order_book import read_order
 from tests.stored_formats.test_187da2ea import private_copy
@@ -44,7 +43,7 @@ def test_a_founder_keeps_its_models_settings_and_its_replaced_owners_key(stored)
 
 def test_a_plain_node_keeps_its_options(stored):
     private_copy(FROZEN, stored)
-    assert read_options(stored / "node-4100", cli.commands["start"]) == {
+    assert read_options(stored / "node-4100") == {
         "model": MODEL,
         "listen": "127.0.0.1:4100",
         "name": "west",

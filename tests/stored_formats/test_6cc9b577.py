@@ -9,7 +9,6 @@ import pytest
 
 from dsd_client.commands.drafter_offer import read_answers
 from dsd_launcher.home import Home
-from dsd_node.__main__ import cli
 from dsd_node.commands.saved_options import read_options
 from dsd_node.prefix_expiry import delete_plain_prefixes
 from dsd_node.stage.disk.store import DIRECTORY, expire_prefixes
@@ -27,7 +26,7 @@ def stored(tmp_path):
 
 
 def test_a_node_keeps_its_options_with_the_limit_on_activations(stored):
-    assert read_options(stored / "node", cli.commands["start"]) == {
+    assert read_options(stored / "node") == {
         "model": "dsd-embedded:F16",
         "memory": "0.5",
         "listen": "127.0.0.1:0",

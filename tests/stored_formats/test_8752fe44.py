@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from dsd_launcher.home import Home
-from dsd_node.__main__ import cli
 from dsd_node.commands.saved_options import read_options
 from dsd_node.serving_history import _watch_upgrade, read_stored_spans
 from dsd_node.switching.requests import REPORT_FILE, Step, read_report
@@ -53,7 +52,7 @@ def test_a_switch_that_the_node_has_yet_to_take_is_read(home):
 
 
 def test_the_options_of_the_expert_cache_are_read(home):
-    assert read_options(home.node_dir, cli.commands["start"]) == {"expert-cache": "4", "expert-cache-cpu-share": "0.95"}
+    assert read_options(home.node_dir) == {"expert-cache": "4", "expert-cache-cpu-share": "0.95"}
 
 
 def test_the_state_keeps_the_price_of_a_second_model_and_every_other_field(home):

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from dsd_node.__main__ import cli
 from dsd_node.commands.saved_options import read_options
 from dsd_node.serving_history import LAYERS_FILE, SPANS_FILE, _watch_upgrade, read_last_layers, read_stored_spans
 from dsd_node.upgraded_context import UpgradeWatch
@@ -46,4 +45,4 @@ def test_its_split_rule_is_still_the_present_one(node_dir, caplog):
 
 def test_the_saved_options_are_read(node_dir):
     given = {"model": "dsd-embedded:F16", "memory": "0.2", "listen": "127.0.0.1:0", "no-port-mapping": True, "no-lan": True}
-    assert read_options(node_dir, cli.commands["start"]) == given
+    assert read_options(node_dir) == given

@@ -17,9 +17,6 @@ from dsd_core.errors import DsdError, ModelNotFound, UsageError
 from dsd_core.gguf.families import ANOTHER_HYBRID
 from dsd_core.hub.catalogue import CATALOGUE
 from dsd_core.install_command import torch_install_command
-from dsd_launcher.__main__ import cli as launcher_cli
-from dsd_launcher.advice import for_up, for_use
-from dsd_node.__main__ import cli as node_cli
 from dsd_node.cut_check import run_spans
 from testbed.processes import spawn
 from tests.conftest import build_model, save
@@ -64,19 +61,14 @@ def refusal_of(name):
 
 
 def follow(advice, install_torch=lambda: None):
-    """Carry out each command of the advice, in order, and return what they have done."""
+    """Run each command and model that the advice names, in order, and return what they have done."""
     done = []
     for command in re.findall(r"(?:`|run: )([^`]+)(?:`|$)", advice):
-        program, action, *arguments = shlex.split(command)
         if command == torch_install_command():
             install_torch()
             done.append(INSTALL)
-        elif program == "dsd":
-            launcher_cli.commands[action].make_context(action, arguments)
-            done.append(command)
         else:
-            assert (program, action) == ("dsd-node", "start")
-            name = node_cli.commands[action].make_context(action, arguments).params["model"]
+            [name] = shlex.split(command)
             model = find_model(name)
             assert np.isfinite(run_spans(model.runtime("cpu"), [range(model.shape.num_layers)])).all()
             done.append(name)
@@ -149,14 +141,14 @@ def test_an_option_of_llama_cpp_names_a_conversion_only_if_there_is_one(publish,
 
 
 @slow
-def test_a_node_prints_one_line_whose_command_starts_a_node(publish):
+def test_a_node_prints_one_line_whose_model_starts_a_node(publish):
     directory = str(publish("acme/Kelp", "granitemoe", is_causal=False))
     options = ["--listen", "127.0.0.1:0", "--no-lan", "--no-port-mapping", "--json"]
     program = [sys.executable, "-m", "dsd_node"]
     refused = subprocess.run([*program, "start", "--model", directory, *options], capture_output=True, text=True, timeout=120)
     [line] = refused.stderr.splitlines()
-    [command] = re.findall("`dsd-node (.*?)`", line)
-    with spawn([*program, *shlex.split(command), *options], stdout=subprocess.PIPE, text=True) as node:
+    [model] = re.findall("`(.*?)`", line)
+    with spawn([*program, "start", "--model", *shlex.split(model), *options], stdout=subprocess.PIPE, text=True) as node:
         assert (refused.returncode, json.loads(node.stdout.readline())["event"]) == (7, "ready")
 
 
@@ -170,11 +162,11 @@ def test_a_convertible_checkpoint_keeps_the_list_of_quantisations(target):
     assert (isinstance(refusal, ModelNotFound), "can be quantised to Q8_0" in refusal.remedy) == (True, True)
 
 
-def test_the_launcher_names_its_own_commands(target, tmp_path):
+def test_the_advice_names_no_command_since_it_reaches_the_users_of_several(target, tmp_path):
     directory = shutil.copytree(target.directory, tmp_path / "Qwen3.8-27B")
     (directory / "config.json").write_text(json.dumps(HYBRID))
     message = str(refusal_of(str(directory)))
-    assert [follow(reword(message)) for reword in (for_up, for_use)] == [["dsd up qwen3.8-27b"], ["dsd use qwen3.8-27b"]]
+    assert re.findall("`(.*?)`", message) == ["qwen3.8-27b"]
 
 
 @pytest.mark.parametrize(

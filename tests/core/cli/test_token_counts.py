@@ -52,4 +52,6 @@ def test_dsd_up_saves_plain_digits_and_reads_its_variable_in_the_same_way(monkey
     monkeypatch.setenv("DSD_CONTEXT_LENGTH", "64K")
     assert chosen(Setup(()), node_cli, "context-length") == "65536"
     with pytest.raises(UsageError, match="32K"):
+        checked_options({"context-length": "lots"})
+    with pytest.raises(UsageError, match="0 is not in the range"):
         checked_options({"context-length": "0k"})

@@ -13,14 +13,13 @@ from click.testing import CliRunner
 
 from dsd_core.address import Address
 from dsd_core.cli.interpreter import SWITCH_SECONDS
-from dsd_core.cli.settings import key_of
 from dsd_core.errors import AddressInUse, DsdError, InvalidSpan, Refused, StorageFull, UsageError, flags_in
 from dsd_core.membership.ids import PeerId
 from dsd_core.network import private_file
 from dsd_core.sizes import GIB
 from dsd_node.__main__ import cli
 from dsd_node.commands import start as start_command
-from dsd_node.commands.saved_options import FILE, IN_MODEL_NAME, LIMITS, NOT_SAVED, OF_SWARM, SAVED, as_flags, read_options
+from dsd_node.commands.saved_options import FILE, LIMITS, SAVED, as_flags, read_options
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.limits.hours import Hours
 
@@ -149,13 +148,14 @@ def test_the_expert_cache_is_off_until_it_is_asked_for_and_stays_until_it_is_tur
     assert cache_of() == (0, 0.0)
     assert cache_of("--expert-cache", "512MB", "--expert-cache-cpu-share", "0.95") == cache_of() == (512 << 20, 0.95)
     assert cache_of("--expert-cache", "off") == cache_of() == (0, 0.95)
-    with pytest.raises(UsageError, match="--expert-cache-cpu-share is nan"):
-        start("--expert-cache-cpu-share", "nan")
+    assert "nan is not a number" in CliRunner().invoke(cli, ["start", "--expert-cache-cpu-share", "nan"]).stderr
 
 
-def test_every_option_declares_whether_it_is_saved():
-    flags = [key_of(option) for option in cli.commands["start"].params]
-    assert sorted(flags) == sorted((*SAVED, *OF_SWARM, *IN_MODEL_NAME, *NOT_SAVED))
+def test_the_opposite_of_a_saved_switch_ends_it(start):
+    start("--no-lan", "--cpu-moe")
+    start("--lan", "--no-cpu-moe")
+    again = start()
+    assert (again.lan, again.sizing.options.cpu_moe) == (True, False)
 
 
 VALUES = {
@@ -197,7 +197,7 @@ def end_start(tmp_path, monkeypatch, capsys):
             if reaches != "starting":
                 status.listening, status.has_loaded = (config.listen, PeerId("id")), reaches == "loaded"
                 await has_saved.wait()
-            at_last_moment.update(read_options(tmp_path, cli.commands["start"]))
+            at_last_moment.update(read_options(tmp_path))
             if ending:
                 raise ending
 
@@ -226,7 +226,7 @@ def test_however_a_start_ends_its_limits_are_saved_and_any_other_option_is_saved
         start(*earlier)
     reaches, error = ENDINGS[ending]
     after_a_kill, named = end_start(reaches, copy.copy(error))
-    saved = read_options(tmp_path, cli.commands["start"])
+    saved = read_options(tmp_path)
     for flag in LIMITS:
         assert saved[flag] == after_a_kill[flag] == VALUES[flag]
     assert named == {flag for flag in SAVED if saved.get(flag) != VALUES[flag]}
@@ -261,7 +261,7 @@ def test_int8_is_another_name_for_rot8_also_after_a_restart(start):
 def test_options_that_end_with_their_swarm_are_named(start):
     start("--listen", "192.0.2.1:4100", "--deterministic", "--memory", "2")
     assert start("--join", "server.example.org").listen.is_unspecified
-    assert "options: no longer --listen 192.0.2.1:4100 --deterministic," in start.printed
+    assert "options: no longer --deterministic --listen 192.0.2.1:4100," in start.printed
     start("--join", "server.example.org")
     assert "no longer" not in start.printed
 
@@ -306,15 +306,15 @@ def test_a_damaged_file_stops_the_start_with_one_line_until_the_limits_are_given
         ('"memory": "8",', "not valid JSON in line 2, which has a comma too many"),
         ('"memory": "8"\n"name": "attic"', "not valid JSON in line 3, column 1"),
         ('"name": "K\u00f6ln"', "line 2 is not UTF-8"),
-        ('"memory": "lots"', "'memory' is invalid: 'lots' is not a size"),
-        ('"hours": "22"', "'hours' is invalid: .*'22'"),
+        ('"memory": "lots"', "--memory is invalid: 'lots' is not a size"),
+        ('"hours": "22"', "--hours is '22'"),
         ('"no-lan": "true"', "'no-lan' must be true or false, without quotes"),
     ],
 )
 def test_a_fault_in_the_file_is_named_with_its_place(tmp_path, options, reason):
     private_file.replace(tmp_path / FILE, f'{{"version": 1, "options": {{\n{options}\n}}}}'.encode("cp1252"))
     with pytest.raises(UsageError, match=reason):
-        read_options(tmp_path, cli.commands["start"])
+        read_options(tmp_path)
 
 
 def test_an_error_about_a_saved_option_names_its_file(start, tmp_path):
@@ -338,7 +338,7 @@ def test_no_cut_or_changed_byte_drops_an_option_silently(tmp_path):
         at = chance.randrange(len(whole))
         (tmp_path / FILE).write_bytes(whole[:at] + chance.choice([b"", chance.randbytes(1) + whole[at + 1 :]]))
         try:
-            options = read_options(tmp_path, cli.commands["start"])
+            options = read_options(tmp_path)
         except UsageError:
             continue
         assert options.keys() == json.loads(whole)["options"].keys()

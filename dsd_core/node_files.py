@@ -35,11 +35,16 @@ class NodeState:
     is_used: bool = False
     """Whether requests can run through this node."""
     work: str = ""
-    """The requests and tokens that it has served, or "" before the first."""
+    """Its totals, or "" before its first request."""
     problem: str = ""
     """What keeps the node from being of use to its swarm, and the remedy."""
     fallback: str = ""
     """That the node computes with the fallback for llama.cpp 1.0, and what that costs its model."""
+    phase: str = ""
+    """The `home_files.Phase` that `dsd up` would publish for it. A node that takes no orders from `dsd` states none."""
+    is_needed: bool = False
+    """Whether the model would stop without it."""
+    is_sole_relay: bool = False
 
     def lines(self) -> dict[str, str]:
         """Return the texts by their labels in the node's terminal."""
@@ -49,7 +54,7 @@ class NodeState:
 
 
 def node_directories() -> list[Path]:
-    """Return the data directories that nodes on this machine have used by default, or under deploy/dsd-node.service."""
+    """Return the data directories that nodes on this machine have used by default, or under a unit that names its own."""
     state_home = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state")
     of_unit = state_home / "dsd-node", config_file().parents[1] / "dsd-node"  # The second is for systemd before 254.
     return [path for path in (*sorted(data_dirs.default("").glob("node-[0-9]*")), *of_unit) if path.is_dir()]

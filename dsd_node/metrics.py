@@ -13,6 +13,7 @@ from prometheus_client.metrics_core import Metric
 
 from dsd_core.address import Address
 from dsd_core.membership.record import PeerRecord, State
+from dsd_core.totals import Totals
 from dsd_node.limits.quotas import Quotas
 
 log = logging.getLogger(__name__)
@@ -42,8 +43,7 @@ class Metrics:
     def __init__(self) -> None:
         self._registry = registry = CollectorRegistry()
         self._pending = _Pending()
-        self.served_requests = self.computed_rows = 0
-        """The node's work since it started, for its peer record."""
+        self.served_requests = self.computed_rows = self._sent_bytes = 0
         registry.register(self)  # first, so that a scrape applies the pending events before it reads the metrics
         ProcessCollector(registry=registry)
         self._frames = Counter("dsd_node_frames", "Frames scheduled, including stale ones.", registry=registry)
@@ -76,6 +76,10 @@ class Metrics:
         self._free.set_function(lambda: quotas.free_bytes)
         for state in State:
             self._peers.labels(state.value).set_function(partial(_count, records, state))
+
+    def work(self) -> Totals:
+        """Return what the node has done since it started, without the time."""
+        return Totals(0, self.served_requests, self.computed_rows, self._sent_bytes)
 
     def describe(self) -> list[Metric]:
         return []
@@ -142,6 +146,7 @@ class Metrics:
 
     def on_relayed(self, nbytes: int) -> None:
         self._relayed_bytes.inc(nbytes)
+        self._sent_bytes += nbytes
 
     def on_relay_refusal(self, reason: str) -> None:
         self._not_relayed.labels(reason).inc()
@@ -151,6 +156,7 @@ class Metrics:
 
     def on_sent(self, nbytes: int) -> None:
         self._pending.sent_bytes += nbytes
+        self._sent_bytes += nbytes
 
 
 def _count(records: Callable[[], Iterable[PeerRecord]], state: State) -> int:

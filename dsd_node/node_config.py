@@ -85,7 +85,7 @@ class NodeConfig:
     hours: Hours | None = None
     """The times of day at which the node serves; None for all."""
     pause_dir: Path | None = None
-    """The directory in which `dsd pause` puts its marker files."""
+    """The directory of the `dsd up` that runs this node."""
     beside: Path | None = None
     """For a machine's second node, the data directory of the first."""
 
@@ -93,6 +93,11 @@ class NodeConfig:
     def has_launcher(self) -> bool:
         """Whether `dsd up` runs this node, and saves its options."""
         return bool(self.pause_dir or self.beside)
+
+    @property
+    def control_dir(self) -> Path | None:
+        """The directory in which `dsd pause` puts its marker files. Without TLS, nothing checks that it is private."""
+        return self.pause_dir or (None if self.beside or self.insecure_loopback else self.data_dir)
 
     @property
     def discovers_on_lan(self) -> bool:

@@ -16,6 +16,7 @@ from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.totals import Totals
 from dsd_core.waiting import Reason
 from dsd_node.node_config import NodeConfig
 from dsd_node.phase import NodePhase
@@ -26,6 +27,8 @@ Result = TypeVar("Result")
 
 PROGRESS_SECONDS = 1.0
 """The shortest interval between two `loading` or `reading` events."""
+SERVING_PHASES = (NodePhase.SERVING, NodePhase.DRAINING, NodePhase.UNLOADED, NodePhase.LEAVING)
+"""The phases whose time a node counts as given."""
 
 
 class NodeStatus:
@@ -35,8 +38,13 @@ class NodeStatus:
         self._waits = config.wait
         # Scripts read the first line that `start --json` prints as the ready message, so only --wait adds others.
         self._events = Events(as_json=config.json and config.wait)
-        self.phase = NodePhase.STARTING
-        """Only `Node` changes it."""
+        self._phase, self._phase_began_at = NodePhase.STARTING, time.monotonic()
+        self._served_seconds = 0.0
+        """The time in SERVING_PHASES before the present phase."""
+        self.earlier_totals = Totals()
+        """What the node gave in its earlier runs."""
+        self.work: Callable[[], Totals] = Totals
+        """Returns the requests, tokens and bytes of this run."""
         self.downloaded_at = -math.inf
         """When a load last reported progress. A wake has nothing to download, so its reports do not count."""
         self.progress = (0, 0)
@@ -51,6 +59,9 @@ class NodeStatus:
         """Why the node is pausing or paused. Like a stop signal, a pause may begin in any phase."""
         self.pausing = asyncio.Event()
         """Set while there is a `pause`."""
+        self.has_paused = False
+        """Whether the node has freed its memory for `dsd pause`."""
+        self.is_sole_relay = False
         self.waits_for = ""
         """The reason why the current step of the start waits."""
         self.fallback = ""
@@ -68,6 +79,23 @@ class NodeStatus:
         self._reported_at = -math.inf
         self._lacks_hub = False
         self._problem = ""
+
+    @property
+    def phase(self) -> NodePhase:
+        """Only `Node` changes it."""
+        return self._phase
+
+    @phase.setter
+    def phase(self, phase: NodePhase) -> None:
+        self._served_seconds = self._seconds_served()
+        self._phase, self._phase_began_at = phase, time.monotonic()
+
+    def _seconds_served(self) -> float:
+        return self._served_seconds + (time.monotonic() - self._phase_began_at) * (self._phase in SERVING_PHASES)
+
+    def totals(self) -> Totals:
+        """Return what the node has given in this run and all earlier ones."""
+        return self.earlier_totals + self.work() + Totals(served_seconds=round(self._seconds_served()))
 
     @property
     def problem(self) -> str:
@@ -144,14 +172,16 @@ class NodeStatus:
         """Record that the node's memory is free, or that the pause now has another reason."""
         if self.pause is Reason.PAUSED and reason is not Reason.PAUSED:
             self._events.emit("resumed")
-        self.pause = reason
+        self.pause, self.has_paused = reason, reason is Reason.PAUSED
         if self._hours and reason is Reason.HOURS:
             self.report_waiting(reason, f"outside this machine's --hours; it serves from {self._hours.next_start()}")
         else:
+            log.info("paused; `dsd resume` serves again")
             self._events.emit("paused")
 
     def report_resumed(self) -> None:
         self.pause = self.abandoned_layers = None
+        self.has_paused = False
         self.pausing.clear()
         self._waits = True  # Nobody may be there to start it again if its peers are off.
         self._events.emit("resumed")
@@ -161,6 +191,7 @@ class NodeStatus:
         self._events.emit("second_model", **fields)
 
     def report_sole_relay(self, *, is_sole: bool) -> None:
+        self.is_sole_relay = is_sole
         self._events.emit("relay", is_sole=is_sole)
 
     def report_switch(self, model: str) -> None:

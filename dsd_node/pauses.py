@@ -26,7 +26,7 @@ class Pauses:
 
     def __init__(self, config: NodeConfig, status: NodeStatus) -> None:
         self._hours = config.hours
-        self._directory = config.pause_dir
+        self._directory = config.control_dir
         self._status = status
         self.poll_seconds = POLL_ROUNDS * config.round_seconds
 

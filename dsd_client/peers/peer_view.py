@@ -108,7 +108,9 @@ class PeerView:
     """The requests that the peer is computing, and those that wait for its KV cache."""
     served_requests: int | None = None
     computed_tokens: int | None = None
-    """The peer's own count of its work since it started. The tokens include prompts and rejected drafts."""
+    served_seconds: int | None = None
+    sent_bytes: int | None = None
+    """The peer's own count of what it has given in all its runs. The tokens include prompts and rejected drafts."""
     bottleneck: str | None = None
     """Set if the peer limits the swarm's throughput: "compute" or "uplink"."""
     lacks_replica: bool = False
@@ -196,6 +198,7 @@ def _machine(record: PeerRecord) -> dict[str, Any]:
     machine = record.machine
     stated = {"name": machine.name, "gpu": machine.gpu, "memory_bytes": machine.memory_bytes, "layout": machine.layout}
     stated |= {"served_requests": machine.served_requests, "computed_tokens": machine.computed_tokens}
+    stated |= {"served_seconds": machine.served_seconds, "sent_bytes": machine.sent_bytes}
     stated["release"] = record.release
     return {key: value or None for key, value in stated.items()}
 

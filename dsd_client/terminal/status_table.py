@@ -12,6 +12,8 @@ from dsd_core.errors import ErrorText
 from dsd_core.membership.record import PeerRecord, Reachability, State
 from dsd_core.reporting.missing_machines import describe_departure
 from dsd_core.reporting.swarm_wait import gaps_between
+from dsd_core.sizes import format_bytes
+from dsd_core.totals import HOUR_SECONDS
 
 MAX_LINKS = 3
 MAX_NAMED = 8
@@ -119,6 +121,8 @@ def _work(peer: PeerView) -> str:
     if not peer.served_requests:
         return now
     done = f"served {_plural(peer.served_requests, 'request')}, {_count(peer.computed_tokens or 0)} tokens"
+    if hours := (peer.served_seconds or 0) // HOUR_SECONDS:
+        done += f" in {_plural(hours, 'hour')}, {format_bytes(peer.sent_bytes or 0)} sent"
     return f"{now or 'idle'}; {done}" if peer.sessions is not None else done
 
 

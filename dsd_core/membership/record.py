@@ -138,7 +138,7 @@ class MachineInfo:
     """Which parts of the peer's span lie in which memory, in one line for display."""
     served_requests: int = 0
     computed_tokens: int = 0
-    """The sessions that the peer has opened since it started, and the rows that it has computed, drafts included."""
+    """The sessions that the peer has opened in all its runs, and the rows that it has computed, drafts included."""
     second_model: str = ""
     """The name of the model that a second node is to keep loaded on this machine."""
     voucher: bytes = field(default=b"", repr=False)
@@ -147,6 +147,9 @@ class MachineInfo:
     """The memory and speeds that the peer has for another model; None in a public swarm, and on PyTorch."""
     link_problem: str = ""
     """Why the peer's worker has no link to a neighbour's, and the remedy, in one line for display."""
+    served_seconds: int = 0
+    sent_bytes: int = 0
+    """The rest of the peer's `Totals`. While it is idle, they are up to an hour old."""
 
     @property
     def loaded_share(self) -> float:

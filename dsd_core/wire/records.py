@@ -97,6 +97,7 @@ def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
         peer_pb2.PeerRecord(layout=one_line(record.machine.layout, MAX_LINE_BYTES).encode()),
         peer_pb2.PeerRecord(resources=resources_to_bytes(record.machine.resources)),
         peer_pb2.PeerRecord(link_problem=one_line(record.machine.link_problem, MAX_LINE_BYTES).encode()),
+        peer_pb2.PeerRecord(served_seconds=record.machine.served_seconds, sent_bytes=record.machine.sent_bytes),
     )
     for optional in by_importance:
         # Every peer refuses a larger record, and long addresses may leave no space.
@@ -409,6 +410,8 @@ def _machine(said: peer_pb2.PeerRecord) -> MachineInfo:
         problem=_name(said.problem),
         served_requests=said.served_requests,
         computed_tokens=said.computed_tokens,
+        served_seconds=said.served_seconds,
+        sent_bytes=said.sent_bytes,
         layout=_line(said.layout),
         second_model=_second_model(said.second_model[: 4 * MAX_MODEL_CHARACTERS].decode(errors="ignore")),
         voucher=_voucher(said),

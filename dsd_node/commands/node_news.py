@@ -13,6 +13,7 @@ from dataclasses import asdict, replace
 
 from dsd_core.address import Address
 from dsd_core.errors import StorageFull, UsageError
+from dsd_core.home_files import Phase
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
 from dsd_core.network.private_json import write_json
@@ -24,6 +25,7 @@ from dsd_core.pipelines.partition.leaving import can_do_without
 from dsd_core.reporting.missing_machines import machine_name, missed_machines
 from dsd_core.reporting.swarm_news import SwarmNews
 from dsd_core.reporting.swarm_wait import wait_for
+from dsd_core.totals import Totals
 from dsd_core.waiting import describe_problem
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
@@ -41,11 +43,17 @@ WORK_WRITE_SECONDS = 10.0
 """The shortest time between two writes of the file if only the work has changed."""
 
 
-def line_writer(config: NodeConfig, log_format: str) -> Callable[[str], None]:
+def line_writer(config: NodeConfig, log_format: str, to_file: Callable[[str], None]) -> Callable[[str], None]:
     """Return the function that writes a line for the volunteer. In a JSON log, every line of stderr must be a record."""
     if log_format == "json":
         return log.info
-    return _print_line if log.isEnabledFor(logging.INFO) and not config.json else lambda _: None
+
+    def say(text: str) -> None:
+        to_file(text)
+        if log.isEnabledFor(logging.INFO) and not config.json:
+            _print_line(text)
+
+    return say
 
 
 async def follow_node(config: NodeConfig, status: NodeStatus, say: Callable[[str], None]) -> None:
@@ -67,6 +75,7 @@ async def follow_node(config: NodeConfig, status: NodeStatus, say: Callable[[str
                 judged_layout, state = layout, await asyncio.to_thread(with_standing, state, own, records, departed)
             activity, problem = _activity(status, own), describe_problem(status.stated_problem)
             state = replace(state, activity=activity, problem=problem, work=_work(own) or state.work, fallback=status.fallback)
+            state = replace(state, phase=_phase(status), is_sole_relay=status.is_sole_relay)
             if own and status.phase in (NodePhase.SERVING, NodePhase.UNLOADED):  # Otherwise this node is the missing one.
                 missed = missed_machines(own.holding, records, departed)
                 news.tell(state, machine_name(missed[0].record) if missed else "", now)
@@ -75,7 +84,10 @@ async def follow_node(config: NodeConfig, status: NodeStatus, say: Callable[[str
                 published, published_at = state, now
                 with suppress(StorageFull, UsageError):  # The node warns of that for the files that matter.
                     await asyncio.to_thread(write_json, file, asdict(state))
-            await asyncio.sleep(config.round_seconds * max(1, len(records) / MEMBERS_PER_ROUND))
+            for _ in range(max(1, len(records) // MEMBERS_PER_ROUND)):
+                await asyncio.sleep(config.round_seconds)
+                if _phase(status) != state.phase:  # `dsd pause` and `dsd resume` wait for that.
+                    break
     finally:
         if file:
             with suppress(OSError):
@@ -122,6 +134,7 @@ def with_standing(
     state: NodeState, own: PeerRecord | None, records: Sequence[PeerRecord], departed: Sequence[Departure]
 ) -> NodeState:
     """Return `state` with what the swarm lacks, and whether it needs the node `own`. This may take a tenth of a second."""
+    state = replace(state, is_needed=False)
     model = next((each for each in held_models(records) if own and is_same_model(each, own.holding)), None)
     if own is None or own.role is not Role.TARGET or model is None:
         return replace(state, model="", is_ready=False, use="", is_used=own is not None and own.role is Role.DRAFTER)
@@ -134,6 +147,7 @@ def with_standing(
     if not is_used:
         use = f"unused; no pipeline can run through layers {holding.span.start}:{holding.span.stop}"
     elif not can_do_without(records, own.peer):
+        state = replace(state, is_needed=True)
         use = "needed; the model stops without it"
     elif own.placement.is_spare:
         use = "spare; it takes requests when the faster machines are busy or leave"
@@ -147,6 +161,16 @@ def _place_of(record: PeerRecord) -> tuple[object, ...]:
     """Return the parts of a record on which a node's standing depends."""
     placement = record.placement
     return record.peer, record.state, record.holding, placement.reach, placement.is_spare, placement.is_leaving
+
+
+def _phase(status: NodeStatus) -> Phase:
+    if status.has_paused:
+        return Phase.PAUSED
+    if status.phase is NodePhase.LEAVING:
+        return Phase.DRAINING
+    if status.waits_for:
+        return Phase.WAITING
+    return Phase.SERVING if status.phase in (NodePhase.SERVING, NodePhase.UNLOADED) else Phase.LOADING
 
 
 def _activity(status: NodeStatus, own: PeerRecord | None) -> str:
@@ -163,9 +187,9 @@ def _activity(status: NodeStatus, own: PeerRecord | None) -> str:
 
 
 def _work(own: PeerRecord | None) -> str:
-    if own is None or not (requests := own.machine.served_requests):
+    if own is None or not (machine := own.machine).served_requests:
         return ""
-    return f"{requests:,} request{'s' * (requests != 1)} and {own.machine.computed_tokens:,} tokens since the start"
+    return Totals(machine.served_seconds, machine.served_requests, machine.computed_tokens, machine.sent_bytes).describe()
 
 
 def _print_line(text: str) -> None:

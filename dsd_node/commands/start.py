@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
@@ -20,6 +21,7 @@ from dsd_core.network.transport import Secure, transport
 from dsd_core.tasks import in_background
 from dsd_node.commands.libraries import require_sound_libraries
 from dsd_node.commands.node_news import follow_node, line_writer
+from dsd_node.commands.owner_controls import under_owners_control
 from dsd_node.commands.saved_options import SavedOptions, as_flags
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.listening import wait_for_addresses
@@ -31,13 +33,16 @@ from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.prefix_expiry import expire_hourly
+from dsd_node.saved_totals import keep_totals
 
 log = logging.getLogger(__name__)
 
 LISTEN_POLL_SECONDS = 0.1
 
 
-async def serve(config: NodeConfig, load: Load | None = None, *, status: NodeStatus | None = None) -> None:
+async def serve(
+    config: NodeConfig, load: Load | None = None, *, status: NodeStatus | None = None, keeps_totals: bool = True
+) -> None:
     """Run a node until it is stopped. Raises DsdError if it cannot start.
 
     With automatic layer placement, the node switches to other layers when the swarm is faster or complete that way.
@@ -54,6 +59,8 @@ async def serve(config: NodeConfig, load: Load | None = None, *, status: NodeSta
     async with AsyncExitStack() as cleanup:
         lock = cleanup.enter_context(DirectoryLock(config.data_dir))
         await cleanup.enter_async_context(in_background(expire_hourly(config.data_dir, lock)))
+        if keeps_totals:  # Its last save precedes the release of the lock.
+            await cleanup.enter_async_context(in_background(_keep_totals(config, status)))
         async with while_admitted(ends.access, status, config.round_seconds):
             await wait_for_addresses(config, status)
             if config.metrics:
@@ -62,17 +69,20 @@ async def serve(config: NodeConfig, load: Load | None = None, *, status: NodeSta
 
 
 async def serve_for_volunteer(config: NodeConfig, options: SavedOptions | None, log_format: str) -> None:
-    """Run a node that no `dsd up` supervises: it saves its own options, and reports its own state."""
-    status, say = NodeStatus(config), line_writer(config, log_format)
+    """Run a node that no `dsd up` supervises: it saves its own options and log, and reports its own state."""
+    async with under_owners_control(config) as to_file:
+        await _serve_and_report(config, options, line_writer(config, log_format, to_file))
+
+
+async def _serve_and_report(config: NodeConfig, options: SavedOptions | None, say: Callable[[str], None]) -> None:
+    status = NodeStatus(config)
     if options and (flags := as_flags(options.reused)):  # It comes first, since one of them may make the start fail.
         say(f"options: {flags}, as at the last start; --fresh forgets them")
     if options and (flags := as_flags(options.forgotten)):
         say(f"options: no longer {flags}, since this start names a swarm, address or model")
 
     async def report() -> None:
-        # Until it has its port and its lock, the directory may be that of another node. One without TLS joins no swarm.
-        while not (status.listening or status.has_loaded):  # noqa: ASYNC110 - the loading thread sets one of them
-            await asyncio.sleep(LISTEN_POLL_SECONDS)
+        await _until_started(status)
         if options:
             seeds = find_seeds(config.join, private=config.private, data_dir=config.data_dir)
             options.save(is_private=seeds.anchor is not None)
@@ -86,6 +96,18 @@ async def serve_for_volunteer(config: NodeConfig, options: SavedOptions | None, 
         if options and status.listening and not status.has_loaded:
             options.roll_back()
         raise
+
+
+async def _keep_totals(config: NodeConfig, status: NodeStatus) -> None:
+    await _until_started(status)
+    if config.data_dir and status.listening:
+        await keep_totals(config.data_dir, status)
+
+
+async def _until_started(status: NodeStatus) -> None:
+    """Until the node has its port and its lock, the directory may be that of another. One without TLS joins no swarm."""
+    while not (status.listening or status.has_loaded):  # noqa: ASYNC110 - the loading thread sets one of them
+        await asyncio.sleep(LISTEN_POLL_SECONDS)
 
 
 def _as_founder(seeds: Seeds, ends: Secure, data_dir: Path | None) -> tuple[Seeds, Secure]:

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import click
 from dsd_core.errors import NoPeers, UsageError
 from dsd_core.home_files import HomeFiles
 from dsd_core.node_files import NodeState, node_directories, running_nodes
+from dsd_core.totals import describe_saved_totals, read_totals
 from dsd_node.commands.findings import Finding, Level
 from dsd_node.commands.saved_options import as_flags, read_options
 
@@ -20,17 +22,26 @@ def print_status(data_dir: Path | None, *, as_json: bool) -> None:
     if not nodes:
         raise _why_no_node(data_dir)
     if as_json:
-        click.echo(json.dumps({"nodes": [{"data_dir": str(path), **asdict(state)} for path, state in nodes.items()]}))
-        return
-    blocks = []
-    for path, state in nodes.items():
-        try:
-            options = as_flags(read_options(path))
-        except UsageError as error:
-            options = str(error)
-        lines = state.lines() | {"options": options, "data": str(path)}
-        blocks.append("\n".join(f"{label}: {text}" for label, text in lines.items() if text))
-    click.echo("\n\n".join(blocks))
+        listed = [{"data_dir": str(path), **asdict(state), "totals": _totals_in(path)} for path, state in nodes.items()]
+        click.echo(json.dumps({"nodes": listed}))
+    else:
+        click.echo("\n\n".join(describe_node(path, state) for path, state in nodes.items()))
+
+
+def describe_node(data_dir: Path, state: NodeState) -> str:
+    """Return the lines about one running node."""
+    try:
+        options = as_flags(read_options(data_dir))
+    except UsageError as error:
+        options = str(error)
+    lines = state.lines() | {"served": describe_saved_totals(data_dir), "options": options, "data": str(data_dir)}
+    return "\n".join(f"{label}: {text}" for label, text in lines.items() if text)
+
+
+def _totals_in(data_dir: Path) -> dict[str, int] | None:
+    with suppress(UsageError):
+        return asdict(read_totals(data_dir))
+    return None
 
 
 def _why_no_node(data_dir: Path | None) -> NoPeers:

@@ -5,10 +5,11 @@ import math
 import socket
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 from dsd_core.membership.record import MachineInfo
 from dsd_core.membership.resources import Resources
+from dsd_core.totals import HOUR_SECONDS
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig
@@ -25,13 +26,13 @@ class MachineReport:
     """Describes this machine to its swarm. Keep `run` going while the node is a member."""
 
     def __init__(
-        self, config: NodeConfig, status: NodeStatus, gossiper: Gossiper, *, is_private: bool, metrics: Metrics | None = None
+        self, config: NodeConfig, status: NodeStatus, gossiper: Gossiper, *, is_private: bool, metrics: Metrics
     ) -> None:
+        status.work = metrics.work
         self._round_seconds = config.round_seconds
         self._is_private = is_private
         self._status = status
         self._gossiper = gossiper
-        self._metrics = metrics or Metrics()
         self._counted_at = -math.inf
         self._machine = MachineInfo(published_name(config.name, is_private=is_private))
         self.link_problem: Callable[[], str] = lambda: ""
@@ -57,11 +58,12 @@ class MachineReport:
             await asyncio.sleep(self._round_seconds * max(MIN_ROUNDS, ROUNDS_PER_MEMBER * len(self._gossiper.records)))
 
     def _count_work(self, now: float) -> None:
-        requests, tokens = self._metrics.served_requests, self._metrics.computed_rows
+        """Time and traffic never stand still, so an idle node renews its totals only once an hour."""
+        totals, stated = self._status.totals(), self._machine
         is_due = now - self._counted_at >= WORK_ROUNDS_PER_MEMBER * len(self._gossiper.records)
-        if not is_due or not requests or tokens == self._machine.computed_tokens:
-            return
-        self._machine, self._counted_at = replace(self._machine, served_requests=requests, computed_tokens=tokens), now
+        has_worked = totals.served_requests > 0 and totals.computed_tokens != stated.computed_tokens
+        if is_due and (has_worked or totals.served_seconds // HOUR_SECONDS != stated.served_seconds // HOUR_SECONDS):
+            self._machine, self._counted_at = replace(stated, **asdict(totals)), now
 
     def publish(self) -> None:
         loaded, total = self._status.progress

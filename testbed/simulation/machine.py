@@ -170,7 +170,7 @@ class Machine:
         if self.world.founder is not self and not self.config.join:
             self.config = replace(self.config, join=[await self.world.join_token()])
         try:
-            await serve(self.config)
+            await serve(self.config, keeps_totals=False)  # Their saves would write to the real disk all the time.
         except DsdError as error:
             self.error = None if process.is_dead else error
         except Exception as error:

@@ -123,6 +123,8 @@ class PeerRecord(google.protobuf.message.Message):
     LAYOUT_FIELD_NUMBER: builtins.int
     SERVED_REQUESTS_FIELD_NUMBER: builtins.int
     COMPUTED_TOKENS_FIELD_NUMBER: builtins.int
+    SERVED_SECONDS_FIELD_NUMBER: builtins.int
+    SENT_BYTES_FIELD_NUMBER: builtins.int
     RELEASE_FIELD_NUMBER: builtins.int
     LAYER_MICROS_FIELD_NUMBER: builtins.int
     HEAD_MICROS_FIELD_NUMBER: builtins.int
@@ -188,8 +190,11 @@ class PeerRecord(google.protobuf.message.Message):
     layout: builtins.bytes
     """What lies in which memory, in UTF-8, for display only."""
     served_requests: builtins.int
-    """The sessions that the peer has opened since it started, and the rows that it has computed, drafts included."""
+    """The sessions that the peer has opened in all its runs, and the rows that it has computed, drafts included."""
     computed_tokens: builtins.int
+    served_seconds: builtins.int
+    """In all its runs too: how long it has been ready for requests, and the bytes that it has sent or relayed."""
+    sent_bytes: builtins.int
     release: builtins.bytes
     """The release of DSD in ASCII, such as "0.13.0", for display only."""
     layer_micros: builtins.float
@@ -298,6 +303,8 @@ class PeerRecord(google.protobuf.message.Message):
         layout: builtins.bytes = ...,
         served_requests: builtins.int = ...,
         computed_tokens: builtins.int = ...,
+        served_seconds: builtins.int = ...,
+        sent_bytes: builtins.int = ...,
         release: builtins.bytes = ...,
         layer_micros: builtins.float = ...,
         head_micros: builtins.float = ...,
@@ -332,7 +339,7 @@ class PeerRecord(google.protobuf.message.Message):
         link_problem: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["capacity", b"capacity", "holding", b"holding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "computed_tokens", b"computed_tokens", "credential", b"credential", "draft_layers", b"draft_layers", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_estimated", b"is_speed_estimated", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "link_problem", b"link_problem", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "release", b"release", "resources", b"resources", "role", b"role", "round_trip_micros", b"round_trip_micros", "second_model", b"second_model", "sequence", b"sequence", "served_requests", b"served_requests", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "voucher", b"voucher", "weights_root", b"weights_root"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "computed_tokens", b"computed_tokens", "credential", b"credential", "draft_layers", b"draft_layers", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_estimated", b"is_speed_estimated", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "link_problem", b"link_problem", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "release", b"release", "resources", b"resources", "role", b"role", "round_trip_micros", b"round_trip_micros", "second_model", b"second_model", "sent_bytes", b"sent_bytes", "sequence", b"sequence", "served_requests", b"served_requests", "served_seconds", b"served_seconds", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "voucher", b"voucher", "weights_root", b"weights_root"]) -> None: ...
 
 global___PeerRecord = PeerRecord
 

@@ -56,6 +56,11 @@ def test_the_table_shows_work_the_bottleneck_and_the_spans_without_a_replica():
     assert "port mapping, Q8_0 weights, in no pipeline" in lines
 
 
+def test_the_table_shows_the_hours_and_bytes_of_a_node_that_has_served_for_an_hour():
+    desk = replace(FIRST, served_requests=45, computed_tokens=900, served_seconds=45_000, sent_bytes=20 << 20)
+    assert "served 45 requests, 900 tokens in 12 hours, 20 MiB sent" in [line.strip() for line in table(desk, LAST)]
+
+
 def test_a_machine_shows_what_lies_where_and_its_link():
     desk = replace(FIRST, layout="0:15 on RTX 3060 (9.1 GiB)", links={LAST.peer_id: Link(LinkKind.THUNDERBOLT, 20_000)})
     lines = table(desk, replace(LAST, name="laptop"))

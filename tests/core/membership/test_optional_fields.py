@@ -85,6 +85,11 @@ def test_layout_and_drafter_arrive_as_signed_and_invalid_ones_are_cleaned() -> N
     assert record_from_wire(said) == record_of(ALICE, machine=MachineInfo(layout="a b"))
 
 
+def test_the_totals_arrive_as_signed() -> None:
+    machine = MachineInfo(served_requests=45, computed_tokens=1333, served_seconds=45_000, sent_bytes=1 << 40)
+    assert record_from_wire(record_to_wire(record_of(ALICE, machine=machine))).machine == machine
+
+
 def test_a_link_problem_arrives_as_one_short_clean_line() -> None:
     record = record_of(ALICE, machine=MachineInfo(link_problem="allow TCP port 4110"))
     said = record_to_wire(record)

@@ -86,7 +86,7 @@ def test_a_swarm_is_founded_published_joined_from_behind_a_nat_and_used(internet
         until_printed(node, r"^model: 'dsd-embedded:F16' is ready; all 8 layers are served")
         until_printed(node, r"^this node: needed")
     status = guide.type("volunteer$ dsd-node status")
-    assert "this node: needed; the model stops without it\nserved: no request yet\n" in status.stdout
+    assert "this node: needed; the model stops without it\nserved: 0 requests and 0 tokens in " in status.stdout
     assert f"--memory {MEMORY_GIB}" in status.stdout
     for words, expected in (
         (("dsd_launcher", "doctor"), "needed; the model stops without it"),
@@ -110,7 +110,7 @@ def test_a_swarm_is_founded_published_joined_from_behind_a_nat_and_used(internet
     assert guide.type("user$ dsd-client status").returncode == 0
     answer = guide.type("user$ dsd-client chat", "--max-new-tokens", "8")
     assert (answer.returncode, bool(answer.stdout.strip())) == (0, True), answer.stderr
-    until_printed(volunteer, r"^served: \d+ requests? and \d+ tokens since the start")
+    until_printed(volunteer, r"^served: \d+ requests? and \d+ tokens in ")
     print(founder.log, volunteer.log, lacking.stdout, status.stdout, sep="\n\n")
     assert re.findall(r"Traceback|\[error", founder.log + volunteer.log) == []
     assert guide.remaining == []

@@ -98,7 +98,7 @@ def test_commands_find_a_running_node_but_not_a_killed_one(tmp_path, monkeypatch
     with DirectoryLock(directory) as lock:
         lock.take()
         printed = CliRunner().invoke(cli, ["status"], catch_exceptions=False).output
-        assert f"model: {READY}\nthis node: needed; the model stops without it\nserved: no request yet\n" in printed
+        assert f"model: {READY}\nthis node: needed; the model stops without it\nserved: 0 requests and 0 tokens in " in printed
         [found] = json.loads(CliRunner().invoke(cli, ["status", "--json"]).output)["nodes"]
         assert (found["data_dir"], found["is_used"]) == (str(directory), True)
         assert WHOLE.use in [finding.says for finding in check_without_setup(Home())]

@@ -14,6 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from dsd_client.__main__ import cli as client_cli
 from dsd_client.gateway.engine.admission import Admission, AdmissionConfig
 from dsd_client.gateway.monitoring.metrics import Metrics as GatewayMetrics
+from dsd_core import data_dirs
 from dsd_core.errors import ModelNotFound, ModelUnavailable, NoPeers, StorageFull, UsageError
 from dsd_node.__main__ import cli
 from dsd_node.metrics import Metrics as NodeMetrics
@@ -52,9 +53,16 @@ def test_each_unit_runs_a_valid_command_with_wait(unit: str) -> None:
     [command] = re.findall(r"^ExecStart=(.*)$", UNITS[unit], re.MULTILINE)
     program, name, *options = command.split()
     directory, _, executable = program.rpartition("/")
-    assert directory.endswith("/.venv/bin")
+    assert directory == ("/opt/dsd/.venv/bin" if name == "relay" else "%h/.local/bin")
     context = {"dsd-node": cli, "dsd-client": client_cli}[executable].commands[name].make_context(name, options)
     assert context.params["wait"]
+
+
+def test_the_nodes_unit_suits_the_installer_and_keeps_the_directory_with_the_saved_limits(monkeypatch) -> None:
+    assert 'bin="$HOME/.local/bin"' in (ROOT / "install.sh").read_text()
+    monkeypatch.delenv("XDG_DATA_HOME", raising=False)
+    [writable] = re.findall(r"^ReadWritePaths=-%h/(.*)$", UNIT, re.MULTILINE)
+    assert (data_dirs.of_node(4100).parent, "--data-dir" in UNIT) == (Path.home() / writable, False)
 
 
 def test_the_unit_restarts_after_transient_errors_but_not_permanent_ones() -> None:

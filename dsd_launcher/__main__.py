@@ -15,6 +15,7 @@ from dsd_node.commands.model_options import CHAT_TEMPLATE, YARN, name_with_optio
 
 if TYPE_CHECKING:
     from dsd_launcher.home import Home
+    from dsd_launcher.instance import Instance
     from dsd_node.commands.invitations import Invitations
 
 PROGRAM = "dsd"
@@ -56,6 +57,15 @@ def _home(data_dir: Path | None) -> "Home":
 
     warn_of_other_release(home := Home(data_dir))
     return home
+
+
+def _instance(data_dir: Path | None) -> "Instance":
+    """Find the `dsd up` or the node of `dsd-node start` that a command means."""
+    from dsd_launcher.home import Home
+    from dsd_launcher.instance_choice import choose_instance
+
+    instance = choose_instance(data_dir)
+    return _home(instance.directory) if isinstance(instance, Home) else instance
 
 
 def _place_of(flag: str, command: str | None) -> str | None:
@@ -107,6 +117,7 @@ def cli() -> None:
     Examples:
       dsd up smollm2          on the first machine; prints the command for the others
       dsd up --join CODE      on each other machine
+      dsd up --join HOST      volunteer in a public swarm
       dsd up                  any later time
       dsd use qwen3-8b        change the model on all machines; `dsd models` lists some
       dsd launch claude       run a coding agent on the swarm; also codex and opencode
@@ -134,7 +145,7 @@ def up(
 ) -> None:
     """Serve this machine's share of MODEL, the page and the API, until Ctrl-C.
 
-    MODEL is a Hugging Face model id, a directory or a GGUF file. The first run creates a private swarm, or joins one.
+    MODEL is a Hugging Face model id, a directory or a GGUF file. The first run creates a private swarm, or joins a swarm.
 
     The swarm, the model and the options are saved, so `dsd up` alone resumes. An empty value, as in --memory=, forgets an
     option. While it runs, a second `dsd up` changes --memory, --context-length, --drafter, --also, --reasoning, --idle-unload
@@ -149,7 +160,7 @@ def up(
 
     home = _home(data_dir)
     if is_service:
-        restore_environment(home)
+        restore_environment(home.directory)
     options = {flag: as_text(value) for flag, option in SAVED_OPTIONS.items() if (value := given[option.name]) is not None}
     argument = model if named_model is None else named_model
     update = partial(updated, argument=argument, join=join, options=options, new=new)
@@ -289,7 +300,7 @@ def logs(lines: int, follow: bool, data_dir: Path | None) -> None:
     """Print the log of this machine's node and gateway."""
     from dsd_launcher.logs import print_logs
 
-    print_logs(_home(data_dir).log_file, lines, follow=follow)
+    print_logs(_instance(data_dir).log_file, lines, follow=follow)
 
 
 @cli.command()
@@ -312,11 +323,13 @@ def doctor(as_json: bool, data_dir: Path | None) -> None:
 @cli.command()
 @DATA_DIR
 def down(data_dir: Path | None) -> None:
-    """Drain and stop `dsd up`, wherever on this machine it was started."""
+    """Drain and stop `dsd up` or a node, wherever on this machine it was started."""
     from dsd_launcher import owner
-    from dsd_launcher.home import Home
+    from dsd_launcher.instance_choice import choose_instance
 
-    click.echo("stopped; `dsd up` starts it again" if owner.down(Home(data_dir)) else "`dsd up` is not running")
+    instance = choose_instance(data_dir)
+    was_running = owner.down(instance)
+    click.echo(f"stopped; {instance.start_command} starts it again" if was_running else f"{instance.name} is not running")
 
 
 @cli.command()
@@ -325,7 +338,7 @@ def pause(data_dir: Path | None) -> None:
     """Hand this machine's layers to the others, and free its memory. It still relays, and the page stays open."""
     from dsd_launcher import owner
 
-    owner.pause(_home(data_dir))
+    owner.pause(_instance(data_dir))
 
 
 @cli.command()
@@ -334,7 +347,7 @@ def resume(data_dir: Path | None) -> None:
     """Serve again after `dsd pause`."""
     from dsd_launcher import owner
 
-    owner.resume(_home(data_dir))
+    owner.resume(_instance(data_dir))
 
 
 @cli.command(context_settings=PASS_ON)
@@ -356,10 +369,13 @@ def chat(arguments: tuple[str, ...], data_dir: Path | None) -> None:
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @DATA_DIR
 def status(arguments: tuple[str, ...], data_dir: Path | None) -> None:
-    """Show whether the swarm is ready, and its machines."""
-    from dsd_launcher.clients import show_status
+    """Show whether the swarm is ready, its machines, and what this one has given."""
+    from dsd_launcher.clients import run_client, show_status
 
-    show_status(_home(data_dir), arguments)
+    if any(argument.partition("=")[0] in ("-h", "--help", "--join") for argument in arguments):
+        run_client(_home(data_dir), "status", ["--summary", *arguments])
+    else:
+        show_status(_instance(data_dir), arguments)
 
 
 @cli.command(context_settings=PASS_ON)
@@ -456,26 +472,41 @@ def launch(agent: str, arguments: tuple[str, ...], model: str | None, url: str |
 
 @cli.group()
 def service() -> None:
-    """Start `dsd up` at login, with systemd, launchd or the Windows Task Scheduler."""
+    """Start `dsd up` or a node at login, with systemd, launchd or the Windows Task Scheduler."""
 
 
 @service.command()
 @DATA_DIR
 def install(data_dir: Path | None) -> None:
-    """Start `dsd up` now and at every login. Run `dsd up` once before, to choose the swarm."""
+    """Start this machine now and at every login. Start it once by hand before, to choose the swarm."""
     from dsd_launcher.service.installation import install
 
-    install(_home(data_dir))
+    install(_instance(data_dir))
 
 
 @service.command()
 @DATA_DIR
 def uninstall(data_dir: Path | None) -> None:
-    """Stop `dsd up`, and no longer start it at login. The swarm's code and the weights stay."""
-    from dsd_launcher.home import Home
-    from dsd_launcher.service.installation import uninstall
+    """Stop this machine, and no longer start it at login. The swarm's code and the weights stay."""
+    from dsd_launcher.service.installation import installed_instance, uninstall
 
-    uninstall(Home(data_dir))
+    uninstall(installed_instance(data_dir))
+
+
+@service.command("node", hidden=True)
+@click.option("--data-dir", type=UserPath(), required=True)
+def run_node_service(data_dir: Path) -> None:
+    """Run a plain node for the service manager, with its saved options."""
+    from dsd_launcher.service.environment import restore_environment
+
+    restore_environment(data_dir)  # It precedes the imports, since libraries read their variables then.
+    from dsd_launcher.node_commands import run_node
+    from dsd_launcher.plain_node import PlainNode
+
+    if PlainNode(data_dir).is_running():  # An error would only make the manager try again.
+        click.echo("the node is already running")
+    else:
+        run_node("start", "--wait", f"--data-dir={data_dir}")
 
 
 def main() -> None:

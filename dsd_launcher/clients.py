@@ -11,12 +11,18 @@ from dsd_core.errors import NoPeers, Refused
 from dsd_core.home_files import Phase, State
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.access.control import AccessControl, Right
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_core.node_files import NodeState, join_token_of, running_nodes
+from dsd_core.totals import describe_saved_totals
 from dsd_launcher.home import START_POLL_SECONDS, Home
+from dsd_launcher.instance import Instance
+from dsd_launcher.instance_choice import ambiguous, note_choice
 from dsd_launcher.output import printable, show
+from dsd_launcher.plain_node import PlainNode
 from dsd_launcher.programs import client_drafter
 from dsd_launcher.second_model import LABEL
+from dsd_node.commands.status import describe_node
 
 FIRST_NEWS_SECONDS = 2.0
 """How long a command waits for the state of a starting `dsd up`, which is published a little later than it is printed."""
@@ -58,6 +64,10 @@ def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:
             os.environ["DSD_MODEL"] = setup.model
         if state:
             os.environ["DSD_DRAFTER"] = client_drafter(setup, state.drafter)
+    _run(name, arguments)
+
+
+def _run(name: str, arguments: Sequence[str]) -> None:
     client_cli.main([name, *arguments], prog_name="dsd", standalone_mode=False, windows_expand_args=False)
 
 
@@ -72,8 +82,15 @@ def _wait_for_first_news(home: Home) -> None:
 
 
 def _volunteers_node(home: Home) -> tuple[Path, NodeState] | None:
-    """Return a node that `dsd-node start` runs on a machine without `dsd up`, with its data directory."""
+    """Return a node that `dsd-node start` runs on a machine without `dsd up`, with its data directory.
+
+    Raises UsageError if several run in different swarms, since a prompt for a private one must not reach another.
+    """
     nodes = {} if home.setup_file.exists() else running_nodes(None if home.directory == Home().directory else home.directory)
+    if len(nodes) > 1:
+        if len({LastSwarm(directory).seeds(()).swarm for directory in nodes}) > 1:
+            raise ambiguous([PlainNode(directory) for directory in nodes])
+        note_choice(PlainNode(next(iter(nodes))))
     return next(iter(nodes.items()), None)
 
 
@@ -85,27 +102,38 @@ def _require_admitted(home: Home, seeds: Seeds) -> None:
         raise Refused(objection)
 
 
-def show_status(home: Home, arguments: Sequence[str]) -> None:
+def show_status(instance: Instance, arguments: Sequence[str]) -> None:
     """Print the summary of the swarm and then this machine's state, which helps most when the swarm does not answer."""
-    flags = {argument.partition("=")[0] for argument in arguments}
-    shows_machine = flags.isdisjoint(("-h", "--help", "--join", "--json")) and home.read_setup() is not None
+    is_plain = not isinstance(instance, Home)
+    home = Home(instance.directory)
+    shows_machine = "--json" not in arguments and (is_plain or home.read_setup() is not None)
+    node = running_nodes(instance.directory).get(instance.directory) if is_plain else None
+    if is_plain and node is None:
+        if shows_machine:
+            show(f"served: {describe_saved_totals(instance.directory)}")
+        raise NoPeers("this machine's node is stopped", f"{instance.start_command} starts it")
     try:
-        run_client(home, "status", ["--summary", *arguments])
+        if node:
+            os.environ["DSD_JOIN"] = join_token_of(instance.directory, node)
+            _run("status", ["--summary", *arguments])
+        else:
+            run_client(home, "status", ["--summary", *arguments])
     finally:
         if shows_machine:
             show("")
-            _show_machine(home.read_state() if home.is_running() else None)
+            if node:
+                show(describe_node(instance.directory, node))
+            else:
+                served = describe_saved_totals(home.node_dir) if home.require_setup().seeds.may_serve else ""
+                _show_machine(home.read_state() if home.is_running() else State("stopped; `dsd up` starts it"), served)
             show("more: `dsd status --details`, `dsd doctor`")
 
 
-def _show_machine(state: State | None) -> None:
-    if state is None:
-        show("this machine: stopped; `dsd up` starts it")
-        return
+def _show_machine(state: State, served: str = "") -> None:
     drafts = "; ".join(filter(None, (state.drafts, state.drafter_detail)))
     lines = {"this machine": state.describe(), "problem": "" if state.problem in state.detail else state.problem}
     lines[LABEL] = state.second_phase and f"{state.second_phase}: {state.second_detail}"
-    lines |= {"page": state.describe_page(), "drafts": drafts, "waiting": state.outage}
+    lines |= {"page": state.describe_page(), "drafts": drafts, "waiting": state.outage, "served": served}
     for label, text in lines.items():
         if text:
             show(f"{label}: {printable(text)}")

@@ -1,14 +1,12 @@
 """The launcher's data directory, through which `dsd up` and the other commands talk to each other.
 
-The owner's wishes are marker files, and the launcher publishes its state as a file. So only the owner can use them, they need
-no port, and they work while the gateway is down. docs/FORMATS.md lists the files.
+docs/FORMATS.md lists the files.
 """
 
 import hashlib
 import time
 from contextlib import suppress
 from dataclasses import asdict
-from enum import StrEnum
 from pathlib import Path
 
 from dsd_core.errors import StorageFull, UsageError
@@ -19,7 +17,9 @@ from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.joining.last_swarm import SWARMS_FOLDER, LastSwarm, swarm_file_stem
 from dsd_core.network.private_json import write_json
-from dsd_node import control
+from dsd_launcher.instance import Instance, Wish
+
+__all__ = ["START_POLL_SECONDS", "Home", "Wish"]
 
 START_SECONDS, START_POLL_SECONDS = 60.0, 0.2
 """How long a command waits for a new founder, which checks its model for up to 20 s before it starts its node."""
@@ -27,26 +27,15 @@ LAUNCH_SECONDS = 3.0
 """How much later a `dsd up &` may take its lock than the script's next command looks for it."""
 
 
-class Wish(StrEnum):
-    """A request to the launcher or its node, and the name of its marker file."""
-
-    PAUSE = control.PAUSE_FILE
-    AT_ONCE = control.AT_ONCE_FILE
-    """Pause without waiting for the other machines to take over."""
-    RESTART = "restart"
-    """Start the node again, with the saved setup."""
-    STOP = "stop"
-
-
-class Home(HomeFiles):
+class Home(HomeFiles, Instance):
     """The files of one machine's launcher, for reading and writing."""
+
+    name = start_command = "`dsd up`"
 
     def __init__(self, directory: Path | None = None) -> None:
         super().__init__(directory)
-        self.log_file = self.directory / "dsd.log"
         self.previous_setup_file = self.directory / "previous-setup.json"
         self.pairing_file = self.directory / "pairing.json"
-        self.environment_file = self.directory / "service-environment.json"
         self.backup_advised_file = self.directory / "backup-advised"
 
     @property
@@ -113,17 +102,3 @@ class Home(HomeFiles):
 
     def publish(self, state: State) -> None:
         write_json(self.state_file, asdict(state))
-
-    def set_paused(self, is_paused: bool) -> None:
-        """Asking for a pause a second time ends the wait for the other machines."""
-        self.set_wish(Wish.AT_ONCE, is_paused and self.has_wish(Wish.PAUSE))
-        self.set_wish(Wish.PAUSE, is_paused)
-
-    def has_wish(self, wish: Wish) -> bool:
-        return (self.directory / wish).exists()
-
-    def set_wish(self, wish: Wish, is_set: bool) -> None:
-        if is_set:
-            private_file.create(self.directory / wish, b"")
-        else:
-            (self.directory / wish).unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""`dsd logs`: the end of the log of `dsd up`, and what is added to it."""
+"""`dsd logs`: the end of the log of `dsd up` or of a plain node, and what is added to it."""
 
 import os
 import time
@@ -16,7 +16,7 @@ def print_logs(log_file: Path, lines: int, *, follow: bool) -> None:
     """Print the last `lines` lines. With `follow`, go on until Ctrl-C, also across a rotation of the file."""
     older = log_file.with_name(f"{log_file.name}.1")
     if not log_file.exists():
-        raise UsageError("there is no log yet", f"`dsd up` writes {log_file}")
+        raise UsageError("there is no log yet", f"a start writes {log_file}")
     content, identity = _read(log_file, 0), _identity(log_file)
     _print(b"".join((_read(older, 0) + content).splitlines(keepends=True)[-lines:] if lines else []))
     position = len(content)

@@ -11,6 +11,7 @@ from dsd_core.errors import AddressInUse
 from dsd_core.home_files import Setup
 from dsd_launcher.saved_setup import chosen
 from dsd_node.__main__ import cli as node_cli
+from dsd_node.reachability.hosts import default_listen
 
 GATEWAY_PORT = 4180
 MAX_TRIED_PORTS = 20
@@ -30,7 +31,8 @@ def choose_ports(setup: Setup) -> Ports:
     """Choose the ports. Those that the user chose are kept even if they are taken. Raises AddressInUse or UsageError."""
     listen, port = chosen(setup, node_cli, "listen"), chosen(setup, client_cli, "port")
     free = {usual: free_port(usual) for usual, given in ((DEFAULT_PORT, listen), (GATEWAY_PORT, port)) if given is None}
-    node = Address("0.0.0.0", free[DEFAULT_PORT]) if listen is None else Address.parse_host(listen)
+    host = "0.0.0.0" if setup.seeds.anchor else default_listen(setup.join).host  # A public node admits whoever dials it.
+    node = Address(host, free[DEFAULT_PORT]) if listen is None else Address.parse_host(listen)
     replaced = {usual: found for usual, found in free.items() if found != usual}
     return Ports(node, str(free[GATEWAY_PORT]) if port is None else port, replaced)
 

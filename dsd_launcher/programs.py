@@ -18,7 +18,8 @@ NODE, GATEWAY = "node", "gateway"
 
 
 def node_program(home: Home, setup: Setup, ports: Ports) -> Program:
-    disk = chosen(setup, node_cli, "prefix-cache-disk") or str(PREFIX_CACHE_GIB)
+    # In a public swarm the prompts are those of strangers, and a volunteer has not asked to store them.
+    disk = chosen(setup, node_cli, "prefix-cache-disk") or str(PREFIX_CACHE_GIB if setup.seeds.anchor else 0)
     values = {**setup.options, "listen": str(ports.node), "prefix-cache-disk": disk}
     arguments = ["start", f"--pause-dir={home.directory}", f"--data-dir={home.node_dir}", *_common_arguments(setup.model)]
     arguments += as_arguments(FOR_NODE.values(), values)

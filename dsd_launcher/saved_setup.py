@@ -1,5 +1,6 @@
 """How the arguments of `dsd up` change a machine's saved setup."""
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields, replace
@@ -20,6 +21,8 @@ from dsd_launcher.up_options import FOR_NODE, LIMIT_FLAGS, SAVED_OPTIONS, as_tex
 from dsd_node.commands.model_options import name_with_options
 from dsd_node.node_config import NodeConfig
 
+WORD = re.compile(r"[^.:]*")
+"""A name without a domain or port is rather a PC at home, or a part of a code, than the address of a public swarm."""
 LISTS = ("device", "hours", "trust")
 """The options whose value may be a list with commas."""
 
@@ -41,7 +44,7 @@ def updated(
     `argument` is a model, or else a host if it follows a join code. An empty value, also of `argument`, removes the saved
     one. `new_code` creates a swarm. A founder that `is_restored` needs no model, since it resumes its latest order.
     """
-    if new and join:
+    if new and join and not _are_hosts(join):
         raise UsageError("--new creates a swarm, and --join enters one", "leave out one of them")
     if argument and argument.startswith(","):
         raise UsageError("no model begins with a comma", "write an option's list without spaces, as in --trust A,B")
@@ -52,7 +55,7 @@ def updated(
         model = model_name(argument)
 
     if join:
-        setup = _joined(saved, join)
+        setup = _joined(None if new else saved, join)
     elif saved is None or new:
         setup = Setup((), saved.model if saved else None, is_founder=True)
     else:
@@ -163,17 +166,24 @@ def unsaved_flags(given: Mapping[str, str], before: Setup | None, after: Setup |
     return flags
 
 
+def _are_hosts(join: Sequence[str]) -> bool:
+    seeds = Seeds.parse(join)
+    return seeds.anchor is None and not any(peer for _, peer in seeds.peers)
+
+
 def _joined(saved: Setup | None, join: Sequence[str]) -> Setup:
-    """Return the setup for `--join`. Hosts without a code or token are new addresses of the saved swarm."""
+    """Return the setup for `--join`. Hosts alone are new addresses of a saved private swarm, and else of a public one.
+
+    So a forgotten code never turns a private swarm's machine, and the apps that use it, over to strangers.
+    """
     seeds = Seeds.parse(join)
     join = ["".join(text.split()) for text in rejoin_tokens(join)]  # $DSD_JOIN would be split at a pasted token's whitespace.
-    if seeds.anchor is None and not any(peer for _, peer in seeds.peers):
-        if saved is None:
-            private = "write --join CODE@HOST with the code that the first machine shows"
-            public = f"volunteer in a public swarm with `dsd-node start --join {seeds.peers[0][0]}`"
-            raise UsageError("a host alone admits nobody", private, public)
+    if _are_hosts(join) and saved and saved.seeds.anchor:
         code = None if saved.seeds.invitation else saved.seeds.code
         return replace(saved, join=tuple(dict.fromkeys([*([code.encode()] if code else saved.join), *join])))
+    if _are_hosts(join) and any(WORD.fullmatch(text) and text != "localhost" for text in join):
+        private = "write --join CODE@HOST with the code that the first machine shows"
+        raise UsageError("a name alone admits nobody", private, "for a public swarm, give its whole address or HOST:PORT")
     setup = Setup(tuple(join))
     if seeds.code and not seeds.invitation:
         setup = Setup((seeds.code.encode(), *(str(address) for address, _ in seeds.peers)))

@@ -33,6 +33,7 @@ from dsd_launcher.second_model import SECOND, SecondProgress
 from dsd_launcher.supervisor import Supervisor
 from dsd_launcher.switching import apply_auto_switch
 from dsd_launcher.up_options import OF_ONE_MODEL, SAVED_OPTIONS, for_another_model
+from dsd_launcher.volunteering import describe_terms
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.prefix_expiry import delete_plain_prefixes
 from dsd_node.reachability.announced_address import dns_advice, is_numeric_public
@@ -79,6 +80,8 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
         for wish in (Wish.STOP, Wish.RESTART, Wish.AT_ONCE):
             home.set_wish(wish, False)
         ports = choose_ports(setup)
+        if setup.seeds.anchor is None and not presentation.is_service:
+            show(describe_terms(home, setup, ports))
         home.replace_setup(setup, previous)
         apply_auto_switch(home, setup)
         state = State(listen=str(ports.node), environment=live_variables(), release=RELEASE)
@@ -231,7 +234,9 @@ def _say_notes(output: Output, home: Home, setup: Setup, previous: Setup | None,
     if unknown := sorted(setup.options.keys() - SAVED_OPTIONS.keys()):
         output.say(f"note: {home.setup_file} has options that this release ignores: {', '.join(unknown)}")
     if setup.seeds.anchor is None:
-        output.say("note: this token is of a public swarm, which anyone may join")
+        output.say("note: this swarm is public, so its volunteers can read what you send")
+    elif previous and previous.is_same_swarm(setup) and set(setup.join) > set(previous.join):
+        output.say("note: this machine stays in its private swarm; `dsd up --new --join HOST` leaves it for a public one")
     if ports.node.is_loopback and setup.seeds.may_serve:
         output.say(f"note: the node listens on {ports.node}, so other machines cannot reach it")
     announce = setup.options.get("announce")

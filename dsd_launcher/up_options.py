@@ -22,7 +22,7 @@ FOR_NODE = {flag: option for flag, option in NODE_OPTIONS.items() if flag not in
         NODE_OPTIONS["listen"], help="Address of the node.", shown_default="all, on port 4100 or the next free one",
         kind=Kind.LIMIT, type=checks.listen_address, convert=str,
     ),
-    "prefix-cache-disk": replace(NODE_OPTIONS["prefix-cache-disk"], default=PREFIX_CACHE_GIB),
+    "prefix-cache-disk": replace(NODE_OPTIONS["prefix-cache-disk"], shown_default=f"{PREFIX_CACHE_GIB}; 0 in a public swarm"),
     "draft-head": replace(NODE_OPTIONS["draft-head"], type=checks.draft_head),
 }  # fmt: skip
 FOR_GATEWAY = (
@@ -74,11 +74,14 @@ REPORTED_FLAGS = frozenset(flag for flag, option in SAVED_OPTIONS.items() if opt
 UP_OPTIONS = (
     click.Option(["--model", "named_model"], hidden=True),  # Errors of the node and the gateway advise --model.
     click.Option(
-        ["--join"], multiple=True, metavar="CODE[@HOST]|TOKEN", help="The swarm to join. On a LAN its code is enough."
+        ["--join"],
+        multiple=True,
+        metavar="CODE[@HOST]|TOKEN|HOST",
+        help="The swarm to join. On a LAN its code is enough, and a public swarm needs only a host.",
     ),
     CHAT_TEMPLATE,
     YARN,
-    click.Option(["--new"], is_flag=True, help="Leave the saved swarm, and create one with a new code."),
+    click.Option(["--new"], is_flag=True, help="Leave the saved swarm, and create one or --join a public one."),
     # click must not read the values, since an empty one forgets its option.
     *(replace(option, type=click.STRING).for_click(default=None) for option in SAVED_OPTIONS.values()),
     click.Option(["--no-browser"], is_flag=True, help="Do not open the page."),

@@ -121,7 +121,7 @@ def test_environment_secrets_reach_the_service_but_not_its_unit_file(home, calls
     unit = manager_of(home, "linux").file.read_text()
     assert ("hub-secret" in unit, CODE in unit, home.environment_file.stat().st_mode & 0o077) == (False, False, 0)
     monkeypatch.delenv("HF_TOKEN")
-    restore_environment(home)
+    restore_environment(home.directory)
     assert os.environ["HF_TOKEN"] == "hub-secret"
 
 

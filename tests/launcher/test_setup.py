@@ -42,11 +42,6 @@ def test_the_first_run_creates_a_private_swarm_and_later_runs_keep_it():
     assert after(first, "smollm2").join == first.join
 
 
-def test_a_host_without_a_code_is_advised_the_command_for_either_kind_of_swarm():
-    with pytest.raises(UsageError, match=r"--join CODE@HOST .* `dsd-node start --join server\.example\.org:4100`$"):
-        after(None, None, "server.example.org")
-
-
 def test_an_empty_model_makes_a_machine_follow_its_swarm_again():
     assert after(Setup((CODE,), "smollm2"), "") == Setup((CODE,))
     with pytest.raises(UsageError, match="no model is chosen"):

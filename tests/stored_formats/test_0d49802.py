@@ -84,7 +84,7 @@ def test_dsd_up_reads_its_setups_state_and_environment(home, monkeypatch):
     state = home.read_state()
     assert (state.phase, state.peer_id, state.listen, state.url) == ("serving", PEER, "0.0.0.0:4100", "http://127.0.0.1:8000")
     monkeypatch.setattr("os.environ", environment := {})
-    restore_environment(home)
+    restore_environment(home.directory)
     assert environment == {"HF_HOME": "/data/hub"}
 
 

@@ -1,0 +1,43 @@
+"""A node that `dsd-node start` runs, as the commands of `dsd` see it."""
+
+import time
+from pathlib import Path
+
+from dsd_core import data_dirs
+from dsd_core.address import DEFAULT_PORT
+from dsd_core.cli.shell import command_line
+from dsd_core.errors import UsageError
+from dsd_core.home_files import HomeFiles, Phase, State
+from dsd_core.node_files import running_nodes
+from dsd_launcher.instance import Instance
+from dsd_launcher.progress import HANDING_OVER, PAUSED
+
+FIRST_STATE_SECONDS, POLL_SECONDS = 3.0, 0.1
+"""How long a node may take from its lock to its first published state."""
+
+
+class PlainNode(Instance):
+    name = "the node"
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory.absolute()
+        is_default = self.directory == data_dirs.default(f"node-{DEFAULT_PORT}")
+        self.start_command = f"`{command_line(['dsd-node', 'start', *['--data-dir', str(self.directory)] * (not is_default)])}`"
+
+    def is_running(self) -> bool:
+        return HomeFiles(self.directory).is_running()
+
+    def require_obedient(self) -> None:
+        deadline = time.monotonic() + FIRST_STATE_SECONDS
+        while not (nodes := running_nodes(self.directory)) and time.monotonic() < deadline:
+            time.sleep(POLL_SECONDS)
+        if self.is_running() and not (nodes and nodes[self.directory].phase):
+            cause = f"what runs in {self.directory} is a relay, a node of an earlier release, or one that has yet to listen"
+            raise UsageError(cause, "stop it with Ctrl-C or its service manager")
+
+    def read_state(self) -> State:
+        node = running_nodes(self.directory).get(self.directory)
+        if node is None:
+            return State()
+        details: dict[str, str] = {Phase.PAUSED: PAUSED, Phase.DRAINING: "" if node.is_needed else HANDING_OVER}
+        return State(node.phase, details.get(node.phase, ""), is_needed=node.is_needed, is_sole_relay=node.is_sole_relay)

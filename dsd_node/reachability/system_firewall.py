@@ -20,11 +20,11 @@ PROBE_ROUNDS = 30.0
 """Gossip rounds between two probes by a node. The network may come up after it, and the user may answer a prompt later."""
 
 
-def check_system_firewall(port: int, platform: str = sys.platform) -> list[Outcome]:
+def check_system_firewall(port: int, platform: str = sys.platform, *, has_service: bool = False) -> list[Outcome]:
     """Run the checks of this platform, for a node on TCP port `port`. It blocks."""
     if platform == "darwin":
         return [(False, describe_problem(Reason.LOCAL_NETWORK)) if is_local_network_denied() else (True, MACOS_ALLOWED)]
-    return check_windows(port) if platform == "win32" else []
+    return check_windows(port, has_service=has_service) if platform == "win32" else []
 
 
 async def watch_local_network(config: NodeConfig, status: NodeStatus, platform: str = sys.platform) -> None:

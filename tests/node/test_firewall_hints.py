@@ -16,7 +16,7 @@ from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
 from dsd_node.reachability import system_firewall, windows_firewall
 from dsd_node.reachability.system_firewall import PROBE_ROUNDS, check_system_firewall, watch_local_network
-from dsd_node.reachability.windows_firewall import Network, Rule, judge_windows
+from dsd_node.reachability.windows_firewall import LOCAL_KEY, POLICY_KEYS, Network, Rule, judge_windows
 from testbed.simulation.world import simulated
 
 PYTHON, PYTHONW = r"C:\Python312\python.exe", r"C:\Python312\pythonw.exe"
@@ -32,7 +32,19 @@ WINDOWS_CASES = {
     "an accepted prompt": ([ALLOWED], [HOME], [True]),
     "no rule": ([], [HOME], [None]),
     "a cancelled prompt": ([rule("Block", f"Protocol={each}|App={PYTHON.lower()}") for each in (6, 17)], [HOME, CAFE], [False]),
-    "the service is blocked": ([ALLOWED, rule("Block", f"App={PYTHONW}")], [HOME], [False]),
+    "the port is blocked": ([ALLOWED, rule("Block", "Protocol=6|LPort=4100")], [HOME], [False]),
+    "a range is blocked": ([ALLOWED, rule("Block", "Protocol=6|LPort2_10=4000-5000")], [HOME], [False]),
+    "all TCP is blocked": ([ALLOWED, rule("Block", "Protocol=6")], [HOME], [False]),
+    "Python is blocked on another port": ([ALLOWED, rule("Block", f"Protocol=6|LPort=8000|App={PYTHON}")], [HOME], [True]),
+    "a service of Windows is blocked": ([ALLOWED, rule("Block", "Svc=Spooler")], [HOME], [True]),
+    "only discovery is blocked": ([ALLOWED, rule("Block", f"Protocol=17|App={PYTHON}")], [HOME], [None]),
+    "some addresses are blocked": ([ALLOWED, rule("Block", "RA4=203.0.113.7")], [HOME], [None]),
+    "some addresses and the port": ([rule("Block", "RA4=203.0.113.7"), rule("Block", "LPort=4100")], [HOME], [False]),
+    "only a VPN is allowed": ([rule("Allow", "Protocol=6|LPort=4100|RA4=100.64.0.0/255.192.0.0")], [HOME], [None]),
+    "only the LAN is allowed": ([rule("Allow", "Protocol=6|LPort=4100|RA4=LocalSubnet|RA6=LocalSubnet")], [HOME], [True]),
+    "only the service's Python is allowed": ([rule("Allow", f"App={PYTHONW}")], [HOME], [None]),
+    "a service's Python is blocked, but unused": ([ALLOWED, rule("Block", f"App={PYTHONW}")], [HOME], [True]),
+    "everything is allowed by default": ([], [Network("home", "Private", allows_by_default=True)], [True]),
     "a block in another profile": ([ALLOWED, rule("Block", f"Profile=Public|App={PYTHON}")], [HOME], [True]),
     "another program is blocked": ([ALLOWED, rule("Block", r"App=C:\Other\python.exe")], [HOME], [True]),
     "a public network": ([ALLOWED], [CAFE], [None]),
@@ -52,7 +64,7 @@ WINDOWS_CASES = {
 
 @pytest.mark.parametrize(("rules", "networks", "verdicts"), WINDOWS_CASES.values(), ids=WINDOWS_CASES)
 def test_windows_admits_a_python_that_a_rule_allows_and_none_blocks(rules, networks, verdicts):
-    outcomes = judge_windows(list(map(Rule, rules)), networks, [PYTHON, PYTHONW], 4100)
+    outcomes = judge_windows(list(map(Rule, rules)), networks, [PYTHON], 4100)
     assert [is_open for is_open, _ in outcomes] == verdicts
 
 
@@ -63,8 +75,58 @@ def registry(monkeypatch):
     keys = {"FirewallRules": {"a": ALLOWED}, "PublicProfile": {"EnableFirewall": 1}, "DomainProfile": {"EnableFirewall": 0}}
     monkeypatch.setattr(windows_firewall.subprocess, "run", lambda *_, **__: SimpleNamespace(stdout=listing.encode()))
     monkeypatch.setattr(windows_firewall.psutil.Process, "exe", lambda _: PYTHON)
-    monkeypatch.setattr(windows_firewall, "_registry_values", keys.get)
+    monkeypatch.setattr(windows_firewall.psutil, "net_connections", lambda _: [])
+
+    def values(path):
+        if (found := keys.get(path.removeprefix(f"{LOCAL_KEY}\\"))) is None:
+            raise FileNotFoundError
+        return found
+
+    monkeypatch.setattr(windows_firewall, "_registry_values", values)
     return keys
+
+
+def verdicts(**more):
+    return [is_open for is_open, _ in check_system_firewall(4100, "win32", **more)]
+
+
+def test_a_service_needs_a_rule_of_its_own(registry):
+    registry["FirewallRules"]["b"] = rule("Allow", f"App={PYTHON}")
+    [(is_open, says)] = check_system_firewall(4100, "win32", has_service=True)
+    assert (verdicts(), is_open, f"no rule allows {PYTHONW}" in says) == ([True], None, True)
+    registry["FirewallRules"]["c"] = rule("Block", f"App={PYTHONW}")
+    assert verdicts(has_service=True) == [False]
+
+
+def test_the_python_that_listens_is_judged_and_not_the_doctors(registry, monkeypatch):
+    listening = [SimpleNamespace(status="LISTEN", pid=port, laddr=("0.0.0.0", port)) for port in (80, 4100)]
+    monkeypatch.setattr(windows_firewall.psutil, "net_connections", lambda _: listening)
+    monkeypatch.setattr(
+        windows_firewall.psutil, "Process", lambda pid=None: SimpleNamespace(exe=lambda: PYTHONW if pid == 4100 else PYTHON)
+    )
+    registry["FirewallRules"]["b"] = rule("Allow", f"App={PYTHON}")
+    assert verdicts() == [None]
+    registry["FirewallRules"]["b"] = rule("Allow", f"App={PYTHONW}")
+    assert verdicts() == [True]
+
+
+@pytest.mark.parametrize("key", POLICY_KEYS, ids=["device management", "group policy"])
+def test_a_policy_overrides_the_local_rules_and_leaves_a_doubt(registry, key):
+    policy = key.removeprefix(f"{LOCAL_KEY}\\")
+    settings, rules = (registry.setdefault(rf"{policy}\{name}", {}) for name in ("PublicProfile", "FirewallRules"))
+    registry["FirewallRules"]["b"] = rule("Allow", f"App={PYTHON}")
+    assert verdicts() == [True]
+    settings["AllowLocalPolicyMerge"] = 0
+    [(is_open, says)] = check_system_firewall(4100, "win32")
+    assert (is_open, "a policy disables this PC's own rules" in says) == (None, True)
+    rules["a"] = rule("Allow", "Protocol=6|LPort=4100")
+    [(is_open, says)] = check_system_firewall(4100, "win32")
+    assert (is_open, says.startswith("by its rules, Windows lets other machines")) == (None, True)
+    rules["b"] = rule("Block", f"App={PYTHON}")
+    [(is_open, says)] = check_system_firewall(4100, "win32")
+    assert (is_open, says.endswith("ask the administrator of that policy")) == (False, True)
+    settings["EnableFirewall"] = 0
+    assert verdicts() == [True]
 
 
 def test_windows_names_the_network_without_a_rule_and_the_need_for_an_administrator(registry):

@@ -37,6 +37,8 @@ class Hub:
     offers_xet: bool = False
     """Weights are said to be in a storage of Xet, which is this server too, and has none."""
     asked_by_xet: list[str] = field(default_factory=list)
+    amid_xet: Callable[[socket.socket], None] | None = None
+    """Called before that storage answers."""
     amid_weights: Callable[[socket.socket], None] | None = None
     """Called when half of what was asked of a weight file has been sent."""
 
@@ -87,6 +89,8 @@ class Handler(BaseHTTPRequestHandler):
         """Where the storage is, and a token for it; there is nothing in it."""
         if path != "/xet/token":
             self.hub.asked_by_xet.append(path)
+            if self.hub.amid_xet is not None:
+                self.hub.amid_xet(self.connection)
             self.refuse(404, "")
             return
         self.send_response(200)

@@ -1,7 +1,7 @@
 """Access the files of a Hugging Face hub repository through the `Repository` interface."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -15,6 +15,7 @@ from dsd_core.hub.names import HubName, expand_short_name
 from dsd_core.hub.remote_file import HubFile
 from dsd_core.hub.repository import weight_files
 from dsd_core.hub.safetensors_header import SAMPLE_BYTES, StoredTensor, read_header, read_range, read_remote_header
+from dsd_core.hub.watched_download import watched_download
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +54,22 @@ class HubRepository:
             return path if path.is_file() else None
         with hub_errors(self.repository_id, file):
             return download(self.repository_id, file, self.commit)
+
+    def fetch_weights(self, files: Collection[str], progress: Callable[[int, int], None]) -> None:
+        sizes = {file: self._size_of(file) for file in sorted(files) if not (self.directory / file).is_file()}
+        total, done = sum(sizes.values()), 0
+
+        def on_bytes(received: int) -> None:
+            progress(min(done + received, total), total)
+
+        for file, size in sizes.items():
+            watched_download(self.repository_id, file, self.commit, on_bytes)
+            done += size
+            progress(done, total)
+
+    def _size_of(self, file: str) -> int:
+        """Return the bytes of a safetensors file. Some mirrors list none, but its header tells."""
+        return self.sizes.get(file) or max(each.start + each.nbytes for each in self.layout(file).values())
 
     def layout(self, file: str) -> Mapping[str, StoredTensor]:
         if (self.directory / file).is_file():

@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -38,6 +38,9 @@ class Repository(Protocol):
     def fetch(self, file: str) -> Path | None:
         """Return a file's local path, downloading it if necessary, or None if the repository has no such file."""
 
+    def fetch_weights(self, files: Collection[str], progress: Callable[[int, int], None]) -> None:
+        """Download the missing ones of these safetensors files. `progress` gets the bytes so far and in all, and may raise."""
+
     def layout(self, file: str) -> Mapping[str, StoredTensor]:
         """Return the tensors of a safetensors file with their byte offsets, without fetching the rest of it."""
 
@@ -68,6 +71,9 @@ class Directory:
     def fetch(self, file: str) -> Path | None:
         path = self.directory / file
         return path if path.is_file() else None
+
+    def fetch_weights(self, files: Collection[str], progress: Callable[[int, int], None]) -> None:
+        """Do nothing, since all files are here."""
 
     def layout(self, file: str) -> Mapping[str, StoredTensor]:
         return read_header(self.directory / file)

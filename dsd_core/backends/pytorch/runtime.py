@@ -82,8 +82,7 @@ class TorchRuntime:
         return self.is_at_hand(layers)
 
     def download(self, layers: range, progress: Progress | None = None) -> FileClaim:
-        for file in sorted(self._files(layers)):
-            self.source.repository.fetch(file)
+        self.source.repository.fetch_weights(self._files(layers), progress or (lambda loaded, total: None))
         return FileClaim()  # DSD never deletes from the Hugging Face cache.
 
     def _files(self, layers: range) -> set[str]:
@@ -99,6 +98,8 @@ class TorchRuntime:
         return size.ends.last * len(size.layers) / sum(size.layers)
 
     def load(self, layers: range, progress: Progress | None = None) -> Span:
+        if progress is not None:  # Otherwise the first tensor of each file waits for it, with no report and no way to stop.
+            self.download(layers, progress)
         span = Span.load(self.source, layers, device=self.device, dtype=self.compute_dtype.value, progress=progress)
         span.wire_dtype = devices.DTYPE_NAMES[self.dtype.value]
         return span

@@ -31,7 +31,7 @@ from dsd_node.sizing import SESSION_POSITIONS
 from dsd_node.switching.demand import SwitchService
 from dsd_node.switching.follower import STEP_ROUNDS, as_switch_error
 from dsd_node.switching.order_book import OrderBook
-from dsd_node.switching.requests import Report, Step, read_report, write_report
+from dsd_node.switching.requests import Report, Step, is_cancelled, read_report, write_report
 
 log = logging.getLogger(__name__)
 
@@ -135,6 +135,9 @@ class Coordinator:
                 wanted = wanted or await self._next_wanted(data_dir)
                 work = self._carry_out(wanted) if isinstance(wanted, Report) else self._meet_demand(wanted)
                 wanted = await first_of(work, self._next_request(data_dir))
+                if wanted is None and self._report and not self._report.has_ended:
+                    log.info("the switch to %s was cancelled", self._report.model)
+                    self._publish(self._report.cancelled())
 
     async def _next_wanted(self, data_dir: Path) -> Report | OrderedModel:
         """Wait for the owner's request, or for the turn of a model that API requests wait for."""
@@ -145,8 +148,12 @@ class Coordinator:
                 return wanted
             await self._sleep(POLL_ROUNDS)
 
-    async def _next_request(self, data_dir: Path) -> Report:
+    async def _next_request(self, data_dir: Path) -> Report | None:
+        """Wait for the owner's next request, or return None once the owner has cancelled the running one in time."""
         while not (request := await self._take_request(data_dir)):
+            assert self._report
+            if await asyncio.to_thread(is_cancelled, data_dir, self._report.id) and self._report.step != Step.LOADING:
+                return None
             await self._sleep(POLL_ROUNDS)
         return request
 
@@ -180,9 +187,12 @@ class Coordinator:
         assert self._report
         detail += self._caveat
         progress = step, detail, loaded_bytes, total_bytes, exit_code
-        self._report = Report(self._report.id, self._report.model, *progress, plan=self._report.plan)
-        if self._owners_report and self._owners_report.id == self._report.id:
-            self._owners_report = self._report
+        self._publish(Report(self._report.id, self._report.model, *progress, plan=self._report.plan))
+
+    def _publish(self, report: Report) -> None:
+        self._report = report
+        if self._owners_report and self._owners_report.id == report.id:
+            self._owners_report = report
 
     # -- one switch ----------------------------------------------------------------------------------------------------
 

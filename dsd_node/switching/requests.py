@@ -6,7 +6,7 @@ They are in the node's data directory, so only the owner of the founder's key ca
 import secrets
 import time
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 
@@ -20,6 +20,8 @@ AUTO_SWITCH_FILE = "auto-switch"
 MAX_MODEL_CHARACTERS = 1024
 EXPIRY_SECONDS = 60.0
 """How long a request waits for the node. One that starts later must not carry out a request that its owner has given up."""
+CANCELLED_EXIT_CODE = 130
+"""The `exit_code` of a request that has failed because its owner has cancelled it, as after Ctrl-C."""
 
 
 class Step(StrEnum):
@@ -53,6 +55,10 @@ class Report:
     def has_ended(self) -> bool:
         return self.step in (Step.DONE, Step.FAILED)
 
+    def cancelled(self) -> "Report":
+        detail = f"the switch to {self.model} was cancelled"
+        return replace(self, step=Step.FAILED, detail=detail, loaded_bytes=0, total_bytes=0, exit_code=CANCELLED_EXIT_CODE)
+
 
 def submit(data_dir: Path, model: str) -> Report:
     """Ask for a switch, in place of any earlier request. Raises UsageError or StorageFull."""
@@ -61,6 +67,20 @@ def submit(data_dir: Path, model: str) -> Report:
     request = Report(secrets.token_hex(8), model)
     write_json(data_dir / REQUEST_FILE, {"id": request.id, "model": request.model})
     return request
+
+
+def cancel(data_dir: Path) -> None:
+    """Withdraw the latest request, unless it has ended. Raises UsageError if it is too late for that, or StorageFull."""
+    if (report := read_report(data_dir)) is None or report.has_ended:
+        return
+    if report.step == Step.LOADING:
+        raise UsageError("the machines are loading the model already", "switch back once they have")
+    write_json(data_dir / REQUEST_FILE, asdict(report.cancelled()))
+
+
+def is_cancelled(data_dir: Path, request_id: str) -> bool:
+    request = read_json(data_dir / REQUEST_FILE, Report)
+    return request is not None and request.id == request_id and request.has_ended
 
 
 def allow_auto_switch(data_dir: Path, is_allowed: bool) -> None:
@@ -89,6 +109,8 @@ def latest_report(request: Report | None, request_path: Path, report_path: Path)
     report = read_json(report_path, Report)
     if request is None or (report is not None and report.id == request.id):
         return report
+    if request.has_ended:  # It was cancelled before the node took it.
+        return request
     with suppress(OSError):
         if abs(time.time() - request_path.stat().st_mtime) < EXPIRY_SECONDS:
             return request

@@ -20,8 +20,8 @@ from dsd_core.sizes import format_bytes
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.placement.serving_plan import plan_serving
 from dsd_node.switching import order_book
-from dsd_node.switching.requests import Step, submit
-from tests.conftest import eventually
+from dsd_node.switching.requests import CANCELLED_EXIT_CODE, Step, cancel, submit
+from tests.conftest import eventually, time_limit
 from tests.node.placement.test_newcomers import ROUND_SECONDS
 from tests.node.switching.swarm import LARGE, MEMORY, PROMPT, SIZING, SMALL, started
 
@@ -103,6 +103,35 @@ async def test_a_later_request_for_the_present_model_cancels_a_switch(started, m
         assert (await swarm.use(SMALL)).step == Step.DONE
         await eventually(has_stopped.is_set)
         assert swarm.loads("desktop") == [SMALL]
+
+
+async def test_a_cancelled_switch_stops_the_gguf_download_on_every_machine_and_can_be_repeated(started, monkeypatch):
+    reports, report_progress = [], span_files._SpanBuilder._report_progress
+
+    def report_slowly(builder, nbytes):
+        for _ in range(20):
+            reports.append(builder)
+            time.sleep(0.05)
+            report_progress(builder, 0)
+        report_progress(builder, nbytes)
+
+    other = "dsd-embedded-drafter:Q8_0"
+    async with started(SMALL) as swarm:
+        with monkeypatch.context() as slow:
+            slow.setattr(span_files._SpanBuilder, "_report_progress", report_slowly)
+            submit(swarm.directory / "desktop", other)
+            await eventually(lambda: reports and swarm.report.step == Step.DOWNLOADING, seconds=60)
+            cancel(swarm.directory / "desktop")
+            await eventually(lambda: swarm.report.has_ended, seconds=60)
+            assert swarm.report.detail == f"the switch to {other} was cancelled"
+            assert swarm.report.exit_code == CANCELLED_EXIT_CODE
+            async with time_limit(10):
+                while reports:
+                    reports.clear()
+                    await asyncio.sleep(1)
+        assert await swarm.answer(SMALL)
+        assert swarm.loads("desktop") == swarm.loads("laptop") == [SMALL]
+        assert (await swarm.use(other)).step == Step.DONE
 
 
 async def test_a_model_that_does_not_fit_or_exist_is_refused(started, monkeypatch):

@@ -27,11 +27,8 @@ _stopping = threading.Event()
 _interrupted = threading.Event()
 
 
-def stop_signal(*, ctrl_c: bool = sys.platform == "win32") -> asyncio.Event:
-    """Return an event that the first stop request sets. A second request cancels the calling task.
-
-    With `ctrl_c`, Ctrl-C is a stop request too. That is the default on Windows, where users cannot send SIGTERM.
-    """
+def stop_signal(*, ctrl_c: bool = True) -> asyncio.Event:
+    """Return an event that the first stop request or Ctrl-C sets. A second one cancels the calling task."""
     stop, task = asyncio.Event(), asyncio.current_task()
     assert task is not None
 

@@ -105,7 +105,7 @@ class Machine:
     def up(self, *arguments, command="up"):
         terminal = self.directory / f"terminal-{len(self._started)}.txt"
         with terminal.open("w") as file:
-            process = self.start(*self.program, command, *arguments, stdout=file, stderr=file)
+            process = self.start(*self.program, command, *arguments, stdout=file, stderr=file, process_group=0)
         self._started.append(Up(process, terminal))
         return self._started[-1]
 

@@ -45,6 +45,11 @@ class Presence:
         """Whether the node is preparing to serve another model."""
         return False
 
+    @property
+    def has_seeds(self) -> bool:
+        """Whether the node was told of a swarm, now or at an earlier start."""
+        return False
+
     def is_reachable(self) -> bool:
         return self.endpoints.reachability is not Reachability.UNREACHABLE
 

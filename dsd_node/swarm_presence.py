@@ -131,6 +131,10 @@ class SwarmPresence(Presence):
     def is_switching(self) -> bool:
         return bool(self._switching and self._switching.follower and self._switching.follower.is_preparing)
 
+    @property
+    def has_seeds(self) -> bool:
+        return self._membership.has_seeds or self._membership.has_code
+
     def records(self) -> list[PeerRecord]:
         return self._choice.all_records
 
@@ -258,7 +262,7 @@ class SwarmPresence(Presence):
         # Alone and with nothing to download, a node has timed its real layers before any peer needs to know its speed.
         speed = None if is_alone and plan.runtime.is_at_hand(plan.all_layers) else measure_speed(plan)
         last = read_last_layers(self._config.data_dir, plan.source.shape.files_hash)
-        return replace(plan, speed=speed, last_layers=last, banned=self._banned)
+        return replace(plan, speed=speed, last_layers=last, banned=self._banned, is_public=not self._seeds.secret)
 
     # -- serve and move ------------------------------------------------------------------------------------------------
 
@@ -287,7 +291,8 @@ class SwarmPresence(Presence):
         config, addresses = self._config, self.endpoints.addresses
         source, scheduler, service = loaded.plan.source, loaded.scheduler, loaded.service
         drafter = None if current.has_switched else current.config.recommend_drafter
-        self._membership.model = f"{source.name}{source.shape.settings}"
+        if config.role is Role.TARGET:  # A restart would take a draft model for the swarm's.
+            self._membership.model = f"{source.name}{source.shape.settings}"
         links = service.worker_links
         links.enable(self._port, self._is_private_member)
         self._report.link_problem = lambda: links.problem
@@ -332,7 +337,7 @@ class SwarmPresence(Presence):
 
     async def hand_over(self, plan: ServingPlan, seconds: float, *, is_pause: bool = False) -> None:
         if self._config.role is Role.TARGET and seconds > 0:
-            await hand_over(self._choice, plan, seconds, is_pause=is_pause)
+            await hand_over(self._choice, plan, seconds, may_be_awaited=bool(self._seeds.secret) and not is_pause)
 
     async def leave(self) -> None:
         self._choice.advertise(next_span=None, is_ready=False)

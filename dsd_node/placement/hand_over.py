@@ -12,11 +12,11 @@ from dsd_node.placement.serving_plan import ServingPlan
 log = logging.getLogger(__name__)
 
 
-async def hand_over(choice: LayerChoice, plan: ServingPlan, seconds: float, *, is_pause: bool) -> None:
+async def hand_over(choice: LayerChoice, plan: ServingPlan, seconds: float, *, may_be_awaited: bool) -> None:
     """Say that this node is leaving, and wait up to `seconds` until others serve the model without it.
 
-    It returns at once if they already do, cannot hold the model, or will wait for its return, which they never do for a
-    pause. The node must serve meanwhile, and decide no moves.
+    It returns at once if they already do, cannot hold the model, or will wait for its return. They may do that only after a
+    stop in a private swarm. The node must serve meanwhile, and decide no moves.
     """
     choice.placement = replace(choice.placement, is_leaving=True, next_span=None, is_ready=False)
 
@@ -24,7 +24,8 @@ async def hand_over(choice: LayerChoice, plan: ServingPlan, seconds: float, *, i
         return awaits_hand_over(plan.members(records), choice.peer, len(plan.all_layers), plan.size.refused)
 
     def will_be_replaced(records: list[PeerRecord]) -> bool:
-        return is_pause or not is_waited_for(plan.members(records), choice.peer, len(plan.all_layers), plan.size.refused)
+        members = plan.members(records)
+        return not (may_be_awaited and is_waited_for(members, choice.peer, len(plan.all_layers), plan.size.refused))
 
     records = choice.all_records
     if not await asyncio.to_thread(lambda: is_needed(records) and will_be_replaced(records)):

@@ -66,9 +66,17 @@ class LayerChoice:
 
     @property
     def given_up(self) -> set[PeerId]:
-        """The peers that nobody waits for: those that are paused, outside their hours or revoked."""
+        """The peers that nobody waits for: those that are paused, outside their hours or revoked, or leave a public swarm."""
         records = (*self.known_records, *(departure.record for departure in self._gossiper.departed))
-        return {record.peer for record in records if record.is_paused} | self._gossiper.expelled
+        stopped = self.stopped
+        volunteers = (record for record in records if not record.swarm)
+        leaving = {record.peer for record in volunteers if record.placement.is_leaving or record.peer in stopped}
+        return {record.peer for record in records if record.is_paused} | leaving | self._gossiper.expelled
+
+    @property
+    def stopped(self) -> set[PeerId]:
+        """The peers that have left after announcing it."""
+        return {departure.record.peer for departure in self._gossiper.departed if departure.is_announced}
 
     @property
     def upgrading(self) -> list[PeerRecord]:

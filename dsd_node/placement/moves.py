@@ -193,7 +193,8 @@ class Mover:
             return Decision()
         self._awake_rounds += min(self._rounds() - self._decided_at, MAX_STEP_ROUNDS)
         self._decided_at, quiet = self._rounds(), self._quiet_rounds()
-        decision = await asyncio.to_thread(self._rebalancer.step, members, self._awake_rounds, self._choice.given_up, quiet)
+        given_up, stopped = self._choice.given_up, self._choice.stopped
+        decision = await asyncio.to_thread(self._rebalancer.step, members, self._awake_rounds, given_up, quiet, stopped)
         return replace(decision, next_span=None, switch=False) if is_withdrawn else decision
 
     def _awaits_followers(self) -> bool:

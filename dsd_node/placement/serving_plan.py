@@ -68,6 +68,8 @@ class ServingPlan:
     """The span that the node served before it was restarted."""
     banned: BannedPeers = field(default_factory=lambda: BannedPeers(None))
     """The peers that this node refuses, and so cannot form a pipeline with."""
+    is_public: bool = False
+    """Whether anyone may join the swarm."""
     weight_bytes: int = 0
     """The whole model's weights, on the device and beside it."""
     sizing: Sizing = DEFAULT_SIZING
@@ -218,7 +220,7 @@ class ServingPlan:
         return members_of(record for record in same if (record.holding.num_layers, record.holding.dtype) == kind)
 
     def rebalancer(self, peer: PeerId) -> Rebalancer:
-        return Rebalancer(peer, self.planner, self.last_layers)
+        return Rebalancer(peer, self.planner, self.last_layers, is_public=self.is_public)
 
     def sizes(self) -> dict[str, Any]:
         """Return the fields of `PlacementInfo` from which clients tell how much memory the swarm lacks."""

@@ -8,6 +8,7 @@ from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS, is_worth_waiting
 from dsd_core.pipelines.memory.tiers import span_tables
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.members import SpanHolder
+from dsd_core.pipelines.partition.outlook import LONG_CACHE_SECONDS
 from dsd_core.pipelines.partition.split_choice import LOAD_BYTES_PER_SECOND, RELOAD_SECONDS
 from dsd_core.pipelines.partition.splits import Split
 
@@ -42,6 +43,7 @@ class AbsentStages:
         self._present: Sequence[SpanHolder] = ()
         self._away: dict[str, float] = {}
         """The absence of each stage that is missing, leaving or flapping."""
+        self._stopped: Set[str] = frozenset()
 
     def observe(
         self, members: Sequence[SpanHolder], stages: Set[str], flapping: Mapping[str, float], given_up: Set[str], now: float
@@ -64,6 +66,22 @@ class AbsentStages:
     def are_expected(self) -> bool:
         """Whether a stage may still return, which would undo an optional move."""
         return any(map(is_worth_waiting, self._away.values()))
+
+    def note_stopped(self, peers: Set[str]) -> None:
+        """Note the peers that have left after announcing it."""
+        self._stopped = peers
+
+    @property
+    def have_all_stopped(self) -> bool:
+        """Whether each absent stage has announced its stop."""
+        return all(peer in self._stopped or self._stages[peer][0].is_leaving for peer in self._away)
+
+    def are_spares(self, movers: Sequence[SpanHolder]) -> bool:
+        """Return whether `movers` cache no long conversation, and the absent stages would find a pipeline without them."""
+        moving = {mover.peer for mover in movers}
+        others = [each for each in self._present if each.peer not in moving] + [self._stages[peer][0] for peer in self._away]
+        is_complete = Connections(self._num_layers, (each.span for each in others)).has_pipeline
+        return is_complete and all(mover.cache_seconds < LONG_CACHE_SECONDS for mover in movers)
 
     def are_worth_waiting_for(self, price_seconds: float, needed: Sequence[SpanHolder]) -> bool:
         """Return whether the stages worth this wait would complete a pipeline. `needed` nodes count even if they flap."""

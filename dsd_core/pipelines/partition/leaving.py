@@ -49,7 +49,8 @@ def is_waited_for(members: Sequence[SpanHolder], peer: str, num_layers: int, ref
     absent = AbsentStages(num_layers)
     stages = DisjointPipelines.of(members, num_layers).pipeline_of(peer)
     absent.observe(members, {stage.peer for stage in stages}, {}, frozenset(), 0.0)
-    return is_worth_waiting(REBOOT_SECONDS, absent.price_of(split, JointMove.of(split, others).movers).total)
+    movers = JointMove.of(split, others).movers
+    return not absent.are_spares(movers) and is_worth_waiting(REBOOT_SECONDS, absent.price_of(split, movers).total)
 
 
 def _can_cover(members: Sequence[SpanHolder], num_layers: int, refused: Set[range] = frozenset()) -> bool:

@@ -12,11 +12,15 @@ waiting for (absent_stages.py). In a swarm of any size, a node takes the first o
     the fastest pipeline    which minimises a lone request's time per token (outlook.py)
     a further pipeline      which maximises throughput (teams.py)
     a replica               of the stages that limit the swarm most (placement.py)
+
+A part of a split is of no use until the neighbours have moved too, which they put off while they are in use. So a node that
+no pipeline runs through becomes a replica meanwhile.
 """
 
 import math
 from collections.abc import Sequence, Set
 from dataclasses import dataclass, replace
+from functools import partial
 
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
 from dsd_core.pipelines.partition.absent_stages import AbsentStages
@@ -24,6 +28,7 @@ from dsd_core.pipelines.partition.disjoint import DisjointPipelines
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.hops import with_traffic
 from dsd_core.pipelines.partition.joint_move import JointMove
+from dsd_core.pipelines.partition.lone_move import REBALANCE_ROUNDS, LoneMove
 from dsd_core.pipelines.partition.members import SpanHolder, without_speed_noise
 from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS, FastestPipeline, Outlook, candidates
 from dsd_core.pipelines.partition.placement import LayerClaim, Resources, better_span, choose_span, fixed_spans, spare_span
@@ -38,9 +43,6 @@ PAUSE_ROUNDS = (0.0, 0.0, 5.0, 15.0, 45.0, 135.0, 405.0, 1215.0, 3600.0)
 """The rest before an optional move, by the number of recent ones. It bounds what false advertisements can cause."""
 MOVE_HISTORY_ROUNDS = 86_400.0
 """How long a move counts as recent."""
-REBALANCE_ROUNDS = 60.0
-"""The interval between checks for more throughput. Two consecutive checks must agree, so a
-shorter interval would move nodes to replace peers that are only briefly away."""
 TEAM_PLAN_ROUNDS = 10.0
 """The interval at which further pipelines are planned. A team must persist for REBALANCE_ROUNDS before it moves."""
 
@@ -63,10 +65,14 @@ class Decision:
 
 
 class Rebalancer:
-    """The placement decisions of the node `peer`. `last` is the span that it served before it was restarted."""
+    """The placement decisions of the node `peer`. `last` is the span that it served before it was restarted.
 
-    def __init__(self, peer: str, planner: MemoryPlanner, last: range | None = None) -> None:
+    The stages of a public swarm are seldom idle and may leave at any time, so there a newcomer begins as a replica.
+    """
+
+    def __init__(self, peer: str, planner: MemoryPlanner, last: range | None = None, *, is_public: bool = False) -> None:
         self._peer = peer
+        self._is_public = is_public
         self._place = last
         """The span with which this node was last a stage."""
         self._planner = planner
@@ -89,9 +95,7 @@ class Rebalancer:
         self._is_idle = True
         self._faster_since: float | None = None
         self._moved_at: list[float] = []
-        self._checked_at: float | None = None
-        self._checks: tuple[range | None, range | None] = (None, None)
-        """The results of the last two checks for more throughput."""
+        self._for_throughput, self._for_replica = LoneMove(), LoneMove()
 
     def first_span(self, members: Sequence[SpanHolder], elders: frozenset[str] = frozenset(), on_gpu: bool = False) -> range:
         """Return the span that this node should claim as it joins. It is one of `members`. Raises OutOfCapacity.
@@ -100,6 +104,15 @@ class Rebalancer:
         """
         members = [member for member in members if not member.is_leaving]
         me = next(member for member in members if member.peer == self._peer)
+        wanted = self._planned_span(me, members, elders, on_gpu)
+        if self._is_public and self._form_pipeline([each for each in members if each.is_serving]):
+            connections = Connections(self._num_layers, (each.span for each in members if each is not me))
+            if wanted not in connections and (alone := self._span_alone(me, members, elders)) in connections:
+                return alone
+        return wanted
+
+    def _planned_span(self, me: SpanHolder, members: Sequence[SpanHolder], elders: frozenset[str], on_gpu: bool) -> range:
+        """Return the span that this node should have in the end, even if other nodes must move for it."""
         last = self._place
         if last and (last.stop > len(me.reach) or len(last) > me.reach[last.start] or last in self._planner.refused):
             last = None
@@ -122,26 +135,47 @@ class Rebalancer:
         earlier = [each for each in members if each.is_serving or each.peer in elders or each.peer <= self._peer]
         if team := self._plan_team(earlier, layout, set(split.spans if split else ())):
             return team.spans[self._peer]
+        return self._span_alone(me, members, elders)
+
+    def _span_alone(self, me: SpanHolder, members: Sequence[SpanHolder], elders: frozenset[str]) -> range:
+        """Return the span that the swarm needs most if no other node moves."""
         claimants = (each for each in _credible(members) if each.span)
         claims = [LayerClaim(each.peer, each.holding(each.span, self._num_layers), not each.is_serving) for each in claimants]
         return choose_span(self._machine(me), fixed_spans(claims, self._peer, elders))
 
     def step(
-        self, members: Sequence[SpanHolder], now: float, given_up: Set[str] = frozenset(), quiet: float = math.inf
+        self,
+        members: Sequence[SpanHolder],
+        now: float,
+        given_up: Set[str] = frozenset(),
+        quiet: float = math.inf,
+        stopped: Set[str] = frozenset(),
     ) -> Decision:
         """Decide from the current records, which include this node's own. Call it every round, and obey each `switch`.
 
         `given_up` are peers that nobody waits for, such as paused ones. `quiet` is the time since this node last worked for
-        a request.
+        a request. `stopped` are peers that have left after announcing it, and may only be restarting.
         """
+        me = next(member for member in members if member.peer == self._peer)
+        decision = self._follow_splits(me, members, now, given_up, quiet, stopped)
+        if decision.switch or not self._is_left_out(me, decision.next_span or me.span, members) or not self._is_rested(now):
+            self._for_replica.forget()
+        elif replica := self._for_replica.confirmed(me, partial(self._replica, me, members), now):
+            return self._when_idle(me, Decision(replica, switch=me.is_ready and me.next_span == replica, is_spare=True), now)
+        return decision
+
+    def _follow_splits(
+        self, me: SpanHolder, members: Sequence[SpanHolder], now: float, given_up: Set[str], quiet: float, stopped: Set[str]
+    ) -> Decision:
         self._reliability.observe(members, now)
         avoided = self._reliability.flapping.keys() | {each.peer for each in members if each.is_leaving}
         if (staying := [each for each in members if each.peer not in avoided]) != self._layout[0]:
             self._layout = staying, DisjointPipelines.of(staying, self._num_layers)
         outlook = self._fastest.outlook(members, self._layout[1], avoided, now)
         self._note_stages(members, outlook, given_up, now)
+        self._absent.note_stopped(stopped)
 
-        me, split = next(member for member in members if member.peer == self._peer), outlook.split
+        split = outlook.split
         self._is_idle = quiet >= IDLE_ROUNDS + IDLE_ROUNDS_PER_CACHE_SECOND * me.cache_seconds
         is_planned = split is not None and me.peer in split.spans
         is_spare = not is_planned and me.peer not in outlook.serving and (split is not None or outlook.is_claimed)
@@ -158,7 +192,8 @@ class Rebalancer:
             self._aim, wanted = old, old.spans.get(me.peer, me.span)
             return Decision(None if wanted == me.span else wanted, is_planned=True, awaits_idle=not self._is_idle)
         if split and is_planned:
-            self._aim, self._team, self._checks = split, None, (None, None)
+            self._aim, self._team = split, None
+            self._for_throughput.forget()
             return self._serve_fastest(members, outlook, split, now)
         self._faster_since = None
         self._reliability.wait_for((), now)
@@ -188,7 +223,8 @@ class Rebalancer:
         if not outlook.is_claimed and outlook.split is None and me.reach and me.span == self._place:
             return Decision()  # No move would complete the model, and the missing stage expects these layers.
         if me.peer in outlook.serving or self._absent.are_expected:
-            self._team, self._checked_at = None, None
+            self._team = None
+            self._for_throughput.forget()
             return Decision()
         if now - self._team_planned_at >= TEAM_PLAN_ROUNDS:
             reserved = {*outlook.serving, *(outlook.split.spans if outlook.split else ())}
@@ -197,7 +233,8 @@ class Rebalancer:
                 self._team_since = now
             self._team, self._team_planned_at = team, now
         if self._team:
-            self._aim, self._checked_at = self._team, None
+            self._aim = self._team
+            self._for_throughput.forget()
             return self._join_team(me, JointMove.of(self._team, staying), now)
         return Decision() if layout.pipeline_of(me.peer) else self._seek_throughput(me, members, now)
 
@@ -216,11 +253,14 @@ class Rebalancer:
     def _wait_for_return(self, me: SpanHolder, move: JointMove) -> Decision | None:
         """Keep this node's layers, unless `move` is a better prospect than an absent stage, or another node has begun it.
 
-        Its part of `move` is downloaded once the absence is too long for a brief outage.
+        Its part of `move` is downloaded once the absence is too long for a brief outage. Spare nodes replace a stage that has
+        announced its stop as soon as they have its layers, since the other stages lose nothing by that.
         """
         price, wanted = self._absent.price_of(move.split, move.movers), move.split.spans[me.peer]
         if not (all(each.is_serving for each in move.stages) and self._absent.are_worth_waiting_for(price.total, move.stages)):
             return None
+        if self._absent.have_all_stopped and self._absent.are_spares(move.movers):
+            return Decision(None if wanted == me.span else wanted, is_planned=True)
         is_brief = self._absent.are_worth_waiting_for(price.interruption, move.stages)
         downloads = wanted != me.span and me.is_serving and not is_brief
         return Decision(wanted if downloads else None, is_planned=True, awaits_idle=True)
@@ -257,6 +297,7 @@ class Rebalancer:
             may_move = wanted == me.next_span or (is_at_rest and not (goes_back or self._fastest.rests_on_estimates(outlook)))
         else:  # A node that is still downloading may drop layers, since that wastes nothing.
             may_move = not (me.is_ready or me.span == self._place) and set(wanted) < set(me.span)
+            may_move &= not self._would_be_left_out(me, wanted, outlook)
         if not may_move:
             self._faster_since = None
             return Decision(is_planned=True)
@@ -271,6 +312,11 @@ class Rebalancer:
         if me.is_serving and (drops_a_stage or not me.is_estimated):
             self._outdone = outlook.serving
         return self._when_idle(me, Decision(wanted, switch=not me.is_serving, is_planned=True), now)
+
+    def _would_be_left_out(self, me: SpanHolder, wanted: range, outlook: Outlook) -> bool:
+        """Return whether a replica of serving stages would be in no pipeline with `wanted`, until those have moved too."""
+        present = Connections(self._num_layers, (each.span for each in outlook.members if each.peer != me.peer))
+        return bool(outlook.serving) and me.span in present and wanted not in present
 
     def _when_idle(self, me: SpanHolder, decision: Decision, now: float) -> Decision:
         """Put off an optional move while this node is in use. A download that has begun goes on."""
@@ -290,26 +336,33 @@ class Rebalancer:
 
     def _seek_throughput(self, me: SpanHolder, members: Sequence[SpanHolder], now: float) -> Decision:
         """Move alone to where the swarm needs this node much more."""
-        if self._checked_at is None or not me.is_serving or not self._is_rested(now):
-            self._checked_at, self._checks = now, (None, None)
-        # The download may have taken long, so the move is checked again when it has finished.
-        is_due = me.is_ready or now - self._checked_at >= REBALANCE_ROUNDS
-        if is_due and me.is_serving:
-            self._checked_at, self._checks = now, (self._checks[1], self._better_alone(me, members))
-        before, found = self._checks
-        if found is None or found != before:
-            return Decision()
-        return self._when_idle(me, Decision(found, switch=me.is_ready), now)
+        if not self._is_rested(now):
+            self._for_throughput.forget()
+        found = self._for_throughput.confirmed(me, partial(self._better_alone, me, members), now)
+        return self._when_idle(me, Decision(found, switch=me.is_ready), now) if found else Decision()
 
     def _better_alone(self, me: SpanHolder, members: Sequence[SpanHolder]) -> range | None:
         machine = self._machine(me)
         others = [each.holding(each.target, self._num_layers) for each in _credible(members) if each.peer != me.peer]
         connections = Connections(self._num_layers, (each.span for each in others))
-        if connections.has_pipeline and me.span not in connections:
-            return spare_span(machine, others)
-        if connections.has_pipeline and me.is_estimated:
+        if connections.has_pipeline and (me.is_estimated or me.span not in connections):
             return None
         return better_span(machine, machine.holding(me.span), others)
+
+    def _is_left_out(self, me: SpanHolder, wanted: range, members: Sequence[SpanHolder]) -> bool:
+        """Return whether no pipeline runs through this node, nor would through `wanted` after the moves that peers propose."""
+        others = [each for each in members if each.peer != me.peer]
+        present = Connections(self._num_layers, (each.span for each in others))
+        if not (me.reach and present.has_pipeline) or me.span in present or self._absent.are_expected:
+            return False
+        return wanted not in Connections(self._num_layers, (each.target for each in others))
+
+    def _replica(self, me: SpanHolder, members: Sequence[SpanHolder]) -> range | None:
+        """Return a span that the present stages can use. Their proposals may wait for long, unlike those of unused nodes."""
+        others = [each for each in _credible(members) if each.peer != me.peer]
+        present = Connections(self._num_layers, (each.span for each in others))
+        spans = ((each, each.target if each.span not in present else each.span) for each in others)
+        return spare_span(self._machine(me), [each.holding(span, self._num_layers) for each, span in spans])
 
     def _end_span(self, reach: bytes, *, with_head: bool) -> range | None:
         """Return the widest span at one end of the model whose remainder another node can serve, if any fits.

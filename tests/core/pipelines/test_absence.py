@@ -153,10 +153,11 @@ def test_a_repair_that_shortened_the_context_is_undone_although_three_stages_are
     home.join(gone.computer, gone)
     home.nodes["a"].quiet_rounds = home.nodes["b"].quiet_rounds = 0.0
     home.run_quickly(busy_rounds)
-    assert moves(home) == 2
+    assert [home.nodes[name].moves for name in "ab"] == [1, 1]
+    assert len(home.pipelines()) == (2 if busy_rounds else 1), "the returned machine is a replica while the others are in use"
     home.nodes["a"].quiet_rounds = home.nodes["b"].quiet_rounds = math.inf
     home.run_quickly(1000)
-    assert (home.spans, moves(home)) == (SPANS, 4)
+    assert (home.spans, moves(home)) == (SPANS, 6 if busy_rounds else 4)
 
 
 def test_a_node_follows_a_neighbour_that_has_stopped_waiting():

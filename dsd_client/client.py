@@ -65,6 +65,7 @@ from dsd_core.decoding.choice.target import Grammar
 from dsd_core.decoding.prefix import packed
 from dsd_core.disk.sweeping import sweep_if_due
 from dsd_core.errors import DsdError, ErrorText, PromptTooLong, TimedOut, UsageError
+from dsd_core.membership.record import PeerRecord
 from dsd_core.model.compute_thread import ComputeThread
 from dsd_core.model.interface import Model
 from dsd_core.network.banned_peers import StruckPeers
@@ -293,6 +294,10 @@ class Client:
         """
         roster, shape = self._opener.swarm.roster, self.target.shape
         return await (roster.follow_model(shape) if follow else roster.listing_of(shape))
+
+    async def drafter_nodes(self) -> list[PeerRecord]:
+        """Ask a node for the records of up to 32 of the swarm's drafter nodes. The list is empty if none answers."""
+        return await self._opener.swarm.roster.informants.drafters()
 
     def peers_at(self, route: Sequence[str]) -> tuple[str, ...]:
         """Return the peer ids of a `Chunk.route`, since a node may have several addresses. An unknown address stays."""

@@ -137,7 +137,8 @@ class Metrics:
     def on_session(self) -> None:
         self.served_requests += 1
 
-    def on_drafted(self, seconds: float) -> None:
+    def on_drafted(self, seconds: float, tokens: int) -> None:
+        self.computed_rows += tokens
         self._drafting.observe(seconds)
 
     def on_failed_call(self, reason: str) -> None:

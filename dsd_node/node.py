@@ -12,15 +12,14 @@ from functools import partial
 
 import grpc.aio
 
-from dsd_core import toy_model
 from dsd_core.backends.capabilities import compute_dtype, gguf_architecture
 from dsd_core.backends.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
 from dsd_core.backends.llama_cpp.native.fallback import fallback_note
 from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
 from dsd_core.backends.load_attempt import LoadAbandoned
-from dsd_core.cli.stop_signals import DRAIN_SECONDS, stop_signal
+from dsd_core.cli.stop_signals import DRAIN_SECONDS, stop_signal, was_interrupted
 from dsd_core.disk.sweeping import sweep_daily
-from dsd_core.errors import DsdError, ErrorText, InvalidSpan, OutOfCapacity
+from dsd_core.errors import DsdError, ErrorText, InvalidSpan, NoPeers, OutOfCapacity
 from dsd_core.hub.names import announced_name
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, Role
@@ -30,7 +29,7 @@ from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure, Transport
-from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.pipelines.needs import SwarmModel, wanted_model
 from dsd_core.tasks import first_of, in_background
 from dsd_core.wake_lock import stay_awake_while
 from dsd_core.wire.hidden import DType
@@ -49,6 +48,7 @@ from dsd_node.node_status import NodeStatus
 from dsd_node.pauses import Pauses, release_memory
 from dsd_node.phase import NodePhase
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
+from dsd_node.placement.drafter_choice import choose_drafter, find_target, require_same_tokens
 from dsd_node.placement.second_model import with_second_model
 from dsd_node.placement.serving_plan import PeerSource, ServingPlan, plan_serving
 from dsd_node.presence import Presence
@@ -234,10 +234,10 @@ class Node:
     async def _choose(self) -> tuple[ServingPlan, range]:
         """Return the model and layers to serve: as configured, or else as the swarm needs them."""
         config = self._config
+        model, records = await self._presence.choose_model()
         if config.role is Role.TARGET:
-            model, records = await self._presence.choose_model()
             return await self._presence.claim_layers(await asyncio.to_thread(self._first_plan, model, records), records)
-        plan = await asyncio.to_thread(self._first_plan, config.model or toy_model.DRAFTER_NAME, [])
+        plan = await asyncio.to_thread(self._drafter_plan, records)
         if config.layers is not None and parse_layers(config.layers) != plan.all_layers:
             raise InvalidSpan(f"a drafter holds a whole model, and {config.layers} is a part of one", "leave --layers out")
         self._presence.claim_drafter(plan)
@@ -252,6 +252,18 @@ class Node:
         warn_about_gpu(config.device, plan.runtime.device, is_gguf=gguf_architecture(plan.source) is not None)
         return plan
 
+    def _drafter_plan(self, records: list[PeerRecord]) -> ServingPlan:
+        """Plan the named draft model, or else one for the swarm's model. Runs in a thread."""
+        named = self._config.model
+        target = find_target(records, self._presence.sharing, is_required=not named)
+        if not (target or named) and self._presence.has_seeds:
+            raise NoPeers("no node of the swarm serves a model to draft for", "start one", "name a draft model with --model")
+        plan = self._first_plan(named or choose_drafter(target, records), [])
+        if target and named:
+            require_same_tokens(plan.source, target)
+        self._status.drafts_for = target.shape if target else None
+        return plan
+
     def _plan_switch(self, model: str | OrderedModel) -> ServingPlan:
         """Plan another model for the memory that the present one will free. Runs in a thread."""
         config = self._current.config.for_planning(is_private=self._quotas.is_private)
@@ -263,7 +275,8 @@ class Node:
         old = self._current.plan
         config = replace(config.for_planning(is_private=self._quotas.is_private), dtype=compute_dtype(old.runtime).value)
         plan = _plan(config, old.source.name, (), _SameModel(old.source), old.runtime.dtype)
-        return replace(with_second_model(plan.with_memory_of(self._current.measured)), speed=old.speed, banned=old.banned)
+        plan = with_second_model(plan.with_memory_of(self._current.measured))
+        return replace(plan, speed=old.speed, banned=old.banned, is_public=old.is_public)
 
     # -- serve ---------------------------------------------------------------------------------------------------------
 
@@ -353,7 +366,8 @@ class Node:
         span, summary = loaded.scheduler.span, loaded.plan.summary(loaded.scheduler.span)
         summary["context_tokens"] = self._context_tokens(loaded)
         token = presence.announce_serving(current, loaded, summary["layout"])
-        print_ready(current.config, loaded.plan.source, span, presence.endpoints, self._transport.peer_id, token, summary)
+        ready = current.config, loaded.plan.source, span, presence.endpoints, self._transport.peer_id, token, summary
+        print_ready(*ready, has_target=current.config.role is Role.TARGET or wanted_model(presence.records()) is not None)
         log.info("memory: %s", summary["layout"])
         await offer_memory(current.plan, span.layers, self._status)
 
@@ -501,6 +515,8 @@ class Node:
             await self._requests.confirm_leave()
             await first_of(self._presence.hand_over(self._current.plan, request.seconds), _after(stop, 0.0))
         elif stop.is_set():
+            if was_interrupted():
+                log.info("stopping once peers have taken over and requests have ended; Ctrl-C stops at once")
             await self._presence.hand_over(self._current.plan, SIGNAL_HAND_OVER_SECONDS)
         else:
             handing_over = self._presence.hand_over(self._current.plan, self._pauses.hand_over_seconds, is_pause=True)

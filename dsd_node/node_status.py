@@ -14,7 +14,7 @@ from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
-from dsd_core.membership.record import PeerRecord
+from dsd_core.membership.record import ModelIdentity, PeerRecord
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.totals import Totals
 from dsd_core.waiting import Reason
@@ -62,6 +62,8 @@ class NodeStatus:
         self.has_paused = False
         """Whether the node has freed its memory for `dsd pause`."""
         self.is_sole_relay = False
+        self.drafts_for: ModelIdentity | None = None
+        """For a drafter node, the swarm's model that it was found to suit."""
         self.waits_for = ""
         """The reason why the current step of the start waits."""
         self.fallback = ""

@@ -22,10 +22,12 @@ def print_ready(
     peer: PeerId,
     join: JoinToken,
     summary: Mapping[str, object] | None = None,
+    *,
+    has_target: bool = True,
 ) -> None:
     """Print the node's layers, reachability and address, its join token, and a client command to try.
 
-    `summary` has further fields for JSON, about the span's memory.
+    `summary` has further fields for JSON, about the span's memory. Without a target model in the swarm, no command works.
     """
     address, layers = endpoints.addresses[0], span.layers
     if config.json:
@@ -48,8 +50,9 @@ def print_ready(
     print(f"ready: {what} {source.name}{quantisation}, {endpoints.describe()}, on {address}", file=sys.stderr)
     if head := head_of(span):
         print(f"drafting with its {head.info.kind} head", file=sys.stderr)
-    print(f"join with --join {join.encode()}", file=sys.stderr)
-    print(f"try: {client_command(config, source.name, join)}", file=sys.stderr, flush=True)
+    print(f"join with --join {join.encode()}", file=sys.stderr, flush=True)
+    if has_target:
+        print(f"try: {client_command(config, source.name, join)}", file=sys.stderr, flush=True)
 
 
 def print_relay_ready(config: NodeConfig, endpoints: Endpoints, peer: PeerId, join: JoinToken) -> None:

@@ -103,8 +103,17 @@ SIBLINGS = (
 def find_drafters(target: Model, vocabulary: Mapping[str, int]) -> list[str]:
     """Return the target's sibling or else the general drafter in the formats that suit, best first; none for a small target."""
     drafter = choose_among_known(_name_of(target), target.shape.num_layers, target.shape.hidden_size, vocabulary)
-    if drafter is None:
-        return []
+    return _in_formats(drafter, target) if drafter else []
+
+
+def find_siblings(target: Model, vocabulary: Mapping[str, int]) -> list[str]:
+    """Return the target's sibling for a drafter node. That has a machine to itself, so it only must not be the larger one."""
+    drafter = _sibling_in_family(_name_of(target), vocabulary)
+    is_small = drafter and _size_ratio(target.shape.num_layers, target.shape.hidden_size, drafter) >= 1
+    return _in_formats(drafter, target) if drafter and is_small else []
+
+
+def _in_formats(drafter: Sibling, target: Model) -> list[str]:
     if isinstance(target, GgufModel) or (download_bytes(drafter.safetensors) or 0) > MAX_DRAFTER_BYTES:
         return [drafter.gguf]
     return [drafter.gguf, drafter.safetensors] if llama_cpp_has_gpu() else [drafter.safetensors]
@@ -132,9 +141,13 @@ def drafter_for(target: Model) -> str:
 def choose_among_known(name: str, num_layers: int, hidden_size: int, vocabulary: Mapping[str, int]) -> Sibling | None:
     """Return the family's sibling if the target is large enough for it, or else the general drafter if it is for that."""
     for drafter in filter(None, (_sibling_in_family(name, vocabulary), GENERAL_DRAFTER)):
-        if num_layers / drafter.num_layers * (hidden_size / drafter.hidden_size) ** 2 >= MIN_SIZE_RATIO:
+        if _size_ratio(num_layers, hidden_size, drafter) >= MIN_SIZE_RATIO:
             return drafter
     return None
+
+
+def _size_ratio(num_layers: int, hidden_size: int, drafter: Sibling) -> float:
+    return num_layers / drafter.num_layers * (hidden_size / drafter.hidden_size) ** 2
 
 
 def _sibling_in_family(name: str, vocabulary: Mapping[str, int]) -> Sibling | None:

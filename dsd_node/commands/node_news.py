@@ -7,26 +7,23 @@ import asyncio
 import logging
 import math
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, replace
+from functools import partial
 
 from dsd_core.address import Address
 from dsd_core.errors import StorageFull, UsageError
 from dsd_core.home_files import Phase
-from dsd_core.membership.departures import Departure
-from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
+from dsd_core.membership.record import PeerRecord, Role, State
 from dsd_core.network.private_json import write_json
 from dsd_core.node_files import STATE_FILE, NodeState
 from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
-from dsd_core.pipelines.needs import held_models
-from dsd_core.pipelines.partition.flow import Connections
-from dsd_core.pipelines.partition.leaving import can_do_without
 from dsd_core.reporting.missing_machines import machine_name, missed_machines
 from dsd_core.reporting.swarm_news import SwarmNews
-from dsd_core.reporting.swarm_wait import wait_for
 from dsd_core.totals import Totals
 from dsd_core.waiting import describe_problem
+from dsd_node.commands.standing import DRAFTING_MINUTES, with_drafter_standing, with_standing
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
 from dsd_node.phase import NodePhase
@@ -64,15 +61,22 @@ async def follow_node(config: NodeConfig, status: NodeStatus, say: Callable[[str
     listen = Address("127.0.0.1" if config.listen.is_unspecified else config.listen.host, port)
     state, judged_layout = NodeState(str(listen), peer), None
     published, published_at = NodeState("", ""), -math.inf
-    news = NodeNews(say)
+    news, computed_tokens, computed_at = NodeNews(say), 0, -math.inf
     file = config.data_dir / STATE_FILE if config.data_dir else None
     try:
         while True:
             now, records, departed = asyncio.get_running_loop().time(), status.records(), status.departed()
             own = next((record for record in records if record.peer == peer), None)
-            layout = sorted(map(_place_of, records)), [each.record.peer for each in departed]
+            if (tokens := status.work().computed_tokens) != computed_tokens:
+                computed_tokens, computed_at = tokens, now
+            is_drafter = own is not None and own.role is Role.DRAFTER
+            has_drafted = is_drafter and now - computed_at < 60 * DRAFTING_MINUTES
+            layout = sorted(map(_place_of, records)), [each.record.peer for each in departed], has_drafted
             if layout != judged_layout:
-                judged_layout, state = layout, await asyncio.to_thread(with_standing, state, own, records, departed)
+                judge = partial(with_standing, state, own)
+                if is_drafter:
+                    judge = partial(with_drafter_standing, state, status.drafts_for, has_drafted=has_drafted)
+                judged_layout, state = layout, await asyncio.to_thread(judge, records, departed)
             activity, problem = _activity(status, own), describe_problem(status.stated_problem)
             state = replace(state, activity=activity, problem=problem, work=_work(own) or state.work, fallback=status.fallback)
             state = replace(state, phase=_phase(status), is_sole_relay=status.is_sole_relay)
@@ -130,37 +134,11 @@ class NodeNews:
         self._say(f"model: {self._state.model}")
 
 
-def with_standing(
-    state: NodeState, own: PeerRecord | None, records: Sequence[PeerRecord], departed: Sequence[Departure]
-) -> NodeState:
-    """Return `state` with what the swarm lacks, and whether it needs the node `own`. This may take a tenth of a second."""
-    state = replace(state, is_needed=False)
-    model = next((each for each in held_models(records) if own and is_same_model(each, own.holding)), None)
-    if own is None or own.role is not Role.TARGET or model is None:
-        return replace(state, model="", is_ready=False, use="", is_used=own is not None and own.role is Role.DRAFTER)
-    if wait := wait_for(model, tuple(records), departed):
-        return replace(state, model=wait.message, is_ready=False, use="unused until the model is ready", is_used=False)
-
-    holding = own.holding
-    serving = (each.holding for each in records if each.state is State.SERVING and is_same_model(each.holding, holding))
-    is_used = holding.span in Connections(holding.num_layers, (each.span for each in serving))
-    if not is_used:
-        use = f"unused; no pipeline can run through layers {holding.span.start}:{holding.span.stop}"
-    elif not can_do_without(records, own.peer):
-        state = replace(state, is_needed=True)
-        use = "needed; the model stops without it"
-    elif own.placement.is_spare:
-        use = "spare; it takes requests when the faster machines are busy or leave"
-    else:
-        use = "in a pipeline; the other machines could take over its layers"
-    ready = f"{holding.model[:MAX_NAME_CHARACTERS]!r} is ready; all {holding.num_layers} layers are served"
-    return replace(state, model=ready, is_ready=True, use=use, is_used=is_used)
-
-
 def _place_of(record: PeerRecord) -> tuple[object, ...]:
     """Return the parts of a record on which a node's standing depends."""
     placement = record.placement
-    return record.peer, record.state, record.holding, placement.reach, placement.is_spare, placement.is_leaving
+    moving = placement.reach, placement.next_span, placement.is_spare, placement.is_leaving
+    return record.peer, record.state, record.holding, *moving
 
 
 def _phase(status: NodeStatus) -> Phase:
@@ -182,7 +160,8 @@ def _activity(status: NodeStatus, own: PeerRecord | None) -> str:
     verb = verbs.get(status.phase, "draining" if own.state is State.DRAINING else "loading")
     span, is_reading = own.holding.span, status.read[1] > 0
     loaded, total = status.read if is_reading else status.progress
-    text = f"{verb} layers {span.start}:{span.stop} of {own.holding.model[:MAX_NAME_CHARACTERS]!r}"
+    what = "the draft model" if own.role is Role.DRAFTER else f"layers {span.start}:{span.stop} of"
+    text = f"{verb} {what} {own.holding.model[:MAX_NAME_CHARACTERS]!r}"
     return f"{text}, {100 * loaded // total}%{' in memory' * is_reading}" if total and verb == "loading" else text
 
 

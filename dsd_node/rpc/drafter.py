@@ -97,6 +97,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
             raise ProtocolError("the first message of a draft stream must open its session")
         idle_seconds = min(first.open.idle_seconds or MAX_IDLE_SECONDS, MAX_IDLE_SECONDS)
         async with self._session(owner, first.open) as drafter:
+            self._metrics.on_session()
             yield drafter_pb2.StreamDraftsResponse()
             trunk = TrunkReceiver(first.open.capacity, self._scheduler.span.vocab_size)
             while request := await _next(request_iterator, idle_seconds):
@@ -112,7 +113,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         proposals = await self._scheduler.run(
             lambda: drafter.propose(contexts, steps=steps, candidates=candidates, least=least)
         )
-        self._metrics.on_drafted(time.perf_counter() - asked_at)
+        self._metrics.on_drafted(time.perf_counter() - asked_at, len(message.trunk) + steps * len(proposals))
         return proposals_to_wire(proposals)
 
     @asynccontextmanager

@@ -6,7 +6,9 @@ import subprocess
 
 import pytest
 
+from dsd_core.errors import ModelNotFound, VocabularyMismatch
 from tests.end_to_end.conftest import SECONDS, Commands
+from tests.faults.nat.programs import wait_until
 
 
 def start(commands, *arguments):
@@ -58,6 +60,30 @@ def test_a_drafters_printed_command_starts_a_working_chat(commands, target, draf
     assert "does not speak this protocol" not in chat(command, tmp_path / "home")
     status = json.loads(commands.run("dsd-client", "status", "--join", own, "--json").out)
     assert ([peer["state"] for peer in status["peers"]], len(status["drafters"])) == (["serving"], 1)
+
+
+@pytest.mark.faults("commands")
+def test_a_drafter_chooses_its_model_for_the_swarm_and_says_when_a_client_uses_it(commands, tmp_path):
+    token, _ = start(commands, "--model", "dsd-embedded:Q8_0")
+    directory = str(tmp_path / "drafter")
+    _, command = start(commands, "--role", "drafter", "--join", token, "--data-dir", directory)
+
+    def says(text):
+        return text in commands.run("dsd-node", "status", "--data-dir", directory).out
+
+    wait_until(lambda: says("this node: unused; it awaits a client with --drafter swarm"))
+    assert says("node: serving the draft model 'dsd-embedded-drafter:Q8_0'")
+    assert "drafting with n-gram lookup" not in chat(command, tmp_path / "home")
+    wait_until(lambda: says("this node: in use"))
+
+
+@pytest.mark.faults("commands")
+def test_a_drafter_that_no_client_could_use_is_refused(commands, target, tmp_path):
+    token, _ = start(commands, "--model", str(target))
+    drafter = ["dsd-node", "start", "--role=drafter", "--listen=127.0.0.1:0", "--join", token, "--data-dir", str(tmp_path)]
+    unnamed, unfit = commands.run(*drafter), commands.run(*drafter, "--model", "dsd-embedded-drafter:Q8_0")
+    assert (unnamed.code, "knows no draft model" in unnamed.err) == (ModelNotFound.exit_code, True), unnamed
+    assert (unfit.code, "has other tokens" in unfit.err) == (VocabularyMismatch.exit_code, True), unfit
 
 
 @pytest.mark.faults("commands")

@@ -126,7 +126,7 @@ def test_peers_are_counted_by_state() -> None:
 
 async def test_metrics_are_served_over_http_until_shutdown() -> None:
     metrics = Metrics()
-    metrics.on_drafted(0.25)
+    metrics.on_drafted(0.25, tokens=3)
     async with httpx.AsyncClient() as http:
         async with metrics.served(ANY) as url:
             answers = [await http.get(url) for _ in range(2)]

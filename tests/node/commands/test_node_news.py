@@ -19,7 +19,8 @@ from dsd_core.node_files import STATE_FILE, NodeState
 from dsd_launcher.doctor.examination import check_without_setup
 from dsd_launcher.home import Home
 from dsd_node.__main__ import cli
-from dsd_node.commands.node_news import MAX_WORK_PAUSE_SECONDS, NodeNews, with_standing
+from dsd_node.commands.node_news import MAX_WORK_PAUSE_SECONDS, NodeNews
+from dsd_node.commands.standing import with_drafter_standing, with_standing
 from dsd_node.directory_lock import DirectoryLock
 from tests.core.membership.conftest import HOLDING, record_of
 
@@ -50,6 +51,40 @@ def test_a_node_knows_what_the_swarm_lacks_and_whether_it_is_needed(own, others,
     state = with_standing(EMPTY, own, [own, *others], [])
     assert (state.model.startswith(model), state.use.startswith(use)) == (True, True), state
     assert (state.is_ready, state.is_used) == (model == READY, not use.startswith("unused"))
+
+
+ANY_SPAN, TWO_LAYERS = bytes(range(8, 0, -1)), bytes([2] * 7 + [1])
+GROWING = node(0, 5, placement=PlacementInfo(next_span=range(6)))
+
+
+@pytest.mark.parametrize(
+    ("placement", "first", "awaited"),
+    [
+        (PlacementInfo(reach=ANY_SPAN), FIRST, "it will copy a stage"),
+        (PlacementInfo(reach=ANY_SPAN, next_span=range(5)), FIRST, "it is fetching layers 0:5"),
+        (PlacementInfo(reach=TWO_LAYERS), GROWING, "will move once they are idle"),
+        (PlacementInfo(reach=TWO_LAYERS), FIRST, "none of them fits its memory"),
+        (PlacementInfo(), FIRST, "machines with the layers around its own"),
+    ],
+)
+def test_an_unused_node_says_what_it_awaits(placement, first, awaited):
+    own = node(6, 8, placement=placement)
+    assert awaited in with_standing(EMPTY, own, [own, first, LAST], []).use
+
+
+@pytest.mark.parametrize(
+    ("target", "stages", "has_drafted", "use"),
+    [
+        (HOLDING, [], False, "unused until one does"),
+        (HOLDING, [FIRST], False, "unused until the model is ready"),
+        (HOLDING, [FIRST, LAST], False, "unused; it awaits a client with --drafter swarm"),
+        (HOLDING, [FIRST, LAST], True, "in use"),
+        (replace(HOLDING, manifest_hash="0" * 64), [FIRST, LAST], False, "unused; it drafts for a model that the swarm no"),
+    ],
+)
+def test_a_drafter_says_whether_anyone_uses_it(target, stages, has_drafted, use):
+    state = with_drafter_standing(EMPTY, target, stages, [], has_drafted=has_drafted)
+    assert (state.use.startswith(use), state.is_used) == (True, has_drafted), state
 
 
 def told(*steps):

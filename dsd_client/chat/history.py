@@ -17,20 +17,21 @@ from dsd_client.chat.prompt_settings import prompt_settings
 from dsd_client.chat.reasoning_effort import EFFORT, SWITCH
 from dsd_client.chat.rendering import Ending, MessageOffsets, render_with_offsets
 from dsd_client.chat.saved_chats import SavedChat
+from dsd_client.chat.turns import SUSPECT_CHARACTERS_PER_TOKEN, Turns
 from dsd_client.detokenizer import Detokenizer
 from dsd_client.documents.files import Document
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.images.prompt import ImagePrompt, PromptImage, without_images
+from dsd_client.prompt_length import PIECE_CHARACTERS, refuse_count
 from dsd_client.target_model import TargetModel
 from dsd_client.token_cache import TokenCache
 from dsd_core.chat.template import USER, template_source
 from dsd_core.decoding.images import is_image_token
+from dsd_core.errors import PromptTooLong, UsageError
 
 REASONING = "reasoning_content"
 END = 64
 """The number of characters at the end of a prompt that are checked for a reasoning tag written by the template."""
-SUSPECT_CHARACTERS_PER_TOKEN = 8
-"""Messages with more characters than this per token of context are counted before rendering. Prose has about four."""
 RESERVED_VARIABLES = frozenset(
     {"conversation", "messages", "tools", "documents", "chat_template", "add_generation_prompt", "tokenize"}
     | {"continue_final_message", "template", "names_line"}
@@ -103,13 +104,10 @@ class ChatHistory:
     def whole_prompt(self, context: int | None = None) -> list[int]:
         """Return the token ids of all messages, for callers that manage the message list themselves.
 
-        A prompt of far more than `context` tokens raises PromptTooLong before all of it has been tokenized.
+        A prompt of far more than `context` tokens raises PromptTooLong before all of it has been rendered or tokenized.
         """
         if context is not None:
-            # Templates keep all of these texts, and rendering megabytes of them costs more than counting their start.
-            kept = "".join(message["content"].strip() for message in self._prompt_messages if message["role"] != "assistant")
-            if len(kept) > SUSPECT_CHARACTERS_PER_TOKEN * context:
-                PromptEncoder(self.target, self.token_cache, context).refuse_oversized(kept)
+            self._refuse_oversized(context)
         self._render()
         return self._as_prompt(self._encode(self._text, context))
 
@@ -235,6 +233,29 @@ class ChatHistory:
     @property
     def _begun_thought(self) -> str | None:
         return begun_thought(self.target.tokenizer, self.messages[-1]) if self.ending is Ending.CONTINUED else None
+
+    def _refuse_oversized(self, context: int) -> None:
+        """Raise PromptTooLong if a part of the messages far exceeds `context`. Some templates take quadratic time."""
+        messages, suspect = self._prompt_messages, max(PIECE_CHARACTERS, SUSPECT_CHARACTERS_PER_TOKEN * context)
+        # Only the template knows what it keeps of the assistant's texts, and what a message's tags take.
+        for kept in Turns(messages).tails(suspect):
+            tail = ChatHistory(self.target, None, kept, self.tools, self.variables, token_cache=self.token_cache)
+            tail.ending = self.ending
+            try:
+                tail._refuse_long_texts(context)
+                tail._render()
+                refuse_count(len(tail._encode(tail._text, context)), context)
+            except PromptTooLong:
+                raise
+            except UsageError:  # The whole chat's error names the right message.
+                break
+        self._refuse_long_texts(context)
+
+    def _refuse_long_texts(self, context: int) -> None:
+        """Count the start of the texts that all templates keep, which costs less than rendering megabytes of them."""
+        kept = "".join(message["content"].strip() for message in self._prompt_messages if message["role"] != "assistant")
+        if len(kept) > SUSPECT_CHARACTERS_PER_TOKEN * context:
+            PromptEncoder(self.target, self.token_cache, context).refuse_oversized(kept)
 
     def _render(self) -> None:
         """Render all messages into `_text` and `_images`."""

@@ -4,14 +4,15 @@ Dropping as few as possible would change the prompt's beginning in every turn, a
 of them go at a time. The cut is derived from the history alone.
 """
 
-import json
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import cache
 from itertools import accumulate
 from typing import Any
 
 from dsd_client.chat.history import ChatHistory
+from dsd_client.chat.turns import SUSPECT_CHARACTERS_PER_TOKEN, Turns, text_size
 from dsd_core.errors import PromptTooLong, UsageError
 
 COMPLETION_DIVISOR = 8
@@ -23,8 +24,8 @@ STEP_SHARE = 0.6
 run a token is prefilled 1 / STEP_SHARE times."""
 MAX_DROPPED_SHARE = 0.65
 """The largest share of the turns that would still fit which is dropped to reach a cut."""
-MESSAGE_CHARACTERS, IMAGE_CHARACTERS = 16, 2048
-"""The characters of text that take about as many tokens as a message's tags, and as an image."""
+IMAGE_CHARACTERS = 2048
+"""The characters of text that take about as many tokens as an image."""
 
 
 def truncate(history: ChatHistory, max_tokens: int, context: int | None = None, *, fills_context: bool = False) -> ChatHistory:
@@ -40,28 +41,22 @@ def truncate(history: ChatHistory, max_tokens: int, context: int | None = None, 
     if fits(history, most_tokens):
         return history
     roles = [message["role"] for message in history.messages]
-    if fills_context:
-        roles = roles[: _first_unanswered(roles) + 1]
-    last_user = max((index for index, role in enumerate(roles) if role == "user"), default=-1)
-    starts = [index for index, role in enumerate(roles) if role == "user" or (role == "assistant" and index > last_user)] or [0]
+    turns = Turns(history.messages, _first_unanswered(roles) + 1 if fills_context else None)
+    starts, offsets = turns.starts, list(accumulate(map(_size, history.messages), initial=0))
+    places = [offsets[start] for start in starts]
 
     def starting_at(start: int) -> ChatHistory:
-        kept, calls = list[dict[str, Any]](), set[str]()
-        for index, message in enumerate(history.messages):
-            is_kept = index >= start or index == last_user or message["role"] == "system"
-            if is_kept and (message["role"] != "tool" or message["tool_call_id"] in calls):
-                kept.append(message)
-                calls.update(call["id"] for call in message.get("tool_calls", ()))
+        kept = turns.kept_from(start)
         dropped = len(history.messages) - len(kept)
         return replace(history, messages=kept, reasoning_from=max(0, history.reasoning_from - dropped))
 
-    fitting = _first_true(starts[:-1], lambda start: fits(starting_at(start), max_tokens))
-    offsets, cut = list(accumulate(map(_size, history.messages), initial=0)), starts[-1]
+    likely = range(bisect_left(places, offsets[-1] - SUSPECT_CHARACTERS_PER_TOKEN * max_tokens), len(starts))
+    fitting = _first_true(starts[:-1], lambda start: fits(starting_at(start), max_tokens), likely)
+    cut = starts[-1]
     if fitting < len(starts) - 1:
         prompt_budget = max_tokens if context is None else context - context // COMPLETION_DIVISOR
-        overflow = _first_overflow(history, prompt_budget)
+        overflow = _first_overflow(history, offsets, prompt_budget)
         step = prompt_budget if overflow is None else int(STEP_SHARE * offsets[overflow])
-        places = [offsets[start] for start in starts]
         cut = starts[stable_cut(places, offsets[-1], fitting, step=step, max_share=MAX_DROPPED_SHARE)]
     if fills_context and context and len(starts) > 1:
         if cut == starts[-1] and fits(starting_at(starts[-2]), context - 1):
@@ -96,7 +91,7 @@ def stable_cut(offsets: Sequence[int], total: int, fitting: int, *, step: int, m
     return bisect_left(offsets, offsets[last] // grid * grid, fitting, last)
 
 
-def _first_overflow(history: ChatHistory, max_tokens: int) -> int | None:
+def _first_overflow(history: ChatHistory, offsets: Sequence[int], max_tokens: int) -> int | None:
     """Return the number of messages of the conversation's first request whose text exceeded `max_tokens`, if any did."""
 
     def overflows(end: int) -> bool:
@@ -110,29 +105,36 @@ def _first_overflow(history: ChatHistory, max_tokens: int) -> int | None:
 
     ends = [index for index, message in enumerate(history.messages) if message["role"] == "assistant" and index]
     ends.append(len(history.messages))
-    first = _first_true(ends, overflows)
+    likely = range(bisect_right(ends, SUSPECT_CHARACTERS_PER_TOKEN * max_tokens, key=offsets.__getitem__))
+    first = _first_true(ends, overflows, likely)
     return ends[first] if first < len(ends) else None
 
 
-def _first_true(items: Sequence[int], test: Callable[[int], bool]) -> int:
+def _first_true(items: Sequence[int], test: Callable[[int], bool], likely: range) -> int:
     """Return the index from which all items pass `test`, by bisection.
 
-    It probes the same items while more are appended, so the token cache has their prompts from the last turn.
+    It probes the same items while more are appended, so the token cache has their prompts from the last turn. Those outside of
+    the `likely` indices are long, and are tested only if the result lies at that edge.
     """
     indices = range((1 << len(items).bit_length()) - 1)
-    return bisect_left(indices, True, key=lambda index: index >= len(items) or test(items[index]))
+
+    @cache
+    def passes(index: int) -> bool:
+        return index >= len(items) or test(items[index])
+
+    guess = bisect_left(indices, True, key=lambda index: passes(index) if index in likely else index >= likely.stop)
+    is_right = passes(guess) and not (guess and passes(guess - 1))
+    return guess if is_right else bisect_left(indices, True, key=passes)
 
 
 def _size(message: Mapping[str, Any]) -> int:
     """Return about how many characters dropping a message saves. Its reasoning has gone before."""
-    if message["role"] == "system":
-        return 0
-    calls = json.dumps([call["function"] for call in message["tool_calls"]]) if "tool_calls" in message else ""
-    return MESSAGE_CHARACTERS + len(message["content"]) + len(calls) + IMAGE_CHARACTERS * len(message.get("images", ()))
+    images = () if message["role"] == "system" else message.get("images", ())
+    return text_size(message) + IMAGE_CHARACTERS * len(images)
 
 
 def fits(history: ChatHistory, max_tokens: int) -> bool:
-    """Test whether the prompt has at most `max_tokens`, without tokenizing all of a far longer one."""
+    """Test whether the prompt has at most `max_tokens`, without rendering or tokenizing all of a far longer one."""
     try:
         return len(history.whole_prompt(max_tokens)) <= max_tokens
     except PromptTooLong:

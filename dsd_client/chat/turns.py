@@ -1,0 +1,59 @@
+"""Where a chat's messages can be cut, and about how long they are, without rendering them."""
+
+import json
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate
+from typing import Any
+
+MESSAGE_CHARACTERS = 16
+"""The characters of text that take about as many tokens as a message's tags."""
+SUSPECT_CHARACTERS_PER_TOKEN = 8
+"""Messages with more characters than this per token of context are unlikely to fit. Prose has about four."""
+TAIL_GROWTH = 4
+
+Message = dict[str, Any]
+
+
+class Turns:
+    """The places at which a shortened chat may start. Only messages before `end`, if that is given, may be dropped."""
+
+    def __init__(self, messages: Sequence[Message], end: int | None = None) -> None:
+        self._messages = messages
+        roles = [message["role"] for message in messages[:end]]
+        last_user = self._last_user = max((index for index, role in enumerate(roles) if role == "user"), default=-1)
+        starts = [index for index, role in enumerate(roles) if role == "user" or (role == "assistant" and index > last_user)]
+        self.starts = starts or [0]
+        """The indices of the user's messages, and of the steps after the last one."""
+
+    def kept_from(self, start: int) -> list[Message]:
+        """Return the messages from `start` on, the system messages and the last user message. A result goes with its call."""
+        kept, calls = list[Message](), set[str | None]()
+        for index, message in enumerate(self._messages):
+            is_kept = index >= start or index == self._last_user or message["role"] == "system"
+            if is_kept and (message["role"] != "tool" or message.get("tool_call_id") in calls):
+                kept.append(message)
+                calls.update(call.get("id") for call in message.get("tool_calls") or ())
+        return kept
+
+    def tails(self, characters: int) -> Iterator[list[Message]]:
+        """Yield ever longer ends of the chat, from one of at least `characters` up to half of it.
+
+        They start at round offsets, and so stay the same for some turns, which keeps their tokens in the cache.
+        """
+        offsets = list(accumulate(map(text_size, self._messages), initial=0))
+        places = [offsets[start] for start in self.starts]
+        while 2 * characters <= offsets[-1]:
+            grid = max(1, characters // TAIL_GROWTH)
+            if (turn := bisect_right(places, (offsets[-1] - characters) // grid * grid) - 1) <= 0:
+                return
+            yield self.kept_from(self.starts[turn])
+            characters *= TAIL_GROWTH
+
+
+def text_size(message: Mapping[str, Any]) -> int:
+    """Return about how many characters dropping a message saves, without its reasoning and its images."""
+    if message["role"] == "system":
+        return 0
+    calls = json.dumps([call["function"] for call in message["tool_calls"]]) if message.get("tool_calls") else ""
+    return MESSAGE_CHARACTERS + len(message["content"]) + len(calls)

@@ -1,5 +1,9 @@
 """A chat template, from peers or local, renders within limits of time, memory and size."""
 
+import os
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
@@ -64,11 +68,27 @@ def test_ctrl_c_during_a_rendering_leaves_no_reply_for_the_next(templates, monke
         raise KeyboardInterrupt
 
     assert templates.render("first", MESSAGES) == "first"
-    monkeypatch.setattr(templates._process.stdout, "readline", interrupt)
+    monkeypatch.setattr(templates._renderers[0]._process.stdout, "readline", interrupt)
     with pytest.raises(KeyboardInterrupt):
         templates.render("interrupted", MESSAGES)
     monkeypatch.undo()
     assert templates.render("next", MESSAGES) == "next"
+
+
+def test_long_chats_leave_a_process_to_short_ones(templates):
+    assert templates.render("first", MESSAGES) == "first"
+    stopped = templates._renderers[0]._pid
+    os.kill(stopped, signal.SIGSTOP)
+    with ThreadPoolExecutor(3) as threads:
+        try:
+            long = [threads.submit(templates.render, "long", MESSAGES * 1000) for _ in range(2)]
+            while templates._idle.qsize() == template_process.MAX_PROCESSES:
+                time.sleep(0.001)
+            assert threads.submit(templates.render, "short", MESSAGES).result(timeout=60) == "short"
+            assert not any(each.done() for each in long)
+        finally:
+            os.kill(stopped, signal.SIGCONT)
+        assert [each.result() for each in long] == ["long"] * 2
 
 
 def test_one_long_conversation_does_not_disable_the_template(templates):

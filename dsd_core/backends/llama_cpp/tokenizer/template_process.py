@@ -11,7 +11,8 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
+from queue import LifoQueue
 from typing import Any
 
 import psutil
@@ -28,6 +29,8 @@ MAX_ADDED_CHARACTERS, MAX_GROWTH = 1 << 20, 8
 MAX_ERROR_CHARACTERS = 500
 SMALL_REQUEST_BYTES = 16 << 10
 """A template that exceeds a limit on a request this small, and has rendered no other, is not run again."""
+MAX_PROCESSES = 2
+"""Larger requests take one at a time, which leaves the other to small ones."""
 OWN_TEMPLATE = "the model's chat template", "give another one with --chat-template"
 """The title and the remedy in the errors of a template from this machine's files."""
 CHECK_SECONDS = 0.05
@@ -36,44 +39,63 @@ _TOO_MUCH_MEMORY = f"takes more than {MAX_MEMORY_BYTES >> 20} MiB of memory"
 
 
 class TemplateProcess:
-    """A thread-safe handle. The process starts at the first rendering, and again after `close` or a kill."""
+    """A thread-safe handle. A process starts at the first rendering, and a second one when renderings overlap."""
 
     def __init__(
         self, title: str = "the chat template from the swarm", remedy: str = "name your own copy of the model with --model"
     ) -> None:
         self._title = title
         self._remedy = remedy
-        self._process: subprocess.Popen[bytes] | None = None
-        self._pid = 0
-        """The interpreter's own process id. In a virtual environment on Windows, `_process` is only its launcher."""
-        self._turn = threading.Lock()
-        self._exceeded = ""
+        self._renderers = [_Renderer() for _ in range(MAX_PROCESSES)]
+        self._idle = LifoQueue[_Renderer]()
+        for renderer in reversed(self._renderers):
+            self._idle.put(renderer)
+        self._large_turn = threading.Lock()
         self._has_rendered = False
-        self._is_refused = False
+        self._refusal = ""
+        """The limit for which the template is not run again."""
 
     def render(self, template: str, messages: Sequence[Message], **options: Any) -> str:
         """Like `sandbox.render`. Also raises UnsupportedModel if the template exceeds a limit."""
         request = _encode({"template": template, "messages": messages, "options": options})
-        with self._turn:
-            reply = None if self._is_refused else self._exchange(request)
-            if reply is None:
-                # One caller's message must not take a template that works from all the others.
-                self._is_refused |= bool(self._exceeded) and len(request) <= SMALL_REQUEST_BYTES and not self._has_rendered
-                why = self._exceeded or "ended its process"
-                raise UnsupportedModel(f"{self._title} {why}", self._remedy)
-            self._has_rendered |= "text" in reply
+        is_small = len(request) <= SMALL_REQUEST_BYTES
+        with nullcontext() if is_small else self._large_turn:
+            renderer = self._idle.get()
+            try:
+                reply = {"exceeded": self._refusal} if self._refusal else renderer.exchange(request)
+            finally:
+                self._idle.put(renderer)
         if "text" in reply:
+            self._has_rendered = True
             return str(reply["text"])
-        raise (UsageError if reply["is_usage"] else UnsupportedModel)(reply["error"])
+        if "error" in reply:
+            raise (UsageError if reply["is_usage"] else UnsupportedModel)(reply["error"])
+        if is_small and not self._has_rendered:  # One caller's message must not take a template that works from all the others.
+            self._refusal = reply["exceeded"]
+        raise UnsupportedModel(f"{self._title} {reply['exceeded'] or 'ended its process'}", self._remedy)
 
     def close(self) -> None:
-        """Kill the process, even during a rendering."""
+        """Kill the processes, even during a rendering."""
+        for renderer in self._renderers:
+            renderer.close()
+
+
+class _Renderer:
+    """One process, for one thread at a time. It starts at the first request, and again after `close` or a kill."""
+
+    def __init__(self) -> None:
+        self._process: subprocess.Popen[bytes] | None = None
+        self._pid = 0
+        """The interpreter's own process id. In a virtual environment on Windows, `_process` is only its launcher."""
+        self._exceeded = ""
+
+    def close(self) -> None:
         process, self._process = self._process, None
         if process is not None:
             piped_process.kill(process)
 
-    def _exchange(self, request: bytes) -> dict[str, Any] | None:
-        """Return the reply, or None if the process ended without one."""
+    def exchange(self, request: bytes) -> dict[str, Any]:
+        """Return the reply. If the process has ended without one, that has the limit which it `exceeded`, or ""."""
         self._exceeded, line = "", b""
         try:
             process = self._process if self._process and self._process.poll() is None else self._start()
@@ -88,11 +110,9 @@ class TemplateProcess:
         except KeyboardInterrupt:
             self.close()  # The reply would otherwise be taken for that of the next chat.
             raise
-        reply = _decode(line) if line.endswith(b"\n") else None
-        if reply is None or "exceeded" in reply:
-            self._exceeded = reply["exceeded"] if reply else self._exceeded
+        reply = _decode(line) if line.endswith(b"\n") else {"exceeded": self._exceeded}
+        if "exceeded" in reply:
             self.close()
-            return None
         return reply
 
     def _start(self) -> "subprocess.Popen[bytes]":

@@ -103,6 +103,13 @@ class TargetModel:
         require_text(text)
         return list(self.tokenizer.encode(text, add_special_tokens=add_special_tokens))
 
+    def encode_each(self, texts: Sequence[str]) -> list[list[int]]:
+        """Tokenize texts without added special tokens, and in one call if the tokenizer runs in another process."""
+        if not hasattr(self.tokenizer, "encode_each"):
+            return [self.encode(text, add_special_tokens=False) for text in texts]
+        require_text("".join(texts))
+        return list(self.tokenizer.encode_each(texts))
+
     def close(self) -> None:
         """End the tokenizer's worker processes, if it has any. Tokenizing again starts a new one."""
         if hasattr(self.tokenizer, "close"):

@@ -8,7 +8,7 @@ without them are tokenized as usual.
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache, lru_cache, partial
+from functools import lru_cache
 from typing import Any
 
 from jinja2 import Environment
@@ -22,7 +22,7 @@ OPENED, CLOSED = "\ud800", "\ud801"
 BEFORE = "\n"
 """A character that is encoded before a text fragment and then dropped, to absorb the space that some tokenizers prepend."""
 
-Encode = Callable[[str], list[int]]
+EncodeEach = Callable[[Sequence[str]], list[list[int]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,22 +68,14 @@ class ControlTokens:
         With `continues`, the text extends an earlier one and gets no leading space from SentencePiece.
         """
         first, *rest = self.quoted.split(text)
-        # A page about chat templates quotes the same tokens over and over, and each call may go to another process.
-        encode, as_text = cache(_encoder(target)), cache(partial(self._as_text, target=target))
-        tokens = list(_continued(first, encode)) if continues else target.encode(first, add_special_tokens=add_special_tokens)
+        # A page about chat templates has thousands of parts, and each call may go to another process.
+        parts = _continued([first] * continues + rest[1::2], target.encode_each)
+        as_text = {quoted: _spelled(target.tokenizer, quoted, self.numbers[quoted]) for quoted in set(rest[::2]) if quoted}
+        tokens = list(parts.get(first, ())) if continues else target.encode(first, add_special_tokens=add_special_tokens)
         for quoted, following in zip(rest[::2], rest[1::2], strict=True):
-            if quoted:
-                tokens += as_text(quoted)
-            if following:
-                tokens += _continued(following, encode)
+            tokens += as_text.get(quoted, ())
+            tokens += parts.get(following, ())
         return tokens
-
-    def _as_text(self, quoted: str, target: TargetModel) -> list[int]:
-        tokens = _continued(quoted, _plain_encoder(target))
-        if self.numbers[quoted] not in tokens:
-            return tokens
-        # The tokenizer keeps a non-special added token whole even in plain text, so split it by hand.
-        return [token for part in (quoted[:1], quoted[1:]) for token in _continued(part, _encoder(target))]
 
 
 @lru_cache(maxsize=4)
@@ -141,19 +133,31 @@ def _literals(template: str) -> Iterator[str]:
 # -- text fragments ------------------------------------------------------------------------------------------------------------
 
 
-def _continued(part: str, encode: Encode) -> list[int]:
-    """Tokenize a fragment from the middle of a text, without the space that some tokenizers prepend."""
-    before, tokens = encode(BEFORE), encode(BEFORE + part)
-    return tokens[len(before) :] if tokens[: len(before)] == before else encode(part)
+def _continued(parts: Sequence[str], encode_each: EncodeEach) -> dict[str, list[int]]:
+    """Tokenize fragments from the middle of a text, without the space that some tokenizers prepend. Empty ones are left out."""
+    if not (distinct := list(dict.fromkeys(filter(None, parts)))):
+        return {}
+    before, *encoded = encode_each([BEFORE, *(BEFORE + part for part in distinct)])
+    pairs = zip(distinct, encoded, strict=True)
+    found = {part: tokens[len(before) :] for part, tokens in pairs if tokens[: len(before)] == before}
+    merged = [part for part in distinct if part not in found]
+    return found | dict(zip(merged, encode_each(merged), strict=True))
 
 
-def _encoder(target: TargetModel) -> Encode:
-    return lambda text: target.encode(text, add_special_tokens=False)
+def _spelled(tokenizer: Any, quoted: str, number: int) -> tuple[int, ...]:
+    """Return the ordinary tokens that spell the control token with the id `number`."""
+    encode = _plain_encoder(tokenizer)
+    tokens = _continued([quoted], lambda texts: list(map(encode, texts)))[quoted]
+    if number not in tokens:
+        return tuple(tokens)
+    # The tokenizer keeps a non-special added token whole even in plain text, so split it by hand.
+    halves = quoted[:1], quoted[1:]
+    parts = _continued(halves, lambda texts: [list(tokenizer.encode(text, add_special_tokens=False)) for text in texts])
+    return (*parts[halves[0]], *parts[halves[1]])
 
 
-def _plain_encoder(target: TargetModel) -> Encode:
+def _plain_encoder(tokenizer: Any) -> Callable[[str], list[int]]:
     """Return an encoder that treats the spellings of special tokens as ordinary text."""
-    tokenizer = target.tokenizer
     backend = getattr(tokenizer, "backend_tokenizer", None)
     if backend is None:
         return lambda text: list(tokenizer.encode(text, add_special_tokens=False, split_special_tokens=True))

@@ -17,6 +17,7 @@ from dsd_client.chat.truncation import truncate
 from dsd_client.target_model import TargetModel
 from dsd_client.token_cache import TokenCache
 from dsd_core.backends.llama_cpp.tokenizer.vocabulary import load_vocabulary
+from dsd_core.backends.llama_cpp.tokenizer.vocabulary_process import VocabularyProcess
 from dsd_core.errors import PromptTooLong
 from tests.client.chat.test_control_tokens import (
     PLAIN_TEMPLATE,
@@ -93,6 +94,21 @@ def test_segments_have_the_tokens_of_the_whole_text_where_llama_cpp_strips_white
     with closing(target_of(load_vocabulary(tmp_path / "phi.gguf"))) as target:
         assert target.encode("<|end|>\n a") == target.encode("<|end|>a")
         check_edited_chats(target, monkeypatch)
+
+
+@pytest.mark.sampled("core")
+def test_a_text_full_of_spelled_control_tokens_takes_few_calls_to_the_tokenizers_process(family_model, monkeypatch):  # noqa: F811
+    calls, tokenize = [], VocabularyProcess.tokenize
+    monkeypatch.setattr(VocabularyProcess, "tokenize", lambda *a, **how: calls.append(a) or tokenize(*a, **how))
+    with closing(TargetModel.of(family_model.source)) as target:
+        control = ControlTokens.of(target.tokenizer)
+        tag = min(control.numbers)
+        text = "".join(f"{tag}{PARTS[number % 6]}{number}" for number in range(200))
+        calls.clear()
+        tokens = control.encode(control.quote(text), target, add_special_tokens=False)
+        assert len(calls) <= 10
+        assert control.numbers[tag] not in tokens
+        assert target.tokenizer.decode(tokens) == text
 
 
 @pytest.fixture

@@ -151,13 +151,17 @@ class Vocabulary:
 
         Raises UsageError if the text crashes llama.cpp.
         """
-        if self._metadata.get(PRE_TOKENIZER) in COMPOSED:
-            text = unicodedata.normalize("NFC", text)
-        parts = self._cut_control_tokens(text) if split_special_tokens else [text]
-        tokens = self._process.tokenize(parts[0], add_special=add_special_tokens, parse_special=not split_special_tokens)
-        for part in parts[1:]:
-            tokens += self._process.tokenize(part, add_special=False, parse_special=False)
+        text = self._normalised(text)
+        first, *rest = self._cut_control_tokens(text) if split_special_tokens else [text]
+        [tokens] = self._process.tokenize([first], add_special=add_special_tokens, parse_special=not split_special_tokens)
+        for part in self._process.tokenize(rest, add_special=False, parse_special=False) if rest else ():
+            tokens += part
         return tokens
+
+    def encode_each(self, texts: Sequence[str]) -> list[list[int]]:
+        """Tokenize texts as `encode` does without added special tokens, in one call to the worker."""
+        normalised = list(map(self._normalised, texts))
+        return self._process.tokenize(normalised, add_special=False, parse_special=True) if texts else []
 
     def close(self) -> None:
         """End the worker processes. Decoding needs none, and encoding again starts a new one."""
@@ -188,6 +192,9 @@ class Vocabulary:
             raise UsageError("the model has no chat template", "write the whole prompt yourself")
         text = self._templates.render(template, conversation, tools=tools, **{**self.special_tokens_map, **options})
         return self.encode(text, add_special_tokens=False) if tokenize else text
+
+    def _normalised(self, text: str) -> str:
+        return unicodedata.normalize("NFC", text) if self._metadata.get(PRE_TOKENIZER) in COMPOSED else text
 
     def _end_tokens(self) -> list[int]:
         """Return the end-of-generation tokens, without the arbitrary one (even a comma) that llama.cpp picks by default."""

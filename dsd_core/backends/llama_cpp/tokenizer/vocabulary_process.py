@@ -1,12 +1,12 @@
 """The parent's handle to a vocabulary's tokenizer workers, which start on demand and are restarted after a crash."""
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import pairwise
 from pathlib import Path
 
-import numpy as np
-
+from dsd_core.backends.llama_cpp.ipc.byte_strings import pack
 from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.errors import ErrorText, ModelNotFound, PeerLost, UsageError
@@ -42,14 +42,17 @@ class VocabularyProcess:
         self._worker, loaded = self._start()
         return loaded
 
-    def tokenize(self, text: str, *, add_special: bool, parse_special: bool) -> list[int]:
-        """Tokenize text in a worker. Raises UsageError if the text crashes llama.cpp, and PeerLost if `close` interrupts it."""
-        content = np.frombuffer(text.encode(), np.uint8)
+    def tokenize(self, texts: Sequence[str], *, add_special: bool, parse_special: bool) -> list[list[int]]:
+        """Tokenize one or more texts in one call to a worker.
+
+        Raises UsageError if a text crashes llama.cpp, and PeerLost if `close` interrupts it.
+        """
+        ends, content = pack([text.encode() for text in texts])
         may_retry = True
         while True:
             with self._shared_worker() if content.size <= MAX_SHARED_BYTES else self._own_worker() as worker:
                 try:
-                    reply = worker.ask("tokenize", content, add_special=add_special, parse_special=parse_special)
+                    reply = worker.ask("tokenize", ends, content, add_special=add_special, parse_special=parse_special)
                 except PeerLost as error:
                     if worker not in self._running:
                         raise PeerLost("the tokenizer was closed while it read the text", "open the client again") from None
@@ -57,8 +60,8 @@ class VocabularyProcess:
                         raise _untokenizable(error) from error
                     may_retry = False  # The worker may have died earlier, for example out of memory.
                     continue
-            tokens: list[int] = reply.arrays[0].tolist()
-            return tokens
+            stops, tokens = reply.arrays
+            return [tokens[start:stop].tolist() for start, stop in pairwise([0, *stops.tolist()])]
 
     def close(self) -> None:
         """Kill all workers, even during a request. A later `tokenize` starts a new one."""

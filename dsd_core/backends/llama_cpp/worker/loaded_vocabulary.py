@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.ipc.byte_strings import pack
+from dsd_core.backends.llama_cpp.ipc.byte_strings import pack, unpack
 from dsd_core.backends.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_core.backends.llama_cpp.native.library import Library
 from dsd_core.backends.llama_cpp.worker.error_log import collect_errors, outdated_library, reason_of
@@ -79,15 +79,18 @@ class LoadedVocabulary:
         return Message("vocabulary", {"metadata": metadata, "ends": ends}, [attributes, *pack(texts), *pack(pieces)])
 
     def tokenize(self, request: Message) -> Message:
-        """Tokenize the request's UTF-8 bytes.
+        """Tokenize the request's packed UTF-8 texts. The reply has the end of each one's tokens, and all tokens.
 
-        `add_special` adds the model's BOS and EOS tokens, and `parse_special` recognises control tokens in the text.
+        `add_special` adds the model's BOS and EOS tokens, and `parse_special` recognises control tokens in a text.
         """
-        text = request.arrays[0].tobytes()
-        flags = request.fields["add_special"], request.fields["parse_special"]
+        texts = unpack(*request.arrays)
+        each = [self.tokens(text, request.fields["add_special"], request.fields["parse_special"]) for text in texts]
+        return Message("tokens", {}, [np.cumsum(list(map(len, each)), dtype=np.int64), np.concatenate(each)])
+
+    def tokens(self, text: bytes, add_special: bool, parse_special: bool) -> NDArray[np.int32]:
         if len(text) <= SHORT_TEXT:
-            return Message("tokens", {}, [self._tokens(text, *flags)])
-        return Message("tokens", {}, [on_large_stack(lambda: self._tokens(text, *flags), STACK_BYTES)])
+            return self._tokens(text, add_special, parse_special)
+        return on_large_stack(lambda: self._tokens(text, add_special, parse_special), STACK_BYTES)
 
     def _open(self, path: Path) -> int:
         # Without a list, llama.cpp would ask every GPU for its memory, which leaves a CUDA context of hundreds of MB on each.

@@ -308,8 +308,8 @@ def test_a_long_run_of_one_character_does_not_crash_the_tokenizer(
     path = write_bytes_bpe(folder / "regex.gguf", tokenizer, tokenizer_pre="deepseek-llm")
     worker.ask("vocabulary", path=str(path), keys=[])
     text = np.full(60_000, ord("x"), np.uint8)
-    reply = worker.ask("tokenize", text, add_special=False, parse_special=True)
-    assert reply.arrays[0].tolist() == tokenizer.encode("x") * len(text)
+    reply = worker.ask("tokenize", np.array([len(text)]), text, add_special=False, parse_special=True)
+    assert reply.arrays[1].tolist() == tokenizer.encode("x") * len(text)
 
 
 def test_neither_torch_nor_transformers_is_imported() -> None:

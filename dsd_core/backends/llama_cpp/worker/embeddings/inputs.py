@@ -8,9 +8,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 
-import numpy as np
-
-from dsd_core.backends.llama_cpp.ipc.messages import Message
 from dsd_core.backends.llama_cpp.native.library import Library
 from dsd_core.backends.llama_cpp.worker.loaded_vocabulary import LoadedVocabulary
 from dsd_core.errors import InvalidWeights
@@ -93,8 +90,7 @@ def _of_tokenizer_json(definition: str, *, has_pairs: bool) -> InputBuilder:
 
 def _of_vocabulary(vocabulary: LoadedVocabulary, header: Header, *, has_pairs: bool) -> InputBuilder:
     def tokenize(text: str, *, add_special: bool = False, parse_special: bool = False) -> Tokens:
-        flags = {"add_special": add_special, "parse_special": parse_special}
-        tokens: Tokens = vocabulary.tokenize(Message("", flags, [np.frombuffer(text.encode(), np.uint8)])).arrays[0].tolist()
+        tokens: Tokens = vocabulary.tokens(text.encode(), add_special, parse_special).tolist()
         return tokens
 
     prompt = header.value(RERANK_TEMPLATE) if has_pairs else None

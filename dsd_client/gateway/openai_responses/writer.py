@@ -44,7 +44,8 @@ class OutputItemsWriter:
     ) -> None:
         self._tools = {tool.function.name: tool for tool in tools}
         self._arguments = ""
-        """The JSON so far of the open call of a custom tool."""
+        """The JSON so far of the open call of a custom tool, without the part of its input that `_parsed_input` lacks."""
+        self._parsed_input = ""
         self._reader = reader
         self._on_end = on_end
         self._logprobs = logprobs
@@ -154,16 +155,26 @@ class OutputItemsWriter:
             call |= {"namespace": tool.namespace} if tool and tool.namespace else {}
             kind, text = ("custom_tool_call", "input") if tool and tool.is_custom else ("function_call", "arguments")
             self._begin(kind, {**call, text: ""})
-            self._arguments = ""
+            self._arguments = self._parsed_input = ""
         item = self._items[-1]
         if item["type"] == "custom_tool_call":
-            self._arguments += part.arguments
-            if delta := str(partial_arguments(self._arguments).get(CUSTOM_INPUT, ""))[len(item["input"]) :]:
+            if delta := self._more_input(part.arguments):
                 item["input"] += delta
                 self._emit_item("response.custom_tool_call_input.delta", delta=delta)
         elif part.arguments:
             item["arguments"] += part.arguments
             self._emit_item("response.function_call_arguments.delta", delta=part.arguments)
+
+    def _more_input(self, fragment: str) -> str:
+        """Return what a fragment of a custom tool's arguments adds to its input. Earlier text is not parsed again."""
+        self._arguments += fragment
+        parsed = str(partial_arguments(self._arguments).get(CUSTOM_INPUT, ""))
+        delta = parsed[len(self._parsed_input) :]
+        self._parsed_input += delta
+        is_between_characters = partial_arguments(f"{self._arguments}~").get(CUSTOM_INPUT) == f"{parsed}~"
+        if is_between_characters:
+            self._arguments, self._parsed_input = f'{{"{CUSTOM_INPUT}": "', ""
+        return delta
 
     def _begin(self, kind: str, more: Json) -> None:
         self._close("completed")

@@ -3,12 +3,15 @@
 import json
 import random
 import time
+from itertools import pairwise
 
 import pytest
 
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.tools.parser import partial_arguments
 from dsd_client.gateway.engine import generation
+from dsd_client.gateway.openai_responses import writer
+from dsd_client.gateway.openai_responses.requests import ResponseRequest
 from tests.client.gateway.scripted import AT_ONCE, KEY, call
 
 PATH = "/v1/responses"
@@ -52,6 +55,18 @@ async def test_a_custom_tool_call_streams_its_input_as_plain_text(scripted):
     result = {"type": "custom_tool_call_output", "call_id": item["call_id"], "output": "Done."}
     await scripted.post(PATH, input=[result], tools=[PATCH], previous_response_id=events[-1]["response"]["id"])
     assert scripted.prompt.endswith('"arguments": {"input": "+ \\"é\\"\\n"}}\n</tool_call>[tool]Done.[assistant]')
+
+
+@pytest.mark.parametrize("is_ascii", [False, True])
+def test_a_custom_tools_input_is_parsed_once_however_it_is_cut(is_ascii, monkeypatch):
+    rng, parsed = random.Random(1), []
+    monkeypatch.setattr(writer, "partial_arguments", lambda text: parsed.append(len(text)) or partial_arguments(text))
+    text = "".join(rng.choices('abc ~u"\\\n\x01é🙂}', k=1000))
+    arguments = json.dumps({"input": text}, ensure_ascii=is_ascii)
+    cuts = sorted(rng.sample(range(len(arguments)), len(arguments) // 2))
+    items = writer.OutputItemsWriter(ResponseRequest(input="hello"), "tiny", None, print)
+    assert "".join(items._more_input(arguments[start:stop]) for start, stop in pairwise([0, *cuts, None])) == text
+    assert max(parsed) < 200
 
 
 def test_partial_arguments_only_ever_grow():

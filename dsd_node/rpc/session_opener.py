@@ -43,7 +43,7 @@ class SessionOpener:
     async def unlock_disk(self, wanted: KvRequest) -> None:
         """Let the prefixes match that the request's caller has left on the disk before this stage started."""
         if self._kv_allocator.disk and wanted.caller:
-            await self._kv_allocator.disk.unlock(wanted.caller)
+            await self._kv_allocator.disk.unlock(wanted.caller, wanted.prefix)
 
     def cached_tokens(self, wanted: KvRequest) -> int:
         """Return how many tokens of the prompt a session would find in memory or on the disk."""

@@ -115,10 +115,10 @@ class DiskPrefixCache:
             return None
         return cls(scheduler, archive, store)
 
-    async def unlock(self, caller: Caller) -> None:
-        """Make the entries that a caller has left before this start available to `match` and `load`."""
-        if caller.allows_disk and self._store.has_locked(key := _key_of(caller)):
-            await asyncio.wait([self._tasks.start(asyncio.to_thread(self._store.unlock, key))], timeout=UNLOCK_SECONDS)
+    async def unlock(self, caller: Caller, prefix: PrefixHashes) -> None:
+        """Make the best entry for `prefix` that a caller has left before this start available to `match` and `load`."""
+        if caller.allows_disk and len(prefix) >= MIN_TOKENS and self._store.has_locked(key := _key_of(caller)):
+            await asyncio.wait([self._tasks.start(asyncio.to_thread(self._store.unlock, key, prefix))], timeout=UNLOCK_SECONDS)
 
     def match(self, caller: Caller, prefix: PrefixHashes) -> int:
         """Return how many tokens of `prefix` are on the disk, or on their way there."""

@@ -16,7 +16,7 @@ import json
 import re
 import secrets
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import numpy as np
 from cryptography.exceptions import InvalidTag
@@ -175,7 +175,7 @@ def decode(content: bytes, key: bytes) -> Entry | None:
         tokens = np.frombuffer(packed, "<u4").astype(np.int64)
         rows = list(zip(private["blocks"], header.files, strict=True))
         blocks = tuple(Block(str(kind), int(start), int(stop), file.nbytes) for (kind, start, stop, _), file in rows)
-        files = tuple(replace(file, seal=str(seal)) for (*_, seal), file in rows)
+        files = tuple(StoredBlock(file.name, file.nbytes, str(seal)) for (*_, seal), file in rows)
         min_length, is_divisible = int(private["min_length"]), bool(private["is_divisible"])
         saved = SavedPrefix(len(tokens), blocks, min_length, is_divisible, dict(private["fields"]))
         prompt_tokens = min(max(0, int(private["prompt_tokens"])), len(tokens))

@@ -29,7 +29,7 @@ from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_core.decoding.prefix_tree import HashedPrefixTree
 from dsd_core.errors import StorageFull
 from dsd_core.model.block_files import BlockFile, write_error
-from dsd_core.model.prefix_archive import Block, SavedPrefix
+from dsd_core.model.prefix_archive import BLOCK_TOKENS, Block, SavedPrefix
 from dsd_core.network import private_file
 from dsd_core.prefix_cache.eviction import EvictionOrder, Reuse
 from dsd_core.retention.deletion import Kind, delete
@@ -98,9 +98,9 @@ class PrefixStore:
         self._index_lock = threading.Lock()
         """Guards `_trees`, `_locked` and `_order`. The event loop takes it, so it is never held during I/O."""
         self._trees: dict[Owner, HashedPrefixTree[Entry]] = {}
-        """The unlocked entries of each span and caller, the least recently used first."""
+        """The unlocked entries of each span and caller."""
         self._locked: dict[Owner, dict[Header, None]] = {}
-        """The other entries, in the same order."""
+        """The other entries, the least recently used first."""
         self._order = EvictionOrder[Owner, Header]()
         self._held = Counter[Owner]()
         """The disk space of their entries and blocks."""
@@ -130,18 +130,21 @@ class PrefixStore:
     def has_locked(self, key: bytes) -> bool:
         return (self._span, caller_hash(key)) in self._locked
 
-    def unlock(self, key: bytes) -> None:
-        """Decrypt the entries of the caller with this key, so that they match. Delete those that are damaged."""
-        with self._lock:
-            for header in list(self._locked.get((self._span, caller_hash(key)), ())):
-                entry = decode(_read_entry(self._path(header.name, ENTRY)), key)
-                if entry is None or _summary(entry) != _summary(header):
-                    self._remove(header, "the prefix is damaged")
-                    continue
-                entry.used_at = header.used_at
-                self._blocks.update((file.name, file) for file in entry.files)
-                self._add(entry)
-                self._forget(header)
+    def unlock(self, key: bytes, prefix: PrefixHashes | None = None) -> None:
+        """Decrypt the entries of the caller with this key, so that they match. Delete those that are damaged.
+
+        With a `prefix`, the newest come first, and those that cannot have more of it than the best so far stay locked.
+        """
+        with self._index_lock:
+            pending = list(self._locked.get((self._span, caller_hash(key)), ()))
+        matched = 0
+        while pending:
+            best, length = (None, 0) if prefix is None else self.match(key, prefix)
+            if prefix is not None and best is not None and length > matched:
+                matched = length
+                pending = _may_have_more(pending, best, length) if length < len(prefix) else []
+            else:
+                self._unlock_entry(pending.pop(), key)
 
     def match(self, key: bytes, prefix: PrefixHashes) -> tuple[Entry | None, int]:
         """Return the caller's entry from which a session can take the most of `prefix`, and that number of tokens."""
@@ -258,6 +261,22 @@ class PrefixStore:
                 if abs(time.time() - entry.used_at) > MAX_AGE_SECONDS:
                     self._remove(entry, "the prefix has expired")
 
+    def _unlock_entry(self, header: Header, key: bytes) -> None:
+        """Only the change of the index takes the lock, so a request does not wait while a write unlocks all entries."""
+        if header not in self._locked.get(header.owner, ()):
+            return
+        entry = decode(_read_entry(self._path(header.name, ENTRY)), key)
+        with self._lock:
+            if header not in self._locked.get(header.owner, ()):
+                return
+            if entry is None or _summary(entry) != _summary(header):
+                self._remove(header, "the prefix is damaged")
+                return
+            entry.used_at = header.used_at
+            self._blocks.update((file.name, file) for file in entry.files)
+            self._add(entry)
+            self._forget(header)
+
     def _write_entry(self, entry: Entry) -> None:
         path = self._path(entry.name, ENTRY)
         try:
@@ -328,7 +347,8 @@ class PrefixStore:
     def _closest(self, new: Entry) -> Entry | None:
         """Return the newest of the entries that have the most tokens in common with `new`."""
         with self._index_lock:
-            return next((next(reversed(entries)) for _, entries in self._own(new.caller).matches(new.text.tokens)), None)
+            closest = next((entries for _, entries in self._own(new.caller).matches(new.text.tokens)), ())
+            return max(reversed(closest), key=lambda entry: entry.used_at, default=None)
 
     def _add(self, entry: Header) -> None:
         new = {file.name: file for file in entry.files if file.name not in self._blocks}
@@ -423,6 +443,19 @@ def _read_entry(path: Path) -> bytes:
         if path.is_file() and path.stat().st_size <= MAX_ENTRY_BYTES:
             return path.read_bytes()
     return b""
+
+
+def _may_have_more(locked: list[Header], best: Entry, length: int) -> list[Header]:
+    """Return the entries that may have more of a prompt than the `length` tokens that `best` has.
+
+    A block's name depends on all tokens up to its end, so they share the last whole block of those tokens. A block that starts
+    at 0 may be a recurrent state, which a longer entry lacks.
+    """
+    files = zip(best.saved.blocks, best.files, strict=True)
+    whole = {block.stop: file.name for block, file in files if 0 < block.start == block.stop - BLOCK_TOKENS}
+    shared = whole.get(length // BLOCK_TOKENS * BLOCK_TOKENS)
+    longer = [header for header in locked if header.length > length]
+    return [header for header in longer if shared is None or any(file.name == shared for file in header.files)]
 
 
 def _summary(entry: Header) -> tuple[object, ...]:

@@ -200,6 +200,37 @@ def test_after_a_start_only_the_right_key_unlocks_an_entry_and_a_wrong_one_destr
     assert store.nbytes == first.nbytes
 
 
+def conversation(number, length=700):
+    """All start with the same 400 tokens, as with one system prompt."""
+    return [*text(400), *range(1000 * (number + 1), 1000 * (number + 1) + length - 400)]
+
+
+def restarted(data_dir, texts):
+    """Return a new store of these texts, of which the last is the newest."""
+    store, known = PrefixStore(data_dir, 1 << 30, "span"), set()
+    for age, tokens in zip(range(len(texts), 0, -1), texts, strict=True):
+        save(store, tokens)
+        [path] = set((data_dir / DIRECTORY).glob("*.prefix")) - known
+        known.add(path)
+        os.utime(path, (time.time() - age,) * 2)
+    return PrefixStore(data_dir, 1 << 30, "span")
+
+
+def test_the_first_request_after_a_start_decrypts_from_the_newest_entry_to_its_own(tmp_path, monkeypatch):
+    store, decoded = restarted(tmp_path, [*map(conversation, range(8))]), []
+    monkeypatch.setattr("dsd_node.stage.disk.store.decode", lambda *given: decoded.append(1) or entries.decode(*given))
+    for number, decrypted in (6, 2), (7, 2), (4, 4):
+        store.unlock(b"a", prompt := PrefixHashes.of(conversation(number, 900)))
+        assert (store.match(b"a", prompt)[1], len(decoded)) == (640, decrypted)
+    assert found(store, conversation(0)) == 700
+
+
+def test_a_newer_entry_that_a_prompt_seems_to_continue_does_not_hide_a_longer_one(tmp_path):
+    store = restarted(tmp_path, [conversation(0), conversation(1, 410)])
+    store.unlock(b"a", prompt := PrefixHashes.of(conversation(0, 900)))
+    assert store.match(b"a", prompt)[1] == 640
+
+
 def test_an_entry_that_does_not_decrypt_is_a_miss_and_is_deleted(tmp_path):
     save(PrefixStore(tmp_path, 1 << 30, "span"), text(300))
     [path] = (tmp_path / DIRECTORY).glob("*.prefix")

@@ -43,6 +43,20 @@ PLAUSIBLE_CHARACTER_EMS = 0.1, 2.5
 """Outside of these widths, the font's size is in an unknown unit, as with Type 3 fonts."""
 
 
+def _unchecked(function: Any, result: Any) -> Any:
+    """Return a function of PDFium for the calls per character or word. ctypes' checks would cost more than the call."""
+    bare = ctypes.PYFUNCTYPE(result)(ctypes.cast(function, ctypes.c_void_p).value or 0)
+    bare.argtypes = None  # type: ignore[assignment]
+    return bare
+
+
+_unicode = _unchecked(pdfium_c.FPDFText_GetUnicode, ctypes.c_uint)
+_is_unmapped = _unchecked(pdfium_c.FPDFText_HasUnicodeMapError, ctypes.c_int)
+_is_generated = _unchecked(pdfium_c.FPDFText_IsGenerated, ctypes.c_int)
+_text_object = _unchecked(pdfium_c.FPDFText_GetTextObject, ctypes.c_void_p)
+_loose_box = _unchecked(pdfium_c.FPDFText_GetLooseCharBox, ctypes.c_int)
+
+
 class _Setting(NamedTuple):
     """What the characters of one text object share."""
 
@@ -64,8 +78,9 @@ class Characters:
         self.count: int = self._text_page.count_chars()
         self.has_unknown = False
         """Whether `lines` has met characters whose meaning the PDF does not give."""
-        self._settings = dict[bytes, _Setting]()
+        self._settings = dict[int | None, _Setting]()
         self._rectangle, self._matrix = pdfium_c.FS_RECTF(), pdfium_c.FS_MATRIX()
+        self._to_rectangle = ctypes.byref(self._rectangle)
         self._x, self._y = ctypes.c_double(), ctypes.c_double()
         samples = range(0, self.count, self.count // DIRECTION_SAMPLES + 1)
         angles = [self._angle(index) for index in samples if not pdfium_c.FPDFText_IsGenerated(self._handle, index)]
@@ -88,12 +103,12 @@ class Characters:
     def _text(self) -> str:
         """One character for each of PDFium's indices."""
         indices = range(self.count)
-        codes = map(pdfium_c.FPDFText_GetUnicode, repeat(self._handle), indices)
+        codes = map(_unicode, repeat(self._handle), indices)
         characters = [chr(code) if code <= sys.maxunicode else UNKNOWN for code in codes]
         for match in CONTROL.finditer("".join(characters)):
             is_hyphen = pdfium_c.FPDFText_IsHyphen(self._handle, match.start()) == 1
             characters[match.start()] = BROKEN_WORD if is_hyphen else UNKNOWN
-        unmapped = list(compress(indices, map(pdfium_c.FPDFText_HasUnicodeMapError, repeat(self._handle), indices)))
+        unmapped = list(compress(indices, map(_is_unmapped, repeat(self._handle), indices)))
         if sum(characters[index] in f"{UNKNOWN}\r\n\t" for index in unmapped) > MAX_CONTROL_SHARE * len(unmapped):
             for index in unmapped:
                 characters[index] = UNKNOWN
@@ -132,16 +147,15 @@ class Characters:
         """Return a word's spans: one, unless its baseline changes."""
         gap = Gap.NONE
         if start and self._text[start - 1] in " \t":
-            gap = Gap.JUMP if pdfium_c.FPDFText_IsGenerated(self._handle, start - 1) else Gap.SPACE
-        if end - start == 1 or self._object(start) == self._object(end - 1):
+            gap = Gap.JUMP if _is_generated(self._handle, start - 1) else Gap.SPACE
+        if end - start == 1 or _text_object(self._handle, start) == _text_object(self._handle, end - 1):
             return [self._span(start, end, gap)]
         parts = [list(part) for _, part in groupby(range(start, end), key=lambda index: round(self._origin(index).bottom, 1))]
         return [self._span(part[0], part[-1] + 1, gap if part[0] == start else Gap.NONE) for part in parts]
 
     def _span(self, start: int, end: int, gap: Gap) -> Span:
         baseline, size, style = self._setting(start)
-        first, last = self._box(start), self._box(end - 1)
-        left, right = min(first.left, last.left), max(first.right, last.right)
+        left, right = self._extent(start, end - 1)
         pitch = (right - left) / (end - start)
         narrowest, widest = PLAUSIBLE_CHARACTER_EMS
         if style is not Style.TURNED and pitch > 0 and not narrowest * size <= pitch <= widest * size:
@@ -173,9 +187,9 @@ class Characters:
         return bytes(pdfium_c.FPDFText_GetTextObject(self._handle, index))
 
     def _setting(self, index: int) -> _Setting:
-        text_object = pdfium_c.FPDFText_GetTextObject(self._handle, index)
-        address = bytes(text_object)
+        address = _text_object(self._handle, index)
         if address not in self._settings:
+            text_object = pdfium_c.FPDFText_GetTextObject(self._handle, index)
             skew = math.remainder(self._angle(index) - self.quarters * math.pi / 2, math.tau)
             style = Style.TURNED if abs(skew) > MAX_SKEW else self._style(index, text_object)
             self._settings[address] = _Setting(self._origin(index).bottom, self._size(index), style)
@@ -201,9 +215,20 @@ class Characters:
         pdfium_c.FPDFText_GetCharOrigin(self._handle, index, self._x, self._y)
         return Box(self._x.value, self._y.value, self._x.value, self._y.value).turned(self.quarters)
 
+    def _extent(self, first: int, last: int) -> tuple[float, float]:
+        """Return the left and the right edge of two characters. On an upright page, this makes no boxes."""
+        if self.quarters:
+            one, other = self._box(first), self._box(last)
+            return min(one.left, other.left), max(one.right, other.right)
+        found = self._rectangle
+        _loose_box(self._handle, first, self._to_rectangle)
+        left, right = found.left, found.right
+        _loose_box(self._handle, last, self._to_rectangle)
+        return min(left, found.left), max(right, found.right)
+
     def _box(self, index: int) -> Box:
         found = self._rectangle
-        pdfium_c.FPDFText_GetLooseCharBox(self._handle, index, found)
+        _loose_box(self._handle, index, self._to_rectangle)
         box = Box(found.left, found.bottom, found.right, found.top)
         return box.turned(self.quarters) if self.quarters else box
 

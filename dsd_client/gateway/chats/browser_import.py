@@ -15,11 +15,19 @@ from dsd_client.gateway.chats.bodies import Content, MediaType
 from dsd_client.gateway.protocol.bounds import MAX_MEMBERS
 
 Index = Annotated[int, Field(ge=0, lt=2**53)]
+MAX_ORIGINS = 1 << 17
+"""The runs of origins that an answer keeps; its further text loses only its colours. Validating and storing them holds the GIL
+for up to 0.1 s at a time."""
 
 
 class OldOutput(Body):
     text: Text
     origins: list[Annotated[tuple[Text, Index], Strict(False)]]
+
+    @field_validator("origins", mode="before")
+    @classmethod
+    def _keep_first_origins(cls, origins: Any) -> Any:
+        return origins[:MAX_ORIGINS] if isinstance(origins, list) else origins
 
     def as_output(self) -> Output:
         return Output(self.text, tuple((origin, length) for origin, length in self.origins))

@@ -439,6 +439,14 @@ async def test_an_import_is_whole_happens_once_and_does_not_undo_a_deletion(gues
     assert await guest.chats() == []
 
 
+async def test_an_imported_answer_with_too_many_origins_keeps_its_text(guest, monkeypatch):
+    monkeypatch.setattr("dsd_client.gateway.chats.browser_import.MAX_ORIGINS", 2)
+    content = {"text": "abcde", "origins": [["accepted", 1]] * 5}
+    await guest.post("import", **OLD | {"turns": [OLD_TURN | {"content": content}]})
+    [turn] = (await guest.ended("a1"))["turns"]
+    assert turn["content"] == {"text": "abcde", "origins": [["accepted", 1]] * 2}
+
+
 async def test_a_conversation_that_an_old_tab_has_changed_since_its_import_becomes_a_second_chat(guest, script):
     await guest.post("import", **OLD)
     await exchange(guest, script, "on the new page", "one", chat="a1")

@@ -14,7 +14,7 @@ from dsd_core.cli.command import INTERRUPTED, TERMINATED, cancelled_by_sigterm
 GROUPS = {
     "embeddings": ("embeddings",),
     "overhead": (
-        *("row_coding", "torch_paths", "thin", "relay", "hub_start", "installed_size", "windows", "chat_start", "terminal"),
+        *("row_coding", "torch_paths", "thin", "relay", "hub_start", "installed_size", "windows", "chat_start"),
     ),
     "speculation": ("ablation", "planner", "simulated", "overlap"),
     "placement": ("homes", "settling", "staying", "returning", "distant_homes", "clubs", "peer_lists", "what_fits", "absences"),
@@ -35,7 +35,7 @@ MODULES = {
     **{name: f"benchmarks.{group}.{name}" for group, names in GROUPS.items() for name in names},
     "public_swarm": "benchmarks.public_swarm.command",
     "by_hand": "benchmarks.placement.by_hand",
-    "documents": "benchmarks.serving.documents",
+    "features": "benchmarks.features.command",
     "second_model": "benchmarks.serving.second_model",
     "expert_cache": "benchmarks.serving.expert_cache",
     "many_users": "benchmarks.serving.many_users",
@@ -47,7 +47,7 @@ MODULES = {
 NEED_INPUT_FILES = ("real_models", "two_machines", "record", "fit_ranking", "translation", "weights", "storage")
 NEED_TOOLS = (
     "devices", "embeddings", "many_users", "installed_size", "windows", "hub_start", "rotated_error", "what_fits", "timeline",
-    "batch", "chart", "expert_cache", "kv_error", "schema_descriptions",
+    "batch", "chart", "expert_cache", "kv_error", "schema_descriptions", "features",
 )  # fmt: skip
 
 

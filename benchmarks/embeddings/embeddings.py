@@ -114,12 +114,13 @@ async def _servers(program: str, threads: int, slots: Sequence[int]) -> AsyncIte
         urls = {"gateway": await stack.enter_async_context(waiting)}
         for count in slots:
             sizes = ["--parallel", str(count), "--ctx-size", str(count * converted.shape.context_length)]
-            urls[f"llama-server, {count} slots"] = await stack.enter_async_context(_llama_server([*command, *sizes]))
+            urls[f"llama-server, {count} slots"], _ = await stack.enter_async_context(llama_server([*command, *sizes]))
         yield urls
 
 
 @asynccontextmanager
-async def _llama_server(command: Sequence[str]) -> AsyncIterator[str]:
+async def llama_server(command: Sequence[str]) -> AsyncIterator[tuple[str, int]]:
+    """Start llama-server on a free port, and yield its URL and its process id."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     url = f"http://127.0.0.1:{port}"
@@ -128,7 +129,7 @@ async def _llama_server(command: Sequence[str]) -> AsyncIterator[str]:
             while not await _is_healthy(http, url):
                 require_running(command[0], process)
                 await asyncio.sleep(0.1)
-        yield url
+        yield url, process.pid
 
 
 async def _is_healthy(http: httpx.AsyncClient, url: str) -> bool:

@@ -88,6 +88,8 @@ class ImageEncoder:
         self._is_interrupted = False
         self._interrupting = threading.Lock()
         """It guards the digest of the tile that is being encoded, and whether that has been interrupted."""
+        self._requests = 0
+        """The requests within `awaited`."""
         self.encoded_tiles = 0
         """The number of tiles that have been encoded, and not taken from the cache."""
 
@@ -131,6 +133,21 @@ class ImageEncoder:
     def slowness(self) -> str:
         """Why the CPU encodes images, and what helps; "" if a GPU does, or none has been read yet."""
         return self._projector.slowness if self._projector else ""
+
+    @contextmanager
+    def awaited(self) -> Iterator[None]:
+        """Count a request that lays images out in a thread. Cancelling the last one stops the projector's download."""
+        self._requests += 1
+        if self._projector:
+            self._projector.allow_download(True)
+        try:
+            yield
+        except asyncio.CancelledError:
+            if self._projector and self._requests == 1:
+                self._projector.allow_download(False)
+            raise
+        finally:
+            self._requests -= 1
 
     def layout(self, url: str) -> "Future[ImageLayout | str]":
         """Hash an image's URL, and return the future of its layout, or of the reason why the image is invalid."""

@@ -45,6 +45,9 @@ class Projector(Protocol):
     def encode(self, index: int) -> NDArray[np.float32]:
         """Return the embeddings, shape [rows, width], of the tile at `index` in the result of the latest `split`."""
 
+    def allow_download(self, is_allowed: bool) -> None:
+        """With False, make a download in `load` raise DsdError. A later one resumes it. It is thread-safe."""
+
     def interrupt(self) -> None:
         """Make the running call, and all others until the next `unload`, raise DsdError. It is thread-safe."""
 

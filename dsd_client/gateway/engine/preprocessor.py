@@ -5,7 +5,7 @@ import logging
 import secrets
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 
@@ -21,7 +21,7 @@ from dsd_client.gateway.config import GatewayConfig
 from dsd_client.gateway.engine.fim import detect_fim_tokens
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.engine.line_stops import LineStops
-from dsd_client.gateway.engine.long_requests import MAX_SHORT_CHARACTERS, Queues
+from dsd_client.gateway.engine.long_requests import MAX_SHORT_CHARACTERS, Queues, has_images
 from dsd_client.gateway.engine.prompt_cuts import after_preceding, cut_around_cursor, cut_infill, cut_preceding
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.protocol.inference import MAX_BATCH, Chat, InferenceRequest, Infill, RawPrompts
@@ -60,7 +60,7 @@ class Preprocessor:
                 job = partial(self._raw, request, raw, caller, context)
             case Infill() as infill:
                 job = partial(self._infill, request, infill, caller, context)
-        with _in_api_terms(request):
+        with _in_api_terms(request), self._awaiting_images(request):
             try:
                 return await self._queues.run(request, job)
             except PromptTooLong as error:
@@ -81,7 +81,7 @@ class Preprocessor:
         context = await self._client.context_length()
         unconstrained = replace(chat, tools=ToolChoice(told=chat.tools.told))
         render = partial(self._render, replace(request, schema=None), unconstrained, caller, context)
-        with _in_api_terms(request):
+        with _in_api_terms(request), self._awaiting_images(request):
             try:
                 rendered = await self._queues.run(request, render)
             except PromptTooLong:
@@ -102,6 +102,9 @@ class Preprocessor:
         except PromptTooLong:
             return await self._queues.oversized.run(whole)
         return await self._queues.long.run(whole)
+
+    def _awaiting_images(self, request: InferenceRequest) -> AbstractContextManager[None]:
+        return self._client.images.awaited() if has_images(request) else nullcontext()
 
     def _with_default_window(self, request: InferenceRequest) -> InferenceRequest:
         """Apply the API's window for penalties, unless the request names one."""

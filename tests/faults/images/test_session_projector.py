@@ -1,12 +1,15 @@
 """Where a projector is found, and the device that it runs on."""
 
+import asyncio
 import shutil
+import threading
 from contextlib import closing
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
+from dsd_client.images.encoder import ImageEncoder
 from dsd_core.backends.find import find_model
 from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.backends.llama_cpp.planning.devices import GPU
@@ -15,6 +18,7 @@ from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, UsageError
 from dsd_core.gguf import span_files
 from dsd_core.gguf.local_file import LocalFile
 from dsd_core.gguf.weights import Weights
+from dsd_core.tasks import cancel_all
 from tests.core.gguf.hub import REPOSITORY, serving
 from tests.faults.images.tiny_projectors import write_pair
 
@@ -56,6 +60,30 @@ def test_the_hub_projector_is_downloaded_at_the_first_image_and_only_once(hub, e
     with closing(find_projector(model)) as again:
         again.load()
     assert hub.requests == []
+
+
+async def test_the_download_stops_once_every_request_for_it_is_cancelled_and_a_later_one_resumes(monkeypatch, expected):
+    provide, may_go_on = span_files.provide, threading.Event()
+    monkeypatch.setattr(span_files, "provide", lambda *given: may_go_on.wait(60) and provide(*given))
+    with closing(ImageEncoder.of(find_model(REPOSITORY), None, None)) as encoder:
+        projector = encoder.projector()
+
+        async def request():
+            with encoder.awaited():
+                await asyncio.Event().wait()
+
+        requests = [asyncio.create_task(request()) for _ in range(2)]
+        loading = asyncio.create_task(asyncio.to_thread(projector.load))
+        await asyncio.sleep(0)
+        await cancel_all(requests)
+        may_go_on.set()
+        with pytest.raises(DsdError, match="download of the image encoder was cancelled"):
+            await loading
+        with encoder.awaited():
+            leaving = asyncio.create_task(request())
+            await asyncio.sleep(0)
+            await cancel_all([leaving])
+            assert np.array_equal(embeddings(projector), expected)
 
 
 def test_the_download_can_be_followed_while_it_runs(monkeypatch):

@@ -77,6 +77,7 @@ class GgufProjector:
         self._leases = ExitStack()
         self._state = threading.Lock()
         self._is_closed = self._is_interrupted = False
+        self._may_download = True
 
     def load(self) -> str:
         if not self._identity:
@@ -126,6 +127,9 @@ class GgufProjector:
             # llama.cpp adds Pixtral's row breaks to uninitialised memory times zero. A real NaN would spread to all rows.
             embeddings[np.isnan(embeddings).any(axis=1)] = self._row_break
         return embeddings
+
+    def allow_download(self, is_allowed: bool) -> None:
+        self._may_download = is_allowed
 
     def interrupt(self) -> None:
         with self._state:
@@ -249,6 +253,8 @@ class GgufProjector:
 
             def progress(loaded: int, total: int) -> None:
                 self._require_open()
+                if loaded < total and not self._may_download:
+                    raise DsdError("the download of the image encoder was cancelled", "send the image again")
                 advance(loaded, total)
                 self.download = (loaded, total) if loaded < total else None
 

@@ -46,8 +46,9 @@ MediaType = Annotated[Text, Field(pattern=r"^[a-z]+/[a-z0-9.+-]{1,64}$")]
 
 
 class Options(Body):
-    """The fields of a chat completion that the page can set."""
+    """The fields of a chat completion that the page can set, and whether its user has agreed to a switch to `model`."""
 
+    may_switch: StrictBool = Field(False, exclude=True)
     model: Text | None = None
     temperature: float | None = Field(None, ge=0, le=2)
     max_tokens: TokenLimit | None = None

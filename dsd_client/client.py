@@ -50,6 +50,7 @@ from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.swarm_choice import SwarmChoice
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_client.results import Chunk, PromptScores, Result, Token
+from dsd_client.session.audited_stages import AuditedStages
 from dsd_client.session.auditing import Auditor, pipeline_without
 from dsd_client.session.opening import SessionOpener
 from dsd_client.session.output_stream import AnswerStream
@@ -203,9 +204,10 @@ class Client:
         return await wait.outlast(partial(swarm.advertised_context_length, target.shape))
 
     def _start_auditor(self, swarm: Swarm, target: TargetModel, cleanup: AsyncExitStack) -> Auditor:
+        audited = None if swarm.is_private else AuditedStages(self._choice.data_dir, target.shape.manifest_hash)
         auditor = Auditor(
             partial(pipeline_without, swarm, target.shape), self._choice.banned, StruckPeers(self._choice.data_dir),
-            floor=self._audit_rate, arithmetic=target.arithmetic, exclusion_of=swarm.exclusion_of,
+            floor=self._audit_rate, arithmetic=target.arithmetic, exclusion_of=swarm.exclusion_of, audited=audited,
         )  # fmt: skip
         cleanup.push_async_callback(cancel_all, [asyncio.create_task(auditor.run())])
         cleanup.push_async_callback(self._finish_audits, auditor)

@@ -84,7 +84,8 @@ class Client:
     - `data_dir` stores the client's key and known peers. With None, neither is persisted.
     - `insecure_loopback` disables TLS, for loopback addresses only.
     - `audit` is the fraction of token blocks rechecked on another pipeline, if one exists, whatever that costs. The default,
-      `"auto"`, spends 5 % of the computed rows on audits. None disables them.
+      `"auto"`, spends 5 % of the computed rows on audits, and in a public swarm checks each new stage once. None disables
+      them.
     - `memory_of_answers` retains the draft cache from one conversation to the next.
     - `keep` enables prefix caching on the stages, so that a caller's next request prefills only its new tokens.
       Without `keep_on_disk`, they keep those prefixes only in memory.

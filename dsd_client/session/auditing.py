@@ -17,6 +17,7 @@ from dsd_client.peers.stage import Stage, coarsest_dtype, names_of
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.transfer import coarsest_possible
 from dsd_client.session.audit_lane import AuditLane
+from dsd_client.session.audited_stages import AuditedStages
 from dsd_client.session.image_frames import NO_IMAGES, SessionImages
 from dsd_client.session.lane_link import LaneLink, PrefixCaching
 from dsd_client.session.prefix_index import PREFIX_TTL_SECONDS, PrefixIndex
@@ -117,6 +118,8 @@ class _Audit:
     """The unchecked answers of one pipeline in one conversation, oldest first."""
     due_at: float
     """The time from which it is no longer postponed."""
+    is_for_new_stage: bool = False
+    """Whether it was not drawn, and so is worth its cost only if it can check a stage that has never passed one."""
 
 
 class Auditor:
@@ -131,11 +134,13 @@ class Auditor:
         floor: float | None,
         arithmetic: str = "",
         exclusion_of: Callable[[Pipeline], DsdError | None] = lambda _: None,
+        audited: AuditedStages | None = None,
     ) -> None:
         """Create an auditor that checks the share `floor` of the blocks, or with None spends a share of the work.
 
         `arithmetic` names the stages' numeric precision if their dtype does not determine it. `exclusion_of` says why
-        stages may no longer be used, such as a ban or a revocation during a long audit.
+        stages may no longer be used, such as a ban or a revocation during a long audit. With `audited`, the first
+        answer from any other stage is always audited.
         """
         self.book: AuditBook[PeerId] = AuditBook(floor or FLOOR)
         self.blocks_heard = 0
@@ -143,6 +148,7 @@ class Auditor:
         self.blocks_passed = 0
         self._find_pipeline = find_pipeline
         self._exclusion_of = exclusion_of
+        self._audited = audited
         self._banned = banned
         self._struck = struck
         self._arithmetic = arithmetic
@@ -170,8 +176,12 @@ class Auditor:
         if is_certain or _RANDOM.random() < backlog.probability(claim.cached_tokens):
             claims = deque(replace(each, prompt=tokens) for each, tokens in backlog.take())
             self._enqueue(_Audit(claims, now + MAX_POSTPONED_SECONDS if self._has_budget else now))
-        elif claim.images:
+            return
+        if claim.images:
             backlog.take()  # Their embeddings are too large to hold for a later draw.
+        if self._audited and self._audited.is_due(claim.pipeline, now):
+            self._audited.note_attempt(claim.pipeline, now)
+            self._enqueue(_Audit(deque([replace(claim, prompt=prompt)]), now + MAX_POSTPONED_SECONDS, is_for_new_stage=True))
 
     def _enqueue(self, audit: _Audit) -> None:
         if self._claims.full():
@@ -204,6 +214,8 @@ class Auditor:
                 if isinstance(error, OutOfCapacity) and error.retry_after is not None and time.monotonic() < audit.due_at:
                     log.debug("an audit was postponed: %s", error)
                     self._postponed.append(audit)
+                    if self._audited:  # Later turns would otherwise displace it.
+                        self._audited.note_attempt(audit.claims[-1].pipeline, time.monotonic())
                 else:
                     log.debug("an audit was abandoned: %s", str(error) or "it took too long")
             finally:
@@ -235,6 +247,9 @@ class Auditor:
         claims, latest = audit.claims, audit.claims[-1]
         self._cache_misses = 0
         checker = await self._other_pipeline(latest.pipeline, latest)
+        checked = _unheard(latest.pipeline, checker) if checker else ()
+        if audit.is_for_new_stage and self._audited and not self._audited.has_new(checked):
+            return
         while checker and claims and not self._exclusion_of([*latest.pipeline, *checker]):
             if time.monotonic() < audit.due_at and any(self._is_crowded(stage, latest) for stage in checker):
                 raise OutOfCapacity("it would evict a running conversation", retry_after=CAPACITY_RETRY_SECONDS)
@@ -261,6 +276,8 @@ class Auditor:
         if found is Severity.TIE:
             self.book.passed(claim.peers, len(blocks))
             self.blocks_passed += len(blocks)
+            if self._audited:  # A stage that is in both pipelines has only agreed with itself.
+                await self._audited.add(_unheard(claim.pipeline, checker))
         else:
             await self._settle(claim, offsets, checker, found)
 

@@ -11,6 +11,7 @@ from dsd_client import SamplingParams
 from dsd_client.client import Client
 from dsd_client.commands.options import AuditRate
 from dsd_client.session import audit_lane, auditing
+from dsd_client.session.audited_stages import AuditedStages
 from dsd_core.decoding.events import LanePrefilled
 from dsd_node.limits.quotas import Limits
 from testbed.simulation.world import simulated
@@ -19,6 +20,12 @@ from tests.conftest import LAYERS, eventually
 
 TEXT = random.Random(1).choices(range(1, 300), k=500)
 ANSWER = 6
+
+
+@pytest.fixture(autouse=True)
+def known_stages(monkeypatch):
+    """Only the draws start audits, as in a private swarm. test_first_audits.py has those of new stages."""
+    monkeypatch.setattr(AuditedStages, "is_due", lambda *_: False)
 
 
 @pytest.fixture

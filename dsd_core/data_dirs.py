@@ -4,6 +4,9 @@ import os
 import sys
 from pathlib import Path
 
+SERVICE_ENVIRONMENT_FILE = "service-environment.json"
+"""The variables of `dsd service install`, in the directory of the `dsd up` or the node that the service starts."""
+
 
 def of_node(port: int) -> Path | None:
     """Return the default data directory of the node on `port`, or None for port 0 (any free port).

@@ -9,9 +9,9 @@ from enum import StrEnum
 from pathlib import Path
 
 from dsd_core.cli import log_file
+from dsd_core.data_dirs import SERVICE_ENVIRONMENT_FILE
 from dsd_core.home_files import State
 from dsd_core.network import private_file
-from dsd_launcher.service import environment
 from dsd_node import control
 
 
@@ -50,7 +50,7 @@ class Instance(ABC):
     @property
     def environment_file(self) -> Path:
         """It exists while the service starts this instance."""
-        return self.directory / environment.FILE
+        return self.directory / SERVICE_ENVIRONMENT_FILE
 
     def set_paused(self, is_paused: bool) -> None:
         """Asking for a pause a second time ends the wait for the other machines."""

@@ -8,11 +8,11 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from dsd_core.data_dirs import SERVICE_ENVIRONMENT_FILE
 from dsd_core.errors import UsageError
 from dsd_core.network import private_file
 from dsd_core.network.private_json import MAX_FILE_BYTES, write_json
 
-FILE = "service-environment.json"
 PREFIXES = ("DSD_", "HF_", "GGML_", "OMP_")
 NAMES = (
     *("XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "LD_LIBRARY_PATH"),
@@ -26,7 +26,7 @@ def save_environment(directory: Path) -> list[str]:
     with suppress(UsageError):  # Saving is the remedy for a damaged file.
         earlier = _read(directory)
     kept = {name: value for name, value in os.environ.items() if name.startswith(PREFIXES) or name.upper() in NAMES}
-    write_json(directory / FILE, kept)
+    write_json(directory / SERVICE_ENVIRONMENT_FILE, kept)
     return sorted(name for name, value in earlier.items() if value and not kept.get(name))
 
 
@@ -37,7 +37,7 @@ def restore_environment(directory: Path) -> None:
 
 def _read(directory: Path) -> dict[str, str]:
     with suppress(ValueError, RecursionError):
-        saved = json.loads(private_file.read(directory / FILE, MAX_FILE_BYTES) or "{}")
+        saved = json.loads(private_file.read(directory / SERVICE_ENVIRONMENT_FILE, MAX_FILE_BYTES) or "{}")
         if isinstance(saved, dict) and all(isinstance(value, str) for value in saved.values()):
             return saved
-    raise UsageError(f"{directory / FILE} is damaged", "run `dsd service install` again")
+    raise UsageError(f"{directory / SERVICE_ENVIRONMENT_FILE} is damaged", "run `dsd service install` again")

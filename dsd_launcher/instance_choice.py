@@ -1,6 +1,7 @@
 """Which of this user's instances a command means."""
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -41,8 +42,9 @@ def choose_instance(data_dir: Path | None) -> Instance:
 def known_instances() -> list[Instance]:
     """Return those that have run in a default directory, or in the one that the settings name. That of `dsd up` is first."""
     home, directories = Home(), node_directories()
-    if configured := settings.configured(node_cli, "data-dir"):
-        directories.append(Path(configured[0]).expanduser().absolute())
+    with suppress(UsageError):  # A damaged settings file must not keep anyone from stopping a node.
+        if configured := settings.configured(node_cli, "data-dir"):
+            directories.append(Path(os.path.expanduser(configured[0])).absolute())
     plain = [PlainNode(directory) for directory in dict.fromkeys(directories) if _is_plain_nodes(directory)]
     return [home, *plain] if home.setup_file.exists() or home.is_running() else [*plain]
 

@@ -159,6 +159,13 @@ def test_a_node_in_the_directory_of_the_settings_file_is_found(start, tmp_path):
     assert node.has_wish(Wish.PAUSE)
 
 
+def test_a_damaged_settings_file_does_not_keep_a_node_from_being_stopped(start, tmp_path):
+    node = start()
+    (tmp_path / "dsd/config.toml").write_text("[node")
+    dsd("down")
+    assert not node.is_running()
+
+
 def test_a_chat_is_never_sent_to_one_of_two_swarms_by_chance(start, asked):
     start(4100)
     private = start(4101, secret=bytes(range(32)))

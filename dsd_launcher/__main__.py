@@ -309,15 +309,13 @@ def logs(lines: int, follow: bool, data_dir: Path | None) -> None:
 def doctor(as_json: bool, data_dir: Path | None) -> None:
     """Find out what is wrong with this machine or its swarm, and write a report.
 
-    The likeliest cause comes first. Only the members and your own router are contacted. Exits with 1 if something is wrong.
+    The likeliest cause comes first. Only the swarm, your own router and, while DSD is stopped, the model's hub are contacted.
+    Exits with 1 if something is wrong.
     """
-    from dsd_launcher.doctor.command import doctor
-    from dsd_launcher.saved_setup import require_valid_options
+    instance = _instance(data_dir)
+    from dsd_launcher.doctor.command import examine_instance
 
-    if setup := (home := _home(data_dir)).read_setup():
-        require_valid_options(setup.options)
-    if not doctor(home, as_json=as_json):
-        click.get_current_context().exit(1)
+    examine_instance(instance, as_json=as_json)
 
 
 @cli.command()

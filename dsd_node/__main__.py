@@ -15,6 +15,7 @@ from dsd_core.cli.interpreter import shorten_gil_waits
 from dsd_core.cli.log_options import with_log_options
 from dsd_core.cli.option_types import UserPath
 from dsd_core.cli.settings import NodeProgram, config
+from dsd_node.commands.doctor_process import DoctorCommand, run_doctor
 from dsd_node.commands.invitation_options import invitation_commands
 from dsd_node.commands.model_options import CHAT_TEMPLATE, YARN
 from dsd_node.commands.option_table import NODE_OPTIONS
@@ -147,34 +148,21 @@ def status(data_dir: Path | None, json: bool) -> None:
 @_as_for_start("--data-dir", help="Directory with the node's key and known peers.")
 @_as_for_start("--device", "--dtype")
 @_as_for_start("--json", help="Print the findings as one JSON object.")
-@cli.command()
+@cli.command(cls=DoctorCommand)
 @with_log_options
 def doctor(**given: Any) -> None:
     """Check whether `start` would work with the same options, and suggest fixes.
 
     Known peers are asked to dial this machine back. If they cannot, port mapping and relays are tried, and then undone.
-    Exits with 1 if a check fails. A running node is examined as it is. Where `dsd up` runs, this is `dsd doctor`.
+    Exits with 1 if a check fails. A running node is examined as it is. Without options, this is `dsd doctor`.
     """
     from dsd_core.cli import command
-    from dsd_core.node_files import running_nodes
-    from dsd_node.commands.node_options import node_config
-    from dsd_node.commands.running_home import examine_running_home
-    from dsd_node.commands.saved_options import with_saved_options
 
-    if (exit_code := examine_running_home(given, node_config(given).listen.port)) is not None:
-        click.get_current_context().exit(exit_code)
-    if not (given["listen"] or given["join"] or given["model"]) and (nodes := running_nodes(given["data_dir"])):
-        given["data_dir"] = next(iter(nodes))
-    node, _ = with_saved_options(given)
-    is_about_running = node.data_dir and not (given["model"] or given["layers"])
-    state = next(iter(running_nodes(node.data_dir).values()), None) if is_about_running else None
-    from dsd_node.commands.doctor import doctor  # importing torch, transformers and grpc takes seconds
-
-    is_healthy = command.run(doctor(node, state))
-    if state is None:
-        _warn_of_toy(node.model)
-    if not is_healthy:
-        click.get_current_context().exit(1)
+    context = click.get_current_context()
+    if examine := context.obj:  # This is the doctor's own process.
+        examine(given)
+    else:
+        context.exit(command.run(run_doctor(context)))
 
 
 @_as_for_start("--model", shown_default="the embedded one")
@@ -194,11 +182,7 @@ def plan(machines: str | None, **given: Any) -> None:
     node, home = node_config(given), click.get_current_context().find_object(PlanningHome)
     settings = node.model, node.device, node.dtype, node.memory, node.sizing, node.draft_head
     print_plan(*settings, as_json=node.json, machines=machines, home=home)
-    _warn_of_toy(node.model)
-
-
-def _warn_of_toy(model: str | None) -> None:
-    if model is None:
+    if node.model is None:
         logging.getLogger("dsd_node").warning("no --model was given, so this is about the toy model; try --model smollm2")
 
 

@@ -1,4 +1,4 @@
-"""Turns the facts about a home into findings, with the likeliest cause first. It does no I/O."""
+"""Turns the facts about a subject into findings, with the likeliest cause first. It does no I/O."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -33,6 +33,8 @@ def diagnose(facts: Facts) -> list[Finding]:
     """Return the findings, worst first. Within a level, a check precedes those that would only show its consequences."""
     checks = [_refusals, _protocols, _machine, _disk, _launcher, _cut_off, _address, _absences, _node, _problems, _paths]
     checks += [_layers, _second_model, _pairing, _releases, _bottleneck, _relays]
+    if not facts.name:  # No members were examined.
+        checks = [_machine, _disk, _second_model, _pairing]
     found = [finding for check in checks for finding in check(facts)]
     found = [replace(each, says=printable(each.says), machine=printable(each.machine)) for each in found]
     return sorted(dict.fromkeys(found), key=lambda finding: list(Level).index(finding.level))
@@ -56,6 +58,10 @@ def _others(facts: Facts) -> list[PeerRecord]:
 def _is_refusal(error: DsdError | None) -> bool:
     """Another key at a member's address refuses nothing: many homes use the same private addresses."""
     return isinstance(error, Refused) and not (error.is_impostor or error.is_loading)
+
+
+def _restart(facts: Facts) -> str:
+    return f"restart it with `dsd down` and {facts.start_command}"
 
 
 def _names(records: Iterable[PeerRecord]) -> str:
@@ -85,7 +91,7 @@ def _launcher(facts: Facts) -> Iterator[Finding]:
     elif facts.state.phase == Phase.RESTARTING:
         yield Finding("node", Level.WRONG, facts.state.detail, facts.name)
     elif facts.state.phase == Phase.SERVING and any(each.peer == facts.peer for each in facts.swarm.seed_failures):
-        yield Finding("node", Level.WRONG, "its node runs, but does not answer; run `dsd down` and `dsd up`", facts.name)
+        yield Finding("node", Level.WRONG, f"its node runs, but does not answer; {_restart(facts)}", facts.name)
 
 
 def _second_model(facts: Facts) -> Iterator[Finding]:
@@ -160,7 +166,7 @@ def _refusals(facts: Facts) -> Iterator[Finding]:
 def _protocols(facts: Facts) -> Iterator[Finding]:
     for record in facts.swarm.present:
         if record.is_set_aside and record.peer == facts.peer:
-            says = "its node runs another release than this command; restart it with `dsd down` and `dsd up`"
+            says = f"its node runs another release than this command; {_restart(facts)}"
             yield Finding("release", Level.WRONG, says, machine_name(record))
         elif record.is_set_aside:
             says = describe_mismatch("it", record.protocol, record.release)
@@ -270,7 +276,7 @@ def _working_path(one: PeerRecord, other: PeerRecord) -> Finding:
 def _relays(facts: Facts) -> Iterator[Finding]:
     for record in facts.swarm.present:
         if saturation := record.nat.saturation:
-            says = f"its relay is saturated at {saturation.megabits:g} Mbit/s; raise its `relay-bandwidth`, or add a relay"
+            says = f"its relay is saturated at {saturation.megabits:g} Mbit/s; raise its --relay-bandwidth, or add a relay"
             yield Finding("relay", Level.WARNING, says, machine_name(record))
     if found := sole_relay(facts.swarm.present):
         yield Finding("relay", Level.NOTE, describe_sole_relay(*found))
@@ -284,7 +290,7 @@ def _releases(facts: Facts) -> Iterator[Finding]:
     newest = max([facts.release, *releases.values()], key=release_order)
     older = {name: release for name, release in releases.items() if release_order(release) < release_order(newest)}
     for name, release in older.items():
-        advice = "restart it with `dsd down` and `dsd up`" if (name, newest) == (facts.name, facts.release) else "upgrade it"
+        advice = _restart(facts) if (name, newest) == (facts.name, facts.release) else "upgrade it"
         yield Finding("release", Level.WARNING, f"it runs DSD {release}, not {newest}; {advice}", name)
     if newest and not older:
         yield Finding("release", Level.OK, f"DSD {newest} on all machines that answer")

@@ -1,4 +1,4 @@
-"""What `dsd doctor` observes about this machine and its swarm."""
+"""What the doctor observes about this machine and its swarm."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -55,19 +55,22 @@ class SwarmFacts:
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    name: str
-    peer: PeerId | None
-    """This machine's node; None for a guest."""
+    start_command: str
+    """In backticks."""
     is_founder: bool
     release: str
     """The installed release, which a running node may predate."""
     state: State | None
-    """None unless `dsd up` runs."""
-    has_network: bool
-    checks: Sequence[Finding]
-    """The results of those checks of `dsd-node doctor` that do not disturb a running node."""
+    """None unless it runs."""
     free_bytes: Mapping[str, int]
     """The free space for each directory that DSD writes to."""
-    router_host: str | None
-    address: AddressFacts | None
-    swarm: SwarmFacts
+    checks: Sequence[Finding] = ()
+    """The results of the checks of this machine alone."""
+    name: str = ""
+    """This machine's name among the members. It is empty, like all that follows, unless they were examined."""
+    peer: PeerId | None = None
+    """This machine's node; None for a guest."""
+    has_network: bool = True
+    router_host: str | None = None
+    address: AddressFacts | None = None
+    swarm: SwarmFacts = field(default_factory=SwarmFacts)

@@ -23,7 +23,7 @@ from dsd_core.network.status import errors_of
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import peer_pb2
 from dsd_launcher.doctor.facts import Member, SeedFailure, SwarmFacts
-from dsd_node.commands.doctor import CALL_SECONDS, measure_round_trip
+from dsd_node.commands.network_checks import CALL_SECONDS, measure_round_trip
 
 MAX_SEEDS_ASKED = 6
 MAX_PAIRED = 8

@@ -1,4 +1,4 @@
-"""The report of `dsd doctor`, for a public bug tracker. It leaves out the log, which holds prompts at the level DEBUG."""
+"""The doctor's report, for a public bug tracker. It leaves out the log, which holds prompts at the level DEBUG."""
 
 import platform
 import re
@@ -18,6 +18,7 @@ from dsd_launcher.up_options import REPORTED_FLAGS
 from dsd_node.commands.findings import Finding
 
 _IP_ADDRESS = re.compile(r"\d+(?:\.\d+){3}|(?:[0-9a-fA-F]{0,4}:){2,7}[0-9a-fA-F]{1,4}")
+_HOST_NAME = re.compile(r"([\w-]+(?:\.[\w-]+)+):\d+")
 
 
 def render_report(setup: Setup, facts: Facts, found: Sequence[Finding]) -> str:
@@ -25,11 +26,12 @@ def render_report(setup: Setup, facts: Facts, found: Sequence[Finding]) -> str:
     state = facts.state
     role = "founder" if setup.is_founder else "member" if setup.seeds.may_serve else "guest"
     options = (f"--{flag}={value if flag in REPORTED_FLAGS else '(set)'}" for flag, value in setup.options.items())
+    system = f"{platform.system()} {platform.release()} {platform.machine()}"
     sections = {
         "Findings": [finding.describe() for finding in found],
         "This machine": [
-            f"{facts.name}, {role}, DSD {facts.release}, {platform.system()} {platform.release()} {platform.machine()}",
-            " ".join(filter(None, ("dsd up", setup.model, *options))),
+            f"{facts.name or 'a machine'}, {role}, DSD {facts.release}, {system}",
+            " ".join(filter(None, (facts.start_command.strip("`"), setup.model, *options))),
             f"{state.describe()}; drafts: {state.drafts or 'none'}" if state else "stopped",
         ],
         "Members": list(map(_describe, facts.swarm.members)) or ["none is known"],
@@ -58,7 +60,7 @@ def _anonymised(text: str, facts: Facts) -> str:
     """Hide join codes and the user's directory, and number the public hosts, which would locate the members' homes."""
     addresses = [address for each in facts.swarm.members for address in (*each.record.addresses, *each.record.relays)]
     addresses += [seed.address for seed in facts.swarm.seed_failures] + ([facts.address.announced] if facts.address else [])
-    hosts = [address.host for address in addresses]
+    hosts = [address.host for address in addresses] + _HOST_NAME.findall(text)
     for candidate in _IP_ADDRESS.findall(text):
         with suppress(ValueError):
             ip_address(candidate)

@@ -1,4 +1,4 @@
-"""The findings of `dsd doctor` and `dsd-node doctor`, and how they are printed."""
+"""The doctor's findings, and how they are printed."""
 
 import json
 from collections.abc import Sequence

@@ -21,12 +21,13 @@ from dsd_launcher.doctor.diagnosis import diagnose
 from dsd_launcher.doctor.examination import examine
 from dsd_launcher.doctor.facts import SeedFailure, SwarmFacts
 from dsd_launcher.doctor.report import render_report
+from dsd_launcher.doctor.subject import of_home
 from dsd_launcher.home import Home
 from dsd_launcher.output import Output
 from dsd_launcher.ports import is_taken
 from dsd_launcher.progress import Progress
-from dsd_node.commands.doctor import check_gpu
 from dsd_node.commands.invitations import Invitations
+from dsd_node.commands.machine_checks import check_gpu
 from dsd_node.llama_setup.build_status import fallback_in_use, kernels_in_use
 from dsd_node.llama_setup.hardware import gpu_vendors
 from dsd_node.membership.gossip import Gossiper
@@ -64,7 +65,7 @@ class Club:
             (kernels_in_use, ""),
             (fallback_in_use, ""),
         ):
-            world.patches.everywhere(function, lambda *_, result=result: result)
+            world.patches.everywhere(function, lambda *_, result=result, **__: result)
         world.patches.everywhere(router_host, lambda: asyncio.sleep(0))
 
     async def start(self, **settings):
@@ -94,7 +95,8 @@ class Club:
             for event in machine.events:
                 progress.on_node_event(event)
         is_running = machine.process or machine is self.guest
-        return await self.world.new_process(machine).spawn(examine(home, self.setup_of(machine), state if is_running else None))
+        subject = of_home(home, self.setup_of(machine), state if is_running else None)
+        return await self.world.new_process(machine).spawn(examine(subject))
 
     async def expect(self, examined, machine, cause):
         for each in examined:

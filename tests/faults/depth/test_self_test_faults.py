@@ -7,7 +7,7 @@ import pytest
 
 from dsd_core.backends.llama_cpp.gpu_check import serving_check
 from dsd_core.backends.llama_cpp.gpu_check.serving_check import SAMPLE_GGUF
-from dsd_node.commands import doctor
+from dsd_node.commands import machine_checks
 from dsd_node.llama_setup.self_test import compare_with_cpu
 from testbed.emulation.virtual_gpu.card import CardSpec
 from testbed.emulation.virtual_gpu.machine import MachineSpec
@@ -84,7 +84,7 @@ def machine(rig):
 
 
 def assert_noticed(cause, remedy):
-    finding = doctor.check_gpu("auto")[0]
+    finding = machine_checks.check_gpu("auto")[0]
     print(finding.says)
     assert finding.level == "wrong"
     assert cause in finding.says
@@ -148,7 +148,7 @@ def test_a_failed_metal_pass_is_noticed(rig):
 
 def test_a_full_temporary_directory_is_one_line_and_no_fault_of_the_gpu(machine, monkeypatch):
     monkeypatch.setattr(serving_check, "write_random_hybrid", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
-    finding = doctor.check_gpu("auto")[0]
+    finding = machine_checks.check_gpu("auto")[0]
     assert finding.level == "warning"
     assert finding.says.endswith("a temporary model cannot be written (No space left)")
 

@@ -26,7 +26,9 @@ from dsd_core.network.relaying.origins import Origin, forwarding
 from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import peer_pb2
-from dsd_node.commands.doctor import _device, doctor
+from dsd_launcher.doctor.command import doctor
+from dsd_launcher.doctor.subject import of_plain_node
+from dsd_node.commands.machine_checks import _device
 from dsd_node.membership import peer_service
 from dsd_node.membership.peer_service import DialBack, calling_host
 from dsd_node.node_config import NodeConfig
@@ -57,7 +59,7 @@ async def config(target: TinyModel, peer: GossipNode, tmp_path: Path) -> NodeCon
 
 
 async def found(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> dict[str, tuple[str, str]]:
-    well = await doctor(config)
+    well = await doctor(of_plain_node(config, {}, None), as_json=True)
     said: dict[str, Any] = json.loads(capsys.readouterr().out)
     findings = {finding["subject"]: (finding["level"], finding["says"]) for finding in said["findings"]}
     assert said["well"] is well is all(level != "wrong" for level, _ in findings.values())
@@ -68,7 +70,7 @@ async def test_a_healthy_setup_passes_every_check(config: NodeConfig, capsys: py
     findings = await found(config, capsys)
     assert list(findings) == [
         "libraries", "model", "device", "memory", "model cache", "computing", "cut",
-        "identity", "port", "TLS", "round trip", "clock", "reachable",
+        "identity", "port", "TLS", "round trip", "clock", "reachable", "disk",
     ]  # fmt: skip
     assert {level for level, _ in findings.values()} == {"ok"}
     assert str(config.listen) in findings["reachable"][1]
@@ -188,10 +190,11 @@ async def test_a_model_that_is_not_in_the_cache_is_not_fetched(
 
 
 async def test_text_output_has_one_line_per_check(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> None:
-    assert await doctor(replace(config, json=False))
-    shown = capsys.readouterr().out.splitlines()
-    assert len(shown) == 13
-    assert all(line.startswith("ok ") for line in shown)
+    assert await doctor(of_plain_node(config, {}, None), as_json=False)
+    findings, closing = capsys.readouterr().out.split("\n\n")
+    assert len([line for line in findings.splitlines() if " disk " not in line]) == 13
+    assert all(line.startswith("ok ") for line in findings.splitlines())
+    assert str(config.data_dir / "doctor-report.md") in closing
 
 
 # -- dialling back -----------------------------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from dsd_core.backends.llama_cpp.native.fallback import fallback_note
 from dsd_core.errors import OutOfCapacity, PeerLost
 from dsd_core.gguf.families import FAMILIES
 from dsd_node import cut_check
-from dsd_node.commands import doctor
+from dsd_node.commands import machine_checks
 from dsd_node.llama_setup import build_status, self_test
 from dsd_node.placement.serving_plan import plan_serving
 from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
@@ -30,17 +30,18 @@ pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
 def test_an_unused_gpu_gets_the_setup_command(vendors: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(build_status, "gpu_vendors", lambda: vendors)
     monkeypatch.setattr(build_status, "load_error", lambda path: "")
-    monkeypatch.setattr(doctor, "gpus_of", lambda path: [])
+    monkeypatch.setattr(machine_checks, "gpus_of", lambda path: [])
     monkeypatch.delenv(library.VARIABLE, raising=False)
     says = "the {} GPU is unused: the installed llama.cpp finds none; run dsd setup"
     expected = [("warning", says.format(vendor)) for vendor in vendors[:1]]
-    assert [(finding.level, finding.says) for finding in doctor.check_gpu("auto")] == expected
-    assert doctor.check_gpu("cpu") == []
+    assert [(finding.level, finding.says) for finding in machine_checks.check_gpu("auto")] == expected
+    assert machine_checks.check_gpu("cpu") == []
 
 
 def test_the_kernels_in_use_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(library.VARIABLE, raising=False)
-    assert re.search(r"; CPU kernels with (AVX, AVX2|NEON).*, of llama.cpp \S+ \(xllamacpp", doctor.check_libraries().says)
+    says = machine_checks.check_libraries().says
+    assert re.search(r"; CPU kernels with (AVX, AVX2|NEON).*, of llama.cpp \S+ \(xllamacpp", says)
 
 
 @pytest.mark.parametrize(
@@ -63,7 +64,7 @@ def test_the_cost_of_the_fallback_depends_on_the_architecture(architecture, cost
 def test_a_library_that_does_not_load_is_shown_with_the_loaders_message(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(build_status, "gpu_vendors", list)
     monkeypatch.setenv(library.VARIABLE, __file__)
-    [finding] = doctor.check_gpu("auto")
+    [finding] = machine_checks.check_gpu("auto")
     assert (finding.subject, finding.level, "invalid ELF header" in finding.says) == ("llama.cpp", "warning", True)
 
 
@@ -78,10 +79,10 @@ def test_a_library_that_does_not_load_is_shown_with_the_loaders_message(monkeypa
     ],
 )
 def test_a_gpu_is_faulty_if_it_disagrees_or_crashes_but_not_if_it_is_full(failure, level, ending, monkeypatch):
-    for module in (doctor, self_test):
+    for module in (machine_checks, self_test):
         monkeypatch.setattr(module, "gpus_of", lambda path: [SimpleNamespace(name="cuda", description="a card")])
     monkeypatch.setattr(self_test, "check_serving", Mock(return_value=("cuda", 0.03), side_effect=failure))
-    [finding] = doctor.check_gpu("auto")
+    [finding] = machine_checks.check_gpu("auto")
     assert finding.level == level
     assert fnmatch(finding.says, f"*{ending}")
 
@@ -110,10 +111,10 @@ def test_only_a_mixtures_cut_may_have_an_outlier_and_not_in_every_text(is_mixtur
 def test_a_cut_is_compared_with_the_whole_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with tiny_hybrid("nemotron_h", tmp_path) as model:
         plan = plan_serving(str(model), "cpu", "auto", None, [])
-        assert doctor._cut(plan).says.endswith("cut at 4 on cpu, equal the uncut ones bit for bit")
+        assert machine_checks._cut(plan).says.endswith("cut at 4 on cpu, equal the uncut ones bit for bit")
         # This tensor exists too, but comes before the residual is added.
         monkeypatch.setitem(FAMILIES, "nemotron_h", replace(FAMILIES["nemotron_h"], exit="l_out-{last}"))
-        finding = doctor._cut(plan_serving(str(model), "cpu", "auto", None, []))
+        finding = machine_checks._cut(plan_serving(str(model), "cpu", "auto", None, []))
         assert (finding.level, "differ from the uncut ones" in finding.says) == ("wrong", True)
         monkeypatch.setattr(cut_check, "MAX_WHOLE_BYTES", 0)
         assert sum(map(len, cut_check.choose_cut(plan.runtime, plan.memory))) < 8, "a large model is not loaded whole"
@@ -129,8 +130,8 @@ def test_a_cut_is_compared_with_the_whole_model(tmp_path: Path, monkeypatch: pyt
     ],
 )
 def test_cuda_on_windows_and_wsl_gets_the_setting_against_spilling(system, release, backend, notes, monkeypatch):
-    monkeypatch.setattr(doctor, "platform", SimpleNamespace(system=lambda: system, release=lambda: release))
-    monkeypatch.setattr(doctor, "gpus_of", lambda path: [SimpleNamespace(backend=backend)])
-    monkeypatch.setattr(doctor, "compare_with_cpu", lambda device: self_test.Outcome(True, "it works"))
-    found = doctor.check_gpu("auto")[1:]
+    monkeypatch.setattr(machine_checks, "platform", SimpleNamespace(system=lambda: system, release=lambda: release))
+    monkeypatch.setattr(machine_checks, "gpus_of", lambda path: [SimpleNamespace(backend=backend)])
+    monkeypatch.setattr(machine_checks, "compare_with_cpu", lambda device: self_test.Outcome(True, "it works"))
+    found = machine_checks.check_gpu("auto")[1:]
     assert [(finding.level, "Prefer No Sysmem Fallback" in finding.says) for finding in found] == [("note", True)] * notes

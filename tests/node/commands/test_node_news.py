@@ -16,8 +16,6 @@ from dsd_core.network.identity import Identity
 from dsd_core.network.private_json import write_json
 from dsd_core.network.seeds import Seeds
 from dsd_core.node_files import STATE_FILE, NodeState
-from dsd_launcher.doctor.examination import check_without_setup
-from dsd_launcher.home import Home
 from dsd_node.__main__ import cli
 from dsd_node.commands.node_news import MAX_WORK_PAUSE_SECONDS, NodeNews
 from dsd_node.commands.standing import with_drafter_standing, with_standing
@@ -136,7 +134,6 @@ def test_commands_find_a_running_node_but_not_a_killed_one(tmp_path, monkeypatch
         assert f"model: {READY}\nthis node: needed; the model stops without it\nserved: 0 requests and 0 tokens in " in printed
         [found] = json.loads(CliRunner().invoke(cli, ["status", "--json"]).output)["nodes"]
         assert (found["data_dir"], found["is_used"]) == (str(directory), True)
-        assert WHOLE.use in [finding.says for finding in check_without_setup(Home())]
         assert Seeds.parse(with_home_swarm(nothing)["join"]).peers == ((Address("127.0.0.1", 4100), WHOLE.peer_id),)
     assert with_home_swarm(nothing) == nothing
     with pytest.raises(NoPeers, match="no node is running on this machine; run `dsd-node start`"):

@@ -102,12 +102,24 @@ class Checkpoint:
 
 
 class WeightReader(ExitStack):
-    """Reads stored tensors onto a device. It downloads and verifies a file when the first of its tensors is wanted."""
+    """Reads stored tensors onto a device. It verifies a file when the first of its tensors is wanted."""
 
-    def __init__(self, source: StoredModel, device: torch.device, on_read: Callable[[int], None], *, blank: bool) -> None:
-        """`on_read` receives the bytes of each tensor. With `blank`, no file is touched and all weights are zero."""
+    def __init__(
+        self,
+        source: StoredModel,
+        device: torch.device,
+        download: Callable[[], None],
+        on_read: Callable[[int], None],
+        *,
+        blank: bool,
+    ) -> None:
+        """`download` precedes the first tensor, so a span that is refused downloads nothing. `on_read` gets each one's bytes.
+
+        With `blank`, no file is touched and all weights are zero.
+        """
         super().__init__()
         self._source, self._device, self._on_read, self._blank = source, device, on_read, blank
+        self._download = download
         self._files: dict[str, WeightFile] = {}
 
     def read(self, names: Sequence[str], shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
@@ -121,6 +133,8 @@ class WeightReader(ExitStack):
         return weight
 
     def _open(self, file: str) -> WeightFile:
+        if not self._files:
+            self._download()
         if file not in self._files:
             repository = self._source.repository
             if (path := repository.fetch(file)) is None:

@@ -98,8 +98,6 @@ class TorchRuntime:
         return size.ends.last * len(size.layers) / sum(size.layers)
 
     def load(self, layers: range, progress: Progress | None = None) -> Span:
-        if progress is not None:  # Otherwise the first tensor of each file waits for it, with no report and no way to stop.
-            self.download(layers, progress)
         span = Span.load(self.source, layers, device=self.device, dtype=self.compute_dtype.value, progress=progress)
         span.wire_dtype = devices.DTYPE_NAMES[self.dtype.value]
         return span

@@ -8,6 +8,7 @@ from huggingface_hub import constants
 
 from dsd_core.backends.find import find_model
 from dsd_core.backends.load_attempt import LoadAbandoned
+from dsd_core.errors import OutOfCapacity
 from dsd_core.hub import watched_download
 from tests.core.backends.pytorch.conftest import LAYERS
 from tests.core.hub.test_remote import hub
@@ -53,7 +54,15 @@ def test_progress_is_reported_within_each_file_and_over_all_of_them(hub, action)
     assert 0 < next(filter(None, downloaded)) <= sizes[0] // 2
 
 
-def test_a_cancelled_download_over_http_stops_within_its_file_and_can_be_repeated(hub):
+def test_layers_that_do_not_fit_are_refused_before_their_download(hub, monkeypatch):
+    monkeypatch.setattr("dsd_core.backends.pytorch.decoder.available_bytes", lambda _: 1)
+    with pytest.raises(OutOfCapacity):
+        find_model(MODEL).runtime("cpu").load(range(LAYERS), lambda loaded, total: None)
+    assert weights_in_cache() == []
+
+
+@pytest.mark.parametrize("action", ["download", "load"])
+def test_a_cancelled_download_over_http_stops_within_its_file_and_can_be_repeated(hub, action):
     runtime, has_returned = find_model(MODEL).runtime("cpu"), threading.Event()
 
     def progress(loaded, total):
@@ -63,7 +72,7 @@ def test_a_cancelled_download_over_http_stops_within_its_file_and_can_be_repeate
     hub.downloads.clear()
     hub.amid_weights = lambda _: has_returned.wait(SECONDS)
     with pytest.raises(LoadAbandoned):
-        runtime.download(range(LAYERS), progress)
+        getattr(runtime, action)(range(LAYERS), progress)
     has_returned.set()
     assert (weights_in_cache(), len(hub.downloads)) == ([], 1)
     runtime.download(range(LAYERS))

@@ -5,7 +5,7 @@ import pytest
 from dsd_core.membership.record import State
 from dsd_core.release import RELEASE
 from tests.client.gateway.chat_page import browser, screenshot
-from tests.client.gateway.test_status_page import REPOSITORY, machine, page_of, show
+from tests.client.gateway.test_status_page import REPOSITORY, machine, page_of, show, show_with_drafters
 from tests.faults.test_page_machines import SCREENS, until_text
 
 pytestmark = pytest.mark.faults("web")
@@ -34,6 +34,7 @@ async def test_a_visitor_sees_what_is_missing_and_how_to_join_and_then_the_swarm
         await until_text(page, "#lack", lack)
         assert await page.texts("#ready, #status-model, #load-cache") == ["not ready", "Qwen/Qwen3-32B-GGUF:Q4_K_M", "25%"]
         assert (await page.texts(JOINING), await page.texts(".machine-name")) == (COMMANDS, ["attic", "a volunteer"])
+        await until_text(page, "#peers .facts:last-child", "served 12 hours, 12 requests, 1,333 tokens, 20 MiB sent")
         await until_text(page, "#repository[href^=https]", REPOSITORY.url)
         assert (await page.texts("#release"), (await page.evaluate(INSTALLING))[-1]) == (
             [RELEASE],
@@ -46,6 +47,10 @@ async def test_a_visitor_sees_what_is_missing_and_how_to_join_and_then_the_swarm
         await until_text(page, "#coverage-text", "All 64 layers are served.")
         assert await page.texts("#ready.yes") == ["ready"]
         assert await page.evaluate("document.getElementById('lack').hidden")
+        show_with_drafters(gateway, (records[0], machine("cellar", 28, 64)), [machine("shed", 0, 28, "Qwen/Qwen3-0.6B")])
+        await until_text(page, ".drafter .draft-model", "Qwen/Qwen3-0.6B")
+        await page.resize(1000, 1400)
+        await screenshot(page, "status-drafter")
         show(gateway)
         await until_text(page, "#status-model", "This swarm is offline")
         assert await page.evaluate("document.getElementById('joining').hidden")

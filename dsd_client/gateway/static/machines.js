@@ -1,7 +1,7 @@
 // How a machine appears wherever it is drawn: its name, its hardware, its state and its progress.
 
 import { create } from "./dom.js";
-import { isLoopback, size, sizeOf } from "./format.js";
+import { count, isLoopback, size, sizeOf } from "./format.js";
 
 /** Return `peers` with this machine marked. While its node is paused or starting, a failed probe of it is no fault. */
 export function markOwn(peers, machine) {
@@ -32,6 +32,13 @@ export function hardware(peer) {
   if (!peer.memory_bytes) return [];
   const memory = Object.assign(create("span", "", size(peer.memory_bytes)), { title: "Memory for layers and KV cache" });
   return [create("span", "gpu", create("bdi", "", peer.gpu ?? "CPU")), memory];
+}
+
+/** Return what a machine has given over all its runs, or "" if that is nothing yet. An idle one renews its time only hourly. */
+export function totals({ served_seconds: seconds, served_requests: requests, computed_tokens: tokens, sent_bytes: bytes }) {
+  const hours = Math.floor(seconds / 3600);
+  const given = [hours && count(hours, "hour"), requests && count(requests, "request"), tokens && `${tokens.toLocaleString("en")}\u00a0tokens`, requests && bytes && `${size(bytes)} sent`];
+  return given.some(Boolean) ? `served ${given.filter(Boolean).join(", ")}` : "";
 }
 
 /** Return a row of facts, which are elements or strings. Missing ones are left out. */

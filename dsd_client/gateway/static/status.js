@@ -2,8 +2,8 @@
 
 import { drawCoverage, drawLoad, spanBar } from "./coverage.js";
 import { byId, command, create, update } from "./dom.js";
-import { count, layers, size } from "./format.js";
-import { facts, hardware, heading } from "./machines.js";
+import { layers, size } from "./format.js";
+import { facts, hardware, heading, totals } from "./machines.js";
 
 const POLL_MILLISECONDS = 5000;
 
@@ -22,10 +22,12 @@ function drawStatus(status) {
   if (status.join_command) {
     drawInstallation(status);
     update(byId("join-command"), [command(status.join_command)]);
+    update(byId("drafter-command"), [command(status.drafter_command)]);
+    byId("drafter-hint").hidden = !status.drafters.length;
     update(byId("chat-command"), [command(status.chat_command)]);
   }
   byId("peers-title").hidden = !status.machine_count;
-  update(byId("peers"), status.machines.map(machineItem.bind(null, status.coverage.length)));
+  update(byId("peers"), [...status.machines.map(machineItem.bind(null, status.coverage.length)), ...status.drafters.map(drafterItem)]);
   const unlisted = status.machine_count - status.machines.length;
   byId("more-peers").textContent = unlisted ? `and ${unlisted} more` : "";
 }
@@ -39,9 +41,13 @@ function drawInstallation({ release, repository, install_commands: commands }) {
 }
 
 function machineItem(numLayers, machine) {
-  const served = machine.served_requests && `served ${count(machine.served_requests, "request")}`;
   const title = heading({ ...machine, name: machine.name ?? "a volunteer" });
-  return create("li", machine.state, title, spanBar(machine.layers, numLayers), facts(layers(machine), ...hardware(machine), served));
+  return create("li", machine.state, title, spanBar(machine.layers, numLayers), facts(layers(machine), ...hardware(machine)), facts(totals(machine)));
+}
+
+function drafterItem(drafter) {
+  const title = heading({ ...drafter, name: drafter.name ?? "a volunteer", state: "drafting" });
+  return create("li", "serving drafter", title, facts(create("bdi", "draft-model", drafter.model), ...hardware(drafter)), facts(totals(drafter) || "not used yet"));
 }
 
 async function poll() {

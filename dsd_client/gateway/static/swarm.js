@@ -3,7 +3,7 @@
 import { drawCoverage, drawLoad, spanBar } from "./coverage.js";
 import { byId, create, update } from "./dom.js";
 import { count, draftHead, duration, layers, reachability, sizeOf } from "./format.js";
-import { facts, hardware, heading, problem, progress } from "./machines.js";
+import { facts, hardware, heading, problem, progress, totals } from "./machines.js";
 import { showPeers } from "./pipeline.js";
 
 /** Show why the swarm could not be fetched. The old drawing stays, dimmed. */
@@ -70,10 +70,11 @@ function otherModelItem({ name, machines, is_second: isSecond, context_length: t
   return create("li", why ? "" : "serving", title, details, why && create("div", "problem", why));
 }
 
-/** Return a row with a peer's sessions and the work that it has done since it started, or null if it has had none. */
-function work({ sessions, waiting, served_requests: requests, computed_tokens: tokens }) {
-  if (!sessions && !requests) return null;
-  const done = requests && `served ${count(requests, "request")}, ${(tokens ?? 0).toLocaleString("en")}\u00a0tokens`;
+/** Return a row with a peer's sessions and the work that it has done, or null if it has had none. */
+function work(peer) {
+  const { sessions, waiting } = peer;
+  const done = totals(peer);
+  if (!sessions && !done) return null;
   return facts(sessions === 0 ? "idle" : sessions && count(sessions, "session"), waiting && `${waiting}\u00a0waiting`, done);
 }
 

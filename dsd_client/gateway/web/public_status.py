@@ -26,15 +26,29 @@ class PublicLoad(Load):
     kv_cache_usage: float
 
 
-class PublicMachine(TypedDict):
-    """A machine that serves or loads layers of the model. `name` and `gpu` are its own text."""
+class PublicNode(TypedDict):
+    """A volunteer's hardware, and what it has given over all its runs. `name` and `gpu` are its own text."""
 
     name: str | None
     state: str
-    layers: tuple[int, int]
     gpu: str | None
     memory_bytes: int
+    served_seconds: int
     served_requests: int
+    computed_tokens: int
+    sent_bytes: int
+
+
+class PublicMachine(PublicNode):
+    """A machine that serves or loads layers of the model."""
+
+    layers: tuple[int, int]
+
+
+class PublicDrafter(PublicNode):
+    """A machine that runs the draft model `model` for clients."""
+
+    model: str
 
 
 class InstallCommands(TypedDict):
@@ -55,10 +69,12 @@ class PublicStatus(TypedDict):
     load: PublicLoad
     machine_count: int
     machines: list[PublicMachine]
+    drafters: list[PublicDrafter]
     release: str
     repository: str | None
     install_commands: InstallCommands
     join_command: str | None
+    drafter_command: str | None
     chat_command: str | None
 
 
@@ -73,7 +89,11 @@ def published_address(join: Sequence[str]) -> Address | None:
 
 
 def public_status(
-    listing: SwarmListing, load: Load, address: Address | None, repository: Repository | None = None
+    listing: SwarmListing,
+    load: Load,
+    address: Address | None,
+    repository: Repository | None = None,
+    drafters: Sequence[PeerRecord] = (),
 ) -> PublicStatus:
     """Describe the default model of `listing`. If it lacks layers, this may take a tenth of a second."""
     absent = {each.record.peer for each in listing.departed}
@@ -98,11 +118,13 @@ def public_status(
         "load": {**load, "kv_cache_usage": round(1 - free / total, 3) if total else 0.0},
         "machine_count": len(holders),
         "machines": [_machine(each) for each in holders[:MAX_LISTED_MACHINES]],
+        "drafters": [_drafter(each) for each in sorted(drafters, key=lambda each: each.peer)] if holders else [],
         "release": RELEASE,  # The listed machines speak this gateway's protocol.
         "repository": repository.url if repository else None,
         "install_commands": _install_commands(repository),
         # A node adopts the swarm's model, so no peer's text has to go into a command.
         "join_command": with_join("dsd-node start", address),
+        "drafter_command": with_join("dsd-node start --role drafter", address),
         "chat_command": with_join("dsd-client chat", address),
     }
 
@@ -122,12 +144,22 @@ def _install_commands(repository: Repository | None) -> InstallCommands:
 
 
 def _machine(record: PeerRecord) -> PublicMachine:
-    machine, span = record.machine, record.holding.span
+    return {**_node(record), "layers": (record.holding.span.start, record.holding.span.stop)}
+
+
+def _drafter(record: PeerRecord) -> PublicDrafter:
+    return {**_node(record), "model": advertised_name(record.holding.model)}
+
+
+def _node(record: PeerRecord) -> PublicNode:
+    machine = record.machine
     return {
         "name": None if record.swarm else machine.name or None,  # In a private swarm it is the host name by default.
         "state": "loading" if record.state is State.JOINING else record.state.value,
-        "layers": (span.start, span.stop),
         "gpu": machine.gpu or None,
         "memory_bytes": machine.memory_bytes,
+        "served_seconds": machine.served_seconds,
         "served_requests": machine.served_requests,
+        "computed_tokens": machine.computed_tokens,
+        "sent_bytes": machine.sent_bytes,
     }

@@ -24,6 +24,7 @@ from dsd_client.gateway.web.repository import Repository, public_repository
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
+from dsd_core.membership.record import PeerRecord
 from dsd_core.network.relaying.origins import Origin
 from dsd_core.tasks import in_background
 
@@ -31,6 +32,8 @@ STYLES = ("page.css", "machines.css", "swarm.css", "status.css")
 MODULES = ("dom.js", "format.js", "machines.js", "coverage.js", "status.js")
 """Each module imports only earlier ones, so they can be joined into one script."""
 REFRESH_SECONDS = 2.0
+DRAFTERS_SECONDS = 10.0
+"""Unlike the peer list, which the gateway follows anyway, the drafters take a call to a node."""
 REPOSITORY_RETRY_SECONDS = 300.0
 """A gateway may start before its machine is online."""
 MAX_VISITORS = 4096
@@ -56,6 +59,7 @@ class StatusPage:
         self._join_address = join_address
         self._find_repository = find_repository
         self._repository: Repository | None = None
+        self._drafters: Sequence[PeerRecord] = ()
         self._responses = {b"/": _page()}
         self._visits = _Visits()
         self._publish(public_status(SwarmListing(), load_of(gateway), join_address))
@@ -69,10 +73,11 @@ class StatusPage:
                 server = await loop.create_server(lambda: _Visit(self, self._visits), sock=listener, backlog=MAX_VISITORS)
                 cleanup.callback(server.close)
             await cleanup.enter_async_context(in_background(self._learn_repository()))
+            await cleanup.enter_async_context(in_background(self._follow_drafters()))
             while True:
                 listing = await self._listing()
-                load = load_of(self._gateway)
-                self._publish(await asyncio.to_thread(public_status, listing, load, self._join_address, self._repository))
+                facts = load_of(self._gateway), self._join_address, self._repository, self._drafters
+                self._publish(await asyncio.to_thread(public_status, listing, *facts))
                 await asyncio.sleep(REFRESH_SECONDS)
 
     def respond(self, request: bytes) -> bytes:
@@ -87,6 +92,16 @@ class StatusPage:
                 self._repository = await asyncio.to_thread(self._find_repository)
                 return
             await asyncio.sleep(REPOSITORY_RETRY_SECONDS)
+
+    async def _follow_drafters(self) -> None:
+        """Ask for the drafters through the default model's client. Until the model is first complete, there is none."""
+        while True:
+            served, drafters = self._gateway.router.pool.default, []
+            if served:
+                with suppress(DsdError), served.in_use():
+                    drafters = await served.client.drafter_nodes()
+            self._drafters = drafters
+            await asyncio.sleep(DRAFTERS_SECONDS if served else REFRESH_SECONDS)
 
     async def _listing(self) -> SwarmListing:
         """Return the nodes of the default model, or none if the swarm has stopped answering."""

@@ -4,9 +4,9 @@ import asyncio
 import json
 import random
 import sys
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import httpx
 import pytest
@@ -34,6 +34,7 @@ from tests.core.membership.conftest import HOLDING, record_of
 
 SERVER = Address("server.example.org", 4100)
 REPOSITORY = Repository("https://code.example.org/ann/dsd.git", "0123456789" * 4)
+TOTALS = {"served_seconds": 45_000, "served_requests": 12, "computed_tokens": 1333, "sent_bytes": 20 << 20}
 IDLE = {"running": 0, "waiting": 0, "tokens_per_second": 0.0}
 
 
@@ -43,7 +44,7 @@ def machine(name, first, end, model="Qwen/Qwen3-32B-GGUF:Q4_K_M", gpu="", num_la
         addresses=(Address("198.51.100.7", 4100),),
         relays=(Address("198.51.100.8", 5100),),
         holding=replace(HOLDING, model=model, span=range(first, end), num_layers=num_layers),
-        machine=MachineInfo(name, gpu, 8 * GIB, served_requests=12),
+        machine=MachineInfo(name, gpu, 8 * GIB, **TOTALS),
         capacity=Capacity(750, 1000),
         placement=PlacementInfo(layer_bytes=GIB // 4, end_bytes=GIB // 2),
         **changes,
@@ -52,6 +53,12 @@ def machine(name, first, end, model="Qwen/Qwen3-32B-GGUF:Q4_K_M", gpu="", num_la
 
 def show(gateway, *records):
     gateway.wait(SwarmWait(Reason.LAYERS, "the node at 198.51.100.7:4100 has left", records=records))
+
+
+def show_with_drafters(gateway, records, drafters):
+    """Give the gateway a default model whose client reports these nodes."""
+    client = Mock(listing=AsyncMock(return_value=SwarmListing(records)), drafter_nodes=AsyncMock(return_value=drafters))
+    gateway.router.pool.default = Mock(client=client, in_use=nullcontext)
 
 
 @asynccontextmanager
@@ -76,6 +83,7 @@ async def test_the_json_has_the_model_the_gaps_the_load_and_the_command_but_noth
     assert (status["coverage"], status["load"]) == ([1] * 40 + [0] * 24, IDLE | {"kv_cache_usage": 0.25})
     assert [(each["name"], each["state"]) for each in status["machines"]] == [("attic", "serving"), (None, "loading")]
     assert status["join_command"] == "dsd-node start --join server.example.org:4100"
+    assert status["machines"][0].items() >= TOTALS.items()
     assert status["missing_memory_bytes"] == 4 * GIB
     assert [text for text in ("198.51", "secret-key", "/home", *(each.peer for each in records)) if text in response.text] == []
 
@@ -89,6 +97,18 @@ async def test_the_release_and_its_repository_are_shown_once_the_repositorys_hos
             pass
     assert (status["release"], status["repository"], find.call_count) == (RELEASE, REPOSITORY.url, 2)
     assert status["install_commands"]["posix"][0] == f"git clone {REPOSITORY.url} dsd-{RELEASE}/"
+
+
+async def test_drafters_are_listed_without_their_paths_and_cover_no_layer(monkeypatch):
+    monkeypatch.setattr(status_page, "REFRESH_SECONDS", 0.01)
+    records = (machine("attic", 0, 64),)
+    async with page_of(*records) as (gateway, url), httpx.AsyncClient() as http, time_limit(10):
+        show_with_drafters(gateway, records, [machine("shed", 0, 64, "/home/ann/small.gguf")])
+        while not (status := (await http.get(f"{url}/status.json")).json())["drafters"]:
+            pass
+    hardware = {"gpu": None, "memory_bytes": 8 * GIB}
+    assert status["drafters"] == [{"name": "shed", "state": "serving", "model": "small.gguf", **hardware, **TOTALS}]
+    assert (status["coverage"], status["drafter_command"]) == ([1] * 64, f"dsd-node start --role drafter --join {SERVER}")
 
 
 def test_a_swarm_without_machines_offers_no_address():

@@ -9,12 +9,10 @@ from dsd_client.__main__ import NOT_IN_REPORT
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.errors import NoPeers, Refused
 from dsd_core.home_files import Phase, State
-from dsd_core.membership.ids import PeerId
-from dsd_core.network.access.control import AccessControl, Right
 from dsd_core.network.joining.last_swarm import LastSwarm
-from dsd_core.network.seeds import Seeds
 from dsd_core.node_files import NodeState, join_token_of, running_nodes
 from dsd_core.totals import describe_saved_totals
+from dsd_launcher.expulsion import expulsion
 from dsd_launcher.home import START_POLL_SECONDS, Home
 from dsd_launcher.instance import Instance
 from dsd_launcher.instance_choice import ambiguous, note_choice
@@ -51,7 +49,8 @@ def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:
                 show("not ready: this machine has not found its swarm's model")
             raise NoPeers(printable(state.detail))  # A client would wait for half a minute to learn the same.
         join = home.client_options()["join"]
-        _require_admitted(home, Seeds.parse(join))
+        if objection := expulsion(home):  # No peer may be left to tell the client.
+            raise Refused(objection)
         os.environ["DSD_JOIN"] = " ".join(join)
         os.environ["DSD_DATA_DIR"] = str(home.client_dir)
         if "trust" in setup.options:
@@ -92,14 +91,6 @@ def _volunteers_node(home: Home) -> tuple[Path, NodeState] | None:
             raise ambiguous([PlainNode(directory) for directory in nodes])
         note_choice(PlainNode(next(iter(nodes))))
     return next(iter(nodes.items()), None)
-
-
-def _require_admitted(home: Home, seeds: Seeds) -> None:
-    """Raise Refused if this machine's node has learned that it is revoked. No peer may be left to tell the client."""
-    access = AccessControl(PeerId(""), seeds.secret, seeds.invitation, home.node_dir)
-    access.is_list_confirmed = True  # The node brings it up to date whenever it joins.
-    if objection := access.own_objection(Right.USE):
-        raise Refused(objection)
 
 
 def show_status(instance: Instance, arguments: Sequence[str]) -> None:

@@ -12,14 +12,15 @@ from dsd_core.errors import UsageError
 from dsd_core.home_files import Phase
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.access.founder import founders_key
+from dsd_launcher.expulsion import expulsion
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.invitation import invitation
 from dsd_launcher.members import HomeMembers
 from dsd_launcher.model_names import model_name
-from dsd_launcher.pairing import forget_pairing, pairing_link, read_pairing
+from dsd_launcher.pairing import forget_pairing, open_pairing, read_pairing
 from dsd_launcher.programs import client_drafter
 from dsd_launcher.switching import request_switch, why_no_switch
-from dsd_node.switching.requests import Report, Step, read_report
+from dsd_node.switching.requests import CANCELLED_EXIT_CODE, Report, Step, cancel, read_report
 
 if TYPE_CHECKING:
     from dsd_client.gateway.web.controls import Choice, Choices, Invitation, Machine, Pairing, PairingLink, Plan, Switch
@@ -72,7 +73,7 @@ class HomeControls(HomeMembers):
         return read_pairing(self._home)
 
     def pair(self) -> "PairingLink":
-        return pairing_link(self._home)
+        return open_pairing(self._home)
 
     def unpair(self) -> None:
         forget_pairing(self._home)
@@ -100,6 +101,14 @@ class HomeControls(HomeMembers):
         report = read_report(self._home.node_dir)
         return _as_switch(report) if report else None
 
+    def cancel_switch(self) -> None:
+        cancel(self._home.node_dir)
+
+    def expulsion(self) -> str:
+        with suppress(UsageError):  # The next `dsd up` reports a damaged file.
+            return expulsion(self._home)
+        return ""
+
 
 def _as_choice(choice: "ModelChoice") -> "Choice":
     return {
@@ -115,9 +124,10 @@ def _as_choice(choice: "ModelChoice") -> "Choice":
 
 
 def _as_switch(report: Report) -> "Switch":
+    step = Step.CHECKING if report.step == Step.WAITING else report.step
     return {
         "model": report.model,
-        "state": Step.CHECKING if report.step == Step.WAITING else report.step,
+        "state": "cancelled" if report.exit_code == CANCELLED_EXIT_CODE else step,
         "detail": report.detail,
         "loaded_bytes": report.loaded_bytes,
         "total_bytes": report.total_bytes,

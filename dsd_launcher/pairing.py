@@ -6,6 +6,7 @@ import secrets
 import sys
 import time
 from contextlib import suppress
+from urllib.parse import urlsplit
 
 import segno
 
@@ -16,7 +17,7 @@ from dsd_core.network.links.interfaces import hosts_for_devices
 from dsd_core.network.private_json import write_json
 from dsd_launcher.home import Home
 from dsd_launcher.output import show
-from dsd_launcher.ports import free_port
+from dsd_launcher.ports import free_port, is_taken
 
 VERSION = 1
 FIRST_PORT = 4280
@@ -58,6 +59,16 @@ def pairing_link(home: Home) -> PairingLink:
     return {"link": link, "other_links": others, "qr_code": ["".join(str(int(bool(dark))) for dark in row) for row in modules]}
 
 
+def open_pairing(home: Home) -> PairingLink:
+    """Return the link once this machine's gateway listens at it, since its key must reach no other program. Raises DsdError."""
+    offered = pairing_link(home)
+    port = urlsplit(offered["link"]).port
+    if _until_gateway_has(home, port):
+        return offered
+    cause = f"another program uses port {port}" if port and is_taken(port) else f"the gateway does not open port {port}"
+    raise AddressInUse(f"{cause}, which is saved for paired devices", "lock them out (`dsd pair --forget`), and pair again")
+
+
 def forget_pairing(home: Home) -> None:
     home.pairing_file.unlink(missing_ok=True)
 
@@ -66,15 +77,13 @@ def pair(home: Home) -> None:
     """Print the QR code and the link once the gateway answers at it. They hold the key, so they bypass the log."""
     if not home.is_running():
         raise UsageError("this machine serves nothing now", "start it with `dsd up`")
-    offered, pairing = pairing_link(home), read_pairing(home)
-    if pairing is None or not _until_gateway_has(home, pairing.port):
-        raise AddressInUse("the gateway does not open the port for paired devices", "run `dsd pair --forget`, and pair again")
+    offered = open_pairing(home)
     with suppress(UnicodeEncodeError):  # The output is a file in a legacy code page.
         show(draw(offered["qr_code"], in_colour=sys.stdout.isatty()))
     show(f"\nScan this with a phone on the same network, or open:\n\n    {offered['link']}\n")
     if offered["other_links"]:
         show("From this machine's other networks:\n\n" + "".join(f"    {link}\n" for link in offered["other_links"]))
-    show(f"If the page does not open, allow TCP port {pairing.port} in this machine's firewall.")
+    show(f"If the page does not open, allow TCP port {urlsplit(offered['link']).port} in this machine's firewall.")
     show("Anyone who has the link can use the swarm. `dsd pair --forget` locks all paired devices out.")
 
 

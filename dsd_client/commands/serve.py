@@ -22,6 +22,7 @@ from dsd_client.gateway.monitoring.home_report import HomeReport
 from dsd_client.gateway.server import require_key_beyond_loopback, require_origins
 from dsd_client.gateway.server import serve as serve_gateway
 from dsd_client.gateway.web.controls import Controls
+from dsd_client.gateway.web.expulsion import announce_expulsion
 from dsd_client.gateway.web.pairing import serve_paired_devices
 from dsd_client.gateway.web.public_status import published_address
 from dsd_client.gateway.web.status_page import StatusPage
@@ -110,7 +111,7 @@ async def serve(
             await cleanup.enter_async_context(in_background(serve_paired_devices(gateway, controls.pairing, events)))
             await cleanup.enter_async_context(in_background(stay_awake_while(lambda: gateway.admission.running > 0)))
         with _when_interrupted_again(gateway.stop):
-            await serve_gateway(gateway, *listeners)
+            await serve_gateway(gateway, *listeners, before_stop=announce_expulsion if controls else None)
 
 
 async def _show_status(

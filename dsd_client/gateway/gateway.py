@@ -52,6 +52,8 @@ class Gateway:
         self.picker = ModelPicker(self.router)
         self.abilities: dict[str, tuple[bool, bool, bool]] = {}
         """Whether each model that was described while loaded takes images, reasons and infills. It is kept for stored ones."""
+        self.expulsion = ""
+        """Why the swarm no longer admits this machine, or ""."""
         self._queues = Queues()
         self._open: dict[CompletionGroup, ServedModel] = {}
         if client is not None:

@@ -3,7 +3,9 @@
 import asyncio
 import re
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from typing import Any
 
 from dsd_client.gateway.app import create_app
 from dsd_client.gateway.gateway import Gateway
@@ -38,8 +40,13 @@ def require_origins(origins: Sequence[str]) -> None:
             raise UsageError(f"--cors-origin {origin} is not an origin", "write it without a path, as https://chat.example.org")
 
 
-async def serve(gateway: Gateway, listener: socket.socket, *others: socket.socket) -> None:
-    """Serve HTTP until cancelled, then shut down gracefully.
+async def serve(
+    gateway: Gateway,
+    listener: socket.socket,
+    *others: socket.socket,
+    before_stop: Callable[[Gateway], Coroutine[Any, Any, None]] | None = None,
+) -> None:
+    """Serve HTTP until cancelled, then await `before_stop`, and shut down gracefully.
 
     New connections are refused, and running requests get some time before they end with an error. A second cancellation
     ends them immediately.
@@ -60,6 +67,9 @@ async def serve(gateway: Gateway, listener: socket.socket, *others: socket.socke
     try:
         await asyncio.shield(serving)
     finally:
+        if before_stop:
+            with suppress(asyncio.CancelledError):
+                await before_stop(gateway)
         server.should_exit, deadline = True, loop.time() + seconds
         stopping = loop.call_later(seconds, gateway.stop)
         while not serving.done():

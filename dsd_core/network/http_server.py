@@ -39,6 +39,11 @@ class HttpServer(uvicorn.Server):
     def capture_signals(self) -> Iterator[None]:
         yield
 
+    def disconnect_all(self) -> None:
+        """End all requests as if their clients had left. uvicorn would cancel them after its grace, and log tracebacks."""
+        for connection in list(self.server_state.connections):
+            connection.transport.abort()
+
 
 class _Http(H11Protocol):
     """uvicorn's HTTP/1.1 protocol, with the connection in each request's state."""

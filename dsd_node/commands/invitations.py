@@ -118,7 +118,7 @@ class Invitations:
         if may_serve and name in folded_name(self._own_name).replace(",", " ").split():
             given = (entry.invitation.grant for entry in self._ledger.entries())
             if not any(grant.name == name and grant.may_serve and grant not in self._access.revocations for grant in given):
-                raise UsageError(f"{name} is this machine's name, so `--trust {name}` would mean both", "choose another")
+                raise UsageError(f"{name} is this machine's name, so trusting that name would mean both", "choose another")
         invitation = self._ledger.invite(name, may_serve=may_serve)
         peers = sorted(addresses_by_peer(self._seeds.peers), key=lambda each: not any(map(_is_public, each[0])))
         seeds = tuple((address, peer) for addresses, peer in peers[:MAX_SEED_PEERS] if peer for address in addresses)
@@ -131,7 +131,7 @@ class Invitations:
             notes.append(dns_advice(own))
         if not any(_is_public(address) for address, _ in seeds):
             notes.append(
-                "it has no public address, so it works only in your LAN or VPN; for others, --announce one or add a `dsd relay`"
+                "it has no public address, so it works only in your LAN or VPN; for others, announce one or add a relay"
             )
         elif {peer for address, peer in seeds if _is_public(address)} == {self._transport.peer_id}:
             notes.append("it needs this machine on, since no other can be reached yet; once one can, repeat this command")
@@ -188,7 +188,7 @@ class Invitations:
         servers = unlisted | {grant.name for grant in grants if grant.may_serve}
         if servers.intersection(map(checked_name, names)) and not self._access.revocations.is_code_retired:
             lines.append(
-                "an invitation to serve contains the swarm's shared secret, which still admits; `revoke --shared` ends that"
+                "an invitation to serve contains the swarm's shared secret, which admits until you retire the shared code"
             )
         return lines
 

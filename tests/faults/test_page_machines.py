@@ -15,7 +15,7 @@ from dsd_client.peers.peer_view import PeerView, Survey, listing
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
 from dsd_core.backends.pytorch.runtime import TorchRuntime
-from dsd_core.errors import NoPeers, TimedOut
+from dsd_core.errors import AddressInUse, NoPeers, TimedOut
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import Capacity, MachineInfo, PlacementInfo, State
 from dsd_core.network.identity import Identity
@@ -24,6 +24,7 @@ from dsd_core.reporting.swarm_wait import SwarmWait, what_is_missing
 from dsd_core.tasks import cancel_all
 from dsd_core.waiting import Reason
 from dsd_core.wire.records import record_from_wire, record_to_wire
+from dsd_launcher.progress import HANDING_OVER
 from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig
 from tests.client.gateway.chat_page import ask, browser, exchange, ready_page, screenshot, send
@@ -345,6 +346,51 @@ async def test_the_page_pauses_and_resumes_the_machine_and_shows_errors(browser,
         await page.click("#pause")
         await until_text(page, "#machine-error", "the launcher does not answer")
         assert await page.texts("#pause") == ["Pause"]
+
+
+async def test_a_double_click_pauses_once_and_the_page_says_that_another_machine_takes_over(browser, client, monkeypatch):
+    controls, wishes = Controls(), []
+
+    def set_paused(is_paused):
+        wishes.append(is_paused)
+        controls.status = controls.status | {"is_paused": is_paused, "state": "draining", "detail": HANDING_OVER}
+
+    controls.set_paused = set_paused
+    report(client, monkeypatch, DESK, LAPTOP)
+    async with served(client, controls=controls) as gateway, ready_page(browser, gateway) as page:
+        await until_text(page, "#pause", "Pause")
+        await page.click("#pause", times=2)
+        await until_text(page, "#pause", "Resume")
+        for name in "pause", "pause-now":  # A slower second click comes after the buttons have changed.
+            await page.evaluate(f"document.getElementById('{name}').dispatchEvent(new MouseEvent('click', {{detail: 2}}))")
+        await page.evaluate("window.confirm = () => false")
+        await page.click("#pause-now")
+        taking_over = replace(PeerView.advertised(LAPTOP), next_layers=(0, 64))
+        client.survey.return_value = Survey([taking_over], NoPeers("a gap"), {}, 0)
+        await until_text(page, "#waiting-text", "The other machines are taking over its layers.")
+        assert wishes == [True]
+        await page.evaluate("window.confirm = () => true")
+        await page.click("#pause-now")
+        await eventually(lambda: wishes == [True, True])
+
+
+async def test_pairing_names_a_taken_port_instead_of_showing_a_code_and_offers_another(browser, client):
+    def refuse():
+        raise AddressInUse("another program uses port 4280", "lock them out (`dsd pair --forget`), and pair again")
+
+    controls = Controls()
+    controls.pair = refuse
+    offered = {"link": "http://192.168.1.10:4281/#key=k", "other_links": [], "qr_code": ["1"]}
+    controls.unpair = lambda: setattr(controls, "pair", offered.copy)
+    async with served(client, controls=controls) as gateway, ready_page(browser, gateway) as page:
+        await page.resize(1366, 850)
+        await page.until("!document.getElementById('pair-phone').hidden")
+        await page.click("#pair-phone")
+        await until_text(page, "#pairing .error", "Another program uses port 4280.")
+        assert await page.texts("#qr-code") == []
+        await assert_fits(page, "pair-taken")
+        await page.click("#pairing > button")
+        await until_text(page, "#pairing code", offered["link"])
 
 
 async def test_add_a_machine_fetches_the_code_on_request_and_keeps_it_nowhere(browser):

@@ -6,7 +6,8 @@ import pytest
 from dsd_launcher.browser import _redirect_to
 from dsd_launcher.home import Home
 from testbed.machines.homes import printed, up
-from tests.client.gateway.chat_page import browser
+from tests.client.gateway.chat_page import browser, screenshot
+from tests.conftest import eventually
 from tests.faults.test_page_machines import assert_fits, is_visible
 from tests.faults.weights.test_switch_commands import SMALL, dsd, light_install
 
@@ -40,6 +41,20 @@ async def shown_code(page):
     return (await page.texts("#member-outcome code"))[0].removeprefix("dsd up --join ")
 
 
+async def watch(page):
+    await page.call("Emulation.setFocusEmulationEnabled", enabled=True)
+    await page.until("document.querySelector('#ready.yes')", 120)
+
+
+async def last_words(page, home):
+    """Return what the page of an excluded machine says once its `dsd up` has ended."""
+    await eventually(lambda: not Home(home).is_running(), seconds=120)
+    await page.evaluate("notice.textContent = ''")
+    await page.until("notice.textContent && ready.textContent === 'excluded from the swarm'")
+    await screenshot(page, f"excluded-{home.name}")
+    return (await page.texts("#notice"))[0]
+
+
 async def test_only_the_founders_own_browser_invites_lists_and_revokes(browser, tmp_path):
     north = tmp_path / "north"
     async with up(north, SMALL, "--drafter=none", "--name=North") as output, httpx.AsyncClient(trust_env=False) as http:
@@ -63,7 +78,9 @@ async def test_only_the_founders_own_browser_invites_lists_and_revokes(browser, 
             await invite(page, "Guest")
             assert await page.evaluate("document.activeElement.matches('#member-form *')")
             guest = await shown_code(page)
+            await invite(page, "east")
             await invite(page, "east", to_serve=True)
+            assert "--" not in await invite(page, "east")
             assert await page.texts("#member-list .person") == ["guest", "east", "The shared code"]
             assert (await page.texts("#member-list .facts > :first-child"))[:2] == ["may use", "may serve"]
             await assert_fits(page, "members")
@@ -71,8 +88,14 @@ async def test_only_the_founders_own_browser_invites_lists_and_revokes(browser, 
             question = ("chat", "Hello", "--max-new-tokens=2", "--trust=north", "--drafter=none", f"--join={guest}")
             answered = await dsd(tmp_path / "guest", *question)
             assert answered.returncode == 0, answered.stderr
-            assert "Exclude all machines of guest" in await click(page, "#member-list li:first-child button")
-            assert "the swarm has been told" in await click(page, "#member-outcome .primary")
+            async with (
+                up(tmp_path / "visitor", f"--join={guest}", "--drafter=none") as visitor,
+                browser.page(await printed(visitor, r"page: (\S+)")) as guests_page,
+            ):
+                await watch(guests_page)
+                assert "Exclude all machines of guest" in await click(page, "#member-list li:first-child button")
+                assert "the swarm has been told" in await click(page, "#member-outcome .primary")
+                assert "has revoked the invitation of guest" in await last_words(guests_page, tmp_path / "visitor")
             assert "has revoked the invitation of guest" in (await dsd(tmp_path / "guest", *question)).stderr
 
             async with up(tmp_path / "south", f"--join={shared}", "--drafter=none", f"--name={MARKUP}") as south:
@@ -84,7 +107,10 @@ async def test_only_the_founders_own_browser_invites_lists_and_revokes(browser, 
                 assert (await http.get(f"{controls}/members", headers=own)).status_code == 400
                 assert MARKUP in await click(page, "#member-list li:last-child button")
                 await assert_fits(page, "members-retire")
-                await click(page, "#member-outcome .primary")
+                async with browser.page(members_url) as members_page:
+                    await watch(members_page)
+                    await click(page, "#member-outcome .primary")
+                    assert "has retired this swarm's shared code" in await last_words(members_page, tmp_path / "south")
             assert await page.texts("#member-list .state") == ["revoked", "retired"]
             assert (await http.get(f"{url}/v1/dsd/machine/members", headers={"X-DSD-Owner-Key": key})).status_code == 403
 

@@ -8,8 +8,9 @@ import pytest
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.errors import UsageError
+from dsd_core.membership.orders import Order, OrderedModel, SwitchInfo
 from tests.client.gateway.browser import SECONDS
-from tests.client.gateway.chat_page import browser, exchange, last_request, ready_page
+from tests.client.gateway.chat_page import ask, browser, completions, exchange, last_request, ready_page, script_answers
 from tests.client.gateway.conftest import client, served
 from tests.faults.test_page import plain_texts
 from tests.faults.test_page_machines import (
@@ -41,6 +42,9 @@ CHOICES = [
 class Founder(Controls):
     refusal = None
 
+    def cancel_switch(self):
+        self.last_switch |= {"state": "cancelled", "detail": ""}
+
     def models(self, records):
         names = "name", "title", "source", "size_bytes", "fits"
         choices = [dict(zip(names, row, strict=True), is_current=row is CHOICES[0]) for row in CHOICES]
@@ -57,6 +61,16 @@ class Founder(Controls):
             raise UsageError("there is no model typo")
         self.last_switch = {"model": model, "state": "checking", "detail": "", "loaded_bytes": 0, "total_bytes": 0}
         return self.last_switch
+
+
+async def agree(page, answer=True):
+    """Answer the page's questions from now on, and collect them in `questions`."""
+    await page.evaluate(f"window.questions = []; window.confirm = (text) => questions.push(text) && {str(answer).lower()}")
+
+
+async def click_switch(page):
+    await page.until("!document.getElementById('use').disabled")
+    await page.click("#use")
 
 
 async def open_picker(page):
@@ -77,13 +91,15 @@ async def test_the_picker_switches_the_swarm_and_shows_progress_and_refusals(bro
         await page.type("typo")
         assert await page.texts("#choices li") == []
         await page.press_enter()
+        await agree(page)
+        await click_switch(page)
         await until_text(page, "#switch-refusal", "there is no model typo")
 
         await page.evaluate("document.getElementById('wanted').select()")
         await page.type("8B")
         await page.click("#choices button")
         assert founder.last_switch is None
-        await page.click("#use")
+        await click_switch(page)
         await until_text(page, "#switch-status b", f"Checking {CHOICES[1][0]}")
         founder.last_switch |= {"model": "qwen3:8b", "state": "downloading", "loaded_bytes": 2 * GIB, "total_bytes": 5 * GIB}
         await until_text(page, "#switch-status .download > span", "2.0 of 5.0 GiB")
@@ -99,6 +115,69 @@ async def test_the_picker_switches_the_swarm_and_shows_progress_and_refusals(bro
         assert await page.texts("#switch-status .error") == ["the disk of laptop is full"]
         await page.click("#close-models")
         await page.until("!document.getElementById('switching').checkVisibility()")
+
+
+async def test_enter_only_plans_and_a_switch_asks_first_and_can_be_cancelled(browser, client, monkeypatch):
+    report(client, monkeypatch, DESK, LAPTOP)
+    founder = Founder()
+    async with served(client, controls=founder) as gateway, ready_page(browser, gateway) as page:
+        await open_picker(page)
+        await page.click("#wanted")
+        await page.type("235")
+        assert await page.evaluate("document.getElementById('use').disabled")
+        await agree(page, False)
+        await page.press_enter()
+        await until_text(page, "#plan dd:last-child", "about 31 tokens/s")
+        await page.press_enter()
+        await click_switch(page)
+        question = "Switch the swarm to qwen3-235b? This changes the model for everyone who uses it."
+        assert (await page.evaluate("questions"), founder.last_switch) == ([question], None)
+
+        await agree(page)
+        await click_switch(page)
+        await until_text(page, "#switch-status b", "Checking qwen3-235b")
+        founder.last_switch |= {"state": "loading"}
+        await until_text(page, "#switch-status b", "Loading qwen3-235b")
+        assert await page.texts(".cancel") == []
+        founder.last_switch |= {"state": "downloading", "loaded_bytes": 2 * GIB, "total_bytes": 5 * GIB}
+        await until_text(page, "#switching .cancel", "Cancel")
+        await assert_fits(page, "cancel")
+        await page.click("#switch-status .cancel")
+        await until_text(page, "#switch-status", "The switch to qwen3-235b was cancelled.")
+        assert (await page.texts("#switching *"), page.complaints) == ([], [])
+
+
+async def test_a_member_sees_the_progress_of_the_founders_switch(browser, client):
+    proposed = OrderedModel("next", "cd" * 32)
+    records = [replace(each, switch=SwitchInfo(7, loaded_bytes=GIB, bytes_to_load=2 * GIB)) for each in (DESK, LAPTOP)]
+    async with served(client) as gateway, ready_page(browser, gateway) as page:
+        gateway.gateway.router.listing = SwarmListing(tuple(records), Order(DESK.peer, b"", 7, proposed, proposed))
+        await until_text(page, "#switching .download > span", "2.0 of 4.0 GiB")
+        assert await page.texts(".cancel") == []
+
+
+async def test_the_picker_opens_without_its_old_list_or_errors_and_names_the_real_cause(browser, client):
+    founder, may_list = SlowPlanning(), threading.Event()
+    async with served(client, controls=founder) as gateway, ready_page(browser, gateway) as page:
+        await open_picker(page)
+        await page.evaluate("{ const real = AbortSignal.timeout; AbortSignal.timeout = (ms) => real(ms > 3e5 ? 50 : ms) }")
+        await page.click("#choices li:nth-child(2) button")
+        await page.until("document.getElementById('plan-note').textContent.includes('has not answered in time')")
+        founder.may_answer.set()
+        await page.evaluate("wanted.value = 'x'.repeat(5000); use.disabled = false")
+        await agree(page)
+        await page.click("#use")
+        await page.until("document.getElementById('switch-refusal').textContent")
+        assert (await page.texts("#switch-refusal"))[0].startswith("the model's name should have at most 4096 characters")
+        await page.click("#close-models")
+
+        listed = founder.models
+        founder.models = lambda records: may_list.wait(SECONDS) and listed(records)
+        await page.click("#open-models")
+        assert await page.texts("#choices li, #switch-refusal, #plan-note") == ["", ""]
+        assert await is_visible(page, "#listing")
+        may_list.set()
+        await page.until("document.querySelector('#choices li') && document.getElementById('listing').hidden")
 
 
 class Planning(Founder):
@@ -228,7 +307,7 @@ class Renamed:
         return getattr(self._client, name)
 
 
-async def test_a_message_names_the_stored_model_that_the_user_has_picked(browser, client, monkeypatch):
+async def test_a_message_to_a_stored_model_asks_before_it_switches_the_swarm(browser, client, monkeypatch):
     async with served(client) as gateway:
         monkeypatch.setattr(gateway.gateway.picker, "last_stored", lambda: {"earlier": None})
         async with ready_page(browser, gateway) as page:
@@ -236,5 +315,13 @@ async def test_a_message_names_the_stored_model_that_the_user_has_picked(browser
             assert await page.texts("#served-list .tag") == ["default", "stored"]
             await page.click("#served-list li:last-child button")
             await until_text(page, "#model", "earlier")
-            await exchange(page, "Hello", "Hi")
+            script = await script_answers(page)
+            await agree(page, False)
+            await ask(page, "Hello")
+            assert (script.completions, await page.evaluate("[questions.length, message.value]")) == ([], [1, "Hello"])
+            await agree(page)
+            await exchange(page, "", "Hi")
             assert (await last_request(page))["model"] == "earlier"
+            await agree(page, False)
+            await page.click(".regenerate")
+            assert (len(await completions(page)), await page.evaluate("questions.length")) == (1, 1)

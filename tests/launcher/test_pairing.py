@@ -1,10 +1,13 @@
 """The link and the QR code of `dsd pair`."""
 
+import socket
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 import zxingcpp
 
-from dsd_core.errors import UsageError
+from dsd_core.errors import AddressInUse, UsageError
 from dsd_core.network import private_file
 from dsd_launcher import pairing
 from dsd_launcher.home import Home
@@ -41,6 +44,18 @@ def test_a_damaged_pairing_admits_nobody(home, content):
     private_file.replace(home.pairing_file, content.encode())
     with pytest.raises(UsageError, match="dsd pair --forget"):
         pairing.read_pairing(home)
+
+
+def test_no_link_leads_to_another_program_that_has_taken_the_saved_port(home, monkeypatch):
+    monkeypatch.setattr(pairing, "WAIT_SECONDS", 0)
+    monkeypatch.setattr(home, "is_running", lambda: True)
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        monkeypatch.setattr(pairing, "free_port", lambda _: port)
+        with pytest.raises(AddressInUse, match=f"another program uses port {port}"):
+            pairing.open_pairing(home)
+        monkeypatch.setattr(home, "read_state", lambda: SimpleNamespace(paired_port=port))
+        assert f":{port}/#key=" in pairing.open_pairing(home)["link"]
 
 
 def test_a_machine_without_a_network_opens_no_port(home, monkeypatch):

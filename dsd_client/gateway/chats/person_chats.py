@@ -252,6 +252,11 @@ class PageChats:
             for problem in await asyncio.to_thread(migrate_talks, self._data_dir):
                 log.warning("%s", problem)
 
+    def wake_pages(self) -> None:
+        """End the wait of all requests for a list, so that each visible page sends its next one."""
+        for chats in list(self._people.values()):
+            chats.changes.notify()
+
     async def close(self) -> None:
         """End all answers, and save what has arrived."""
         for chats in list(self._people.values()):

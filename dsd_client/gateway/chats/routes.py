@@ -38,7 +38,7 @@ class Visit:
     completions: "partial[Completions]"
 
     def using(self, options: bodies.Options) -> Completions:
-        return self.completions(options.model_dump(exclude_none=True))
+        return self.completions(options.model_dump(exclude_none=True), options.may_switch)
 
 
 def chat_routes(gateway: Gateway, backlog: RequestBacklog) -> APIRouter:

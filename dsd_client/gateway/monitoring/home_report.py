@@ -43,6 +43,7 @@ class HomeReport:
                     self._events.emit("swarm", **report)
             except DsdError as error:  # Any other means that there is no model for now, which other events report.
                 if isinstance(error, Refused) and controls and controls.machine()["state"] == Phase.USING:
+                    self._gateway.expulsion = str(error)
                     raise
             await asyncio.sleep(POLL_SECONDS)
 

@@ -14,11 +14,13 @@ from dsd_client.gateway.models.served_model import advertised_name
 from dsd_client.gateway.monitoring.drafts import Drafts, drafts_of
 from dsd_client.peers.peer_list import MAX_PROBED_PEERS
 from dsd_client.peers.peer_view import REFUSED, PeerView, Survey, coverage, listing
+from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.errors import DsdError, NotCovered, cause_of
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
 from dsd_core.pipelines.needs import held_models, second_models
 from dsd_core.pipelines.partition.shortfall import missing_memory
+from dsd_core.pipelines.switch import switching
 from dsd_core.reporting.missing_machines import describe_departure, describe_set_aside, gone_from
 from dsd_core.reporting.other_models import other_models
 from dsd_core.reporting.swarm_wait import SwarmWait, wait_for
@@ -79,6 +81,7 @@ class SwarmView(TypedDict):
     also: list[dict[str, Any]]
     stored_models: list[str]
     next_model: str | None
+    next_download: Download | None
     context_length: int
     takes_images: bool
     reasoning: Reasoning | None
@@ -90,6 +93,7 @@ class SwarmView(TypedDict):
     missing_memory_bytes: int | None
     waiting: Waiting | None
     has_controls: bool
+    is_paired: bool
     outage: str | None
     outage_cause: str | None
     departed: list[Departed]
@@ -136,6 +140,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
         "also": [asdict(replace(each, name=advertised_name(each.name))) for each in also],
         "stored_models": list(gateway.picker.last_stored()),
         "next_model": advertised_name(order.proposed.name) if order and order.proposed else None,
+        "next_download": _next_download(router.listing),
         "context_length": context_length,
         "takes_images": takes_images,
         "reasoning": reasoning,
@@ -147,6 +152,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
         "missing_memory_bytes": missing,
         "waiting": {"reason": wait.reason, "message": wait.message} if wait else None,
         "has_controls": gateway.config.controls is not None,
+        "is_paired": False,
         "outage": outage,
         "outage_cause": outage and cause_of(outage),
         "departed": [
@@ -175,6 +181,15 @@ def _reasoning_of(gateway: Gateway, client: Client) -> Reasoning | None:
         "takes_budget": offer.takes_budget,
         "default_budget": int(setting) if setting and setting.isdecimal() else None,
     }
+
+
+def _next_download(listing: SwarmListing) -> Download | None:
+    """Sum up what the machines download for the proposed model."""
+    if not (listing.order and listing.order.proposed):
+        return None
+    answered = [answer for _, answer in switching.answers(listing.records, listing.order)]
+    loaded, total = sum(each.loaded_bytes for each in answered), sum(each.bytes_to_load for each in answered)
+    return {"loaded_bytes": loaded, "total_bytes": total} if total else None
 
 
 def projector_download(client: Client) -> Download | None:

@@ -6,6 +6,7 @@ import * as composer from "./composer.js";
 import { byId, notify } from "./dom.js";
 import { diagnose, fillsContext, needsDiagnosis, noteContextLength, remedyFor } from "./full_context.js";
 import { followChats, isBeingDeleted, markOpen } from "./history.js";
+import { askForSwitch } from "./models.js";
 import { showRoute } from "./pipeline.js";
 import { follow, scrollToEnd } from "./scrolling.js";
 import { loadSettings, saveSetting } from "./storage.js";
@@ -185,7 +186,8 @@ function change(action, body) {
 
 /** Start an answer for a turn. The button that was pressed goes away, so the focus moves on. */
 async function answer(action, turn, fields) {
-  const isStarted = await change(action, { turn, ...fields, options: options() });
+  const consent = askForSwitch();
+  const isStarted = consent && (await change(action, { turn, ...fields, options: { ...options(), ...consent } }));
   if (!isStarted) return false;
   scrollToEnd();
   composer.takeFocus();
@@ -215,8 +217,10 @@ function addressMessage() {
   const { id } = chat;
   const fields = { chat: id || undefined, system: id ? undefined : chat.system, options: options() };
   return async (message, onSent) => {
+    const consent = askForSwitch(fields.options.model);
+    if (!consent) return;
     await savingSystem;
-    const sent = await sendMessage({ ...fields, ...message });
+    const sent = await sendMessage({ ...fields, ...message, options: { ...fields.options, ...consent } });
     onSent();
     if (chat.id !== id) return;
     if (!id) adopt(sent.id);

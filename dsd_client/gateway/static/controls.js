@@ -6,18 +6,22 @@ import { openMembers } from "./members.js";
 
 const ROUTE = "v1/dsd/machine";
 const HANDING_OVER = "it serves until";
+const PAUSE_NOW = "Pause without waiting? The model stops for everyone until the other machines have loaded this one's layers.";
 const PLAIN_COMMAND = "dsd-node start --listen 0.0.0.0:4100 --join TOKEN";
 
 /** This machine's node as the gateway reports it, or null if it does not. */
 export let machine = null;
 let hasControls = false;
 let isRefused = false; // the controls do not answer to this browser, which lacks the owner's key
+let isPaired = false; // this is a paired device, which has no controls
+let isChanging = false; // the gateway has yet to answer a pause or a resume
 let clicks = 0;
 let listener = () => {};
 
 export const onMachineChange = (onChange) => (listener = onChange);
 
-export function offerControls(areOffered) {
+export function offerControls(areOffered, isPairedDevice) {
+  isPaired = isPairedDevice;
   byId("add-machine").hidden = false;
   if (areOffered === hasControls) return;
   hasControls = areOffered;
@@ -52,15 +56,19 @@ function show(found) {
   listener();
 }
 
-async function setPaused(isPaused) {
+/** Send `action`. The buttons change under the pointer, so the second click of a double-click would mean something else. */
+async function changePause(click, action, question) {
+  if (isChanging || click.detail > 1 || (question && !confirm(question))) return;
+  isChanging = true;
   clicks += 1;
   try {
-    show(await post(`${ROUTE}/${isPaused ? "pause" : "resume"}`));
+    show(await post(`${ROUTE}/${action}`));
     byId("machine-error").textContent = "";
   } catch (error) {
     byId("machine-error").textContent = error.message;
   }
   clicks += 1;
+  isChanging = false;
 }
 
 // -- adding a machine --------------------------------------------------------------------------------------------------------
@@ -68,6 +76,7 @@ async function setPaused(isPaused) {
 /** Return the content of "Add a machine", or null if the founder has to make an invitation instead. */
 async function invitation() {
   const install = create("p", "", "Install DSD on the other machine, and run:");
+  if (isPaired) return [create("p", "", "A paired device cannot add a machine. Do it on the page of the computer that paired this one.")];
   if (!hasControls) {
     return [install, command(PLAIN_COMMAND), create("p", "hint", "TOKEN is the join token that each node prints when it is ready.")];
   }
@@ -97,8 +106,8 @@ function retry() {
 
 document.addEventListener("ownerchange", retry);
 byId("settings").addEventListener("close", retry);
-byId("pause").addEventListener("click", () => setPaused(!machine.is_paused));
-byId("pause-now").addEventListener("click", () => setPaused(true));
-byId("waiting-resume").addEventListener("click", () => setPaused(false));
+byId("pause").addEventListener("click", (click) => changePause(click, machine.is_paused ? "resume" : "pause"));
+byId("pause-now").addEventListener("click", (click) => changePause(click, "pause?at_once=true", PAUSE_NOW));
+byId("waiting-resume").addEventListener("click", (click) => changePause(click, "resume"));
 for (const id of ["add-machine", "waiting-add"]) byId(id).addEventListener("click", openInvitation);
 byId("invite").addEventListener("close", () => byId("invitation").replaceChildren()); // the command holds the swarm's secret

@@ -51,8 +51,8 @@ async function poll(known, signal) {
     listeners.onList(chats);
     return listed.mark;
   } catch (error) {
-    // The header already says that the gateway does not respond, or needs its API key.
-    if (error.status && error.status !== 401) warn(sentence(`conversations cannot be listed or saved: ${error.message}`));
+    // The header already says that the gateway does not respond, needs its API key, or is excluded.
+    if (error.status && error.status !== 401 && error.code !== "expelled") warn(sentence(`conversations cannot be listed or saved: ${error.message}`));
     return "";
   }
 }

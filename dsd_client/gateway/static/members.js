@@ -38,10 +38,17 @@ function showOutcome(...elements) {
 
 async function refresh() {
   const { invitations, shared_code: shared } = await get(ROUTE);
-  const people = invitations.toSorted((one, other) => one.is_revoked - other.is_revoked);
+  const people = [...Map.groupBy(invitations, ({ name }) => name).values()].map(asPerson).toSorted((one, other) => one.is_revoked - other.is_revoked);
   byId("member-list").replaceChildren(...people.map(personItem), sharedItem(shared));
   byId("member-fields").hidden = false;
   return shared;
+}
+
+/** Merge the invitations of one name, the oldest first, since Revoke ends them all. The revoked ones count only if all are. */
+function asPerson(invitations) {
+  const valid = invitations.filter((each) => !each.is_revoked);
+  if (!valid.length) return invitations.at(-1);
+  return { ...valid.at(-1), may_serve: valid.some((each) => each.may_serve), nodes: valid.flatMap((each) => each.nodes) };
 }
 
 function personItem({ name, may_serve: mayServe, created_at: createdAt, is_revoked: isRevoked, nodes }) {

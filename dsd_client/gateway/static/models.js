@@ -1,6 +1,6 @@
 // The model picker: chooses among the served and the stored models and, through the owner's controls, switches the swarm to another.
 
-import { byId, create, update } from "./dom.js";
+import { button, byId, create, update } from "./dom.js";
 import { size } from "./format.js";
 import { get, post } from "./gateway.js";
 import { facts, progress } from "./machines.js";
@@ -8,13 +8,18 @@ import { loadSettings, saveSetting } from "./storage.js";
 
 const ROUTE = "v1/dsd/machine";
 const STEPS = { checking: "Checking", downloading: "Downloading", loading: "Loading" };
+const CANCELLING = "Cancelling…";
+const PLAN_MILLISECONDS = 600000; // a plan may have to fetch the headers of many files over a slow link
+const LOOKS_LIKE_A_NAME = /[/\\]/; // a Hugging Face id or a path, which is never just a filter for the list
 
 let chosen = loadSettings().model ?? ""; // "" follows the swarm's default
 let swarm = null; // the last one that the gateway reported
 let hasControls = false;
 let choices = [];
 let planned = null; // the plan of the model that was picked last, or a note on why there is none yet
+let listings = 0; // counts the requests for `choices`, of which only the latest may draw
 let lastSwitch = null;
+let cancelNote = ""; // says that the running switch is being cancelled, or why it cannot be
 let isWatched = false; // this page has seen the last switch run, so its outcome is news
 
 /** Return the name of the model that the user prefers to the default, or "". The swarm may no longer serve it. */
@@ -22,6 +27,14 @@ export const preferredModel = () => chosen;
 
 /** Return the request fields that select the model. Without any, a request follows a switch. */
 export const modelField = () => (swarm && [...swarm.other_models, ...swarm.stored_models].includes(chosen) ? { model: chosen } : {});
+
+/** Ask before a message switches the swarm to a stored model. Return the fields that say so, or null if the user declines. */
+export function askForSwitch(model = modelField().model) {
+  if (!swarm?.stored_models.includes(model)) return {};
+  return confirmSwitch(model) ? { may_switch: true } : null;
+}
+
+const confirmSwitch = (model) => confirm(`Switch the swarm to ${model}? This changes the model for everyone who uses it.`);
 
 export const isSwitching = () => lastSwitch?.state in STEPS;
 
@@ -53,11 +66,12 @@ function row(value, title, isSelected, tag, ...details) {
 
 // -- switching ---------------------------------------------------------------------------------------------------------------
 
+const isListed = (name) => choices.some((choice) => choice.name === name);
+const matching = (text) => choices.filter((choice) => `${choice.title} ${choice.name}`.toLowerCase().includes(text.toLowerCase()));
+
 function drawChoices() {
   const typed = byId("wanted").value.trim();
-  const isListed = choices.some((choice) => choice.name === typed);
-  const shown = choices.filter((choice) => isListed || `${choice.title} ${choice.name}`.toLowerCase().includes(typed.toLowerCase()));
-  const rows = shown.map((choice) => {
+  const rows = (isListed(typed) ? choices : matching(typed)).map((choice) => {
     const { name, title, source, size_bytes: bytes, is_current: isCurrent } = choice;
     const summary = choice.plan && name !== planned?.model && create("span", "summary", choice.plan);
     return row(name, title, name === typed, isCurrent && "current", source, bytes && size(bytes), fitOf(choice), summary);
@@ -80,14 +94,20 @@ function drawPlan() {
   const terms = rows.flatMap(([label, texts]) => [create("dt", "", label), create("dd", "", ...texts.map((text) => create("div", "", text)))]);
   update(byId("plan"), terms);
   byId("plan-note").textContent = isShown && !planned.rows ? planned.note : "";
+  // Some models have no plan and run all the same. Only the machines' own answers decide.
+  byId("use").disabled = !isShown || Boolean(planned.isPending);
 }
 
 /** Ask how the swarm would run a model. The gateway may have to fetch the model's header for that. */
-async function loadPlan(model) {
-  if (planned?.model === model && planned.rows) return;
-  const asked = { model, note: "Planning…" };
+async function showPlan(model) {
+  byId("wanted").value = model;
+  byId("switch-refusal").textContent = "";
+  if (planned?.model === model && (planned.rows || planned.isPending)) return drawChoices();
+  const asked = { model, note: "Planning…", isPending: true };
   planned = asked;
-  const found = await post(`${ROUTE}/plan`, { model }).catch((error) => ({ model, note: `No plan: ${error.message}` }));
+  drawChoices();
+  const request = post(`${ROUTE}/plan`, { model }, {}, AbortSignal.timeout(PLAN_MILLISECONDS));
+  const found = await request.catch((error) => ({ model, note: `No plan: ${error.message}` }));
   if (planned !== asked) return; // the user has picked another model meanwhile
   planned = found;
   drawChoices();
@@ -95,15 +115,22 @@ async function loadPlan(model) {
 
 const wantedModel = () => byId("wanted").value.trim().replace(/^"(.*)"$/, "$1"); // Windows copies a path in quotes
 
+/** Say where a flag in a machine's advice belongs, since the page has no field for it. */
+const withCommand = (advice) => (/ --[a-z]/.test(advice) && !advice.includes("`") ? `${advice} (an option of \`dsd up\` on that machine)` : advice);
+
 function drawProgress() {
   const { model, state, detail, loaded_bytes, total_bytes } = (isWatched && lastSwitch) || {};
-  const bar = () => state === "downloading" && progress({ loaded_bytes, bytes_to_load: total_bytes });
+  const download = state in STEPS ? { loaded_bytes, total_bytes } : swarm?.next_download;
+  const bar = () => download && progress({ loaded_bytes: download.loaded_bytes, bytes_to_load: download.total_bytes });
+  const mayCancel = state in STEPS && state !== "loading" && cancelNote !== CANCELLING;
+  const cancel = () => [state in STEPS && cancelNote && create("span", "hint", cancelNote), mayCancel && button("cancel", null, "Cancel", cancelSwitch)];
   const title = state in STEPS ? `${STEPS[state]} ${model}` : swarm?.next_model && `Downloading ${swarm.next_model}`;
-  const ending = { done: `The swarm has switched to ${model}.`, failed: detail }[state];
+  const ending = { done: `The swarm has switched to ${model}.`, cancelled: `The switch to ${model} was cancelled.`, failed: detail && withCommand(detail) }[state];
   const status = title ? [create("b", "", title), state in STEPS && facts(detail), bar()] : [ending];
-  update(byId("switch-status"), status[0] ? [create("div", state === "failed" && !title ? "error" : "", ...status)] : []);
+  const summary = status[0] && create("div", state === "failed" && !title ? "error" : "", ...status);
+  update(byId("switch-status"), [summary, ...cancel()].filter(Boolean)); // apart, so that progress does not replace a pressed button
   const isFailed = state === "failed" && !byId("models").open;
-  const banner = title ? [create("span", "", title), bar()] : isFailed ? [create("span", "problem", detail)] : [];
+  const banner = title ? [create("span", "", title), bar(), ...cancel()] : isFailed ? [create("span", "problem", ending)] : [];
   update(byId("switching"), banner.filter(Boolean));
 }
 
@@ -114,27 +141,54 @@ export async function refreshSwitch() {
   if (lastSwitch !== before) return; // the user has ordered another switch meanwhile
   lastSwitch = found;
   isWatched ||= isSwitching();
+  if (!isSwitching()) cancelNote = "";
+  if (cancelNote === CANCELLING && lastSwitch.state === "loading") cancelNote = "It was too late to cancel.";
   drawProgress();
   if (wasSwitching && !isSwitching() && byId("models").open) loadChoices();
 }
 
 async function loadChoices() {
+  const own = ++listings;
+  byId("listing").hidden = choices.length > 0;
   const found = await get(`${ROUTE}/models`).catch((error) => ({ choices: [], refusal: error.message }));
+  if (own !== listings) return;
   choices = found.choices;
-  if (planned?.rows) planned = null; // the machines may have changed
+  byId("listing").hidden = true;
   byId("switch-refusal").textContent = found.refusal ?? "";
   byId("switch-fields").disabled = Boolean(found.refusal);
   drawChoices();
 }
 
-async function orderSwitch(event) {
+/** Forget what the picker last showed, since the machines and their models may have changed. */
+function resetPicker() {
+  [choices, planned] = [[], null];
+  byId("wanted").value = byId("switch-refusal").textContent = "";
+  byId("switch-fields").disabled = false;
+  drawChoices();
+}
+
+/** Plan the typed model, or the first one that the typed text has left in the list. Nothing changes yet. */
+function planTyped(event) {
   event.preventDefault();
+  const typed = wantedModel();
+  const isWhole = isListed(typed) || LOOKS_LIKE_A_NAME.test(typed);
+  showPlan(isWhole ? typed : (matching(typed)[0]?.name ?? typed));
+}
+
+async function cancelSwitch() {
+  cancelNote = CANCELLING;
+  drawProgress();
+  await post(`${ROUTE}/switch/cancel`).catch((error) => (cancelNote = `Not cancelled: ${error.message}`));
+  await refreshSwitch();
+}
+
+async function orderSwitch() {
   const model = wantedModel();
+  if (!confirmSwitch(model)) return;
   try {
-    [lastSwitch, isWatched] = [await post(`${ROUTE}/use`, { model }), true];
+    [lastSwitch, isWatched, cancelNote] = [await post(`${ROUTE}/use`, { model }), true, ""];
     byId("switch-refusal").textContent = "";
     choose("");
-    loadPlan(model);
   } catch (error) {
     byId("switch-refusal").textContent = error.message;
   }
@@ -148,6 +202,7 @@ function choose(name) {
 }
 
 byId("open-models").addEventListener("click", () => {
+  resetPicker();
   byId("models").showModal();
   drawProgress();
   if (hasControls) loadChoices();
@@ -166,10 +221,9 @@ byId("served-list").addEventListener("click", ({ target }) => {
 byId("choices").addEventListener("click", ({ target }) => {
   const name = target.closest("button")?.value;
   if (!name) return;
-  byId("wanted").value = name;
-  loadPlan(name);
-  drawChoices();
-  byId("use").focus();
+  showPlan(name);
+  byId("show-plan").focus(); // the pressed row is drawn anew, and Enter must not switch
 });
 byId("wanted").addEventListener("input", drawChoices);
-byId("switch").addEventListener("submit", orderSwitch);
+byId("switch").addEventListener("submit", planTyped);
+byId("use").addEventListener("click", orderSwitch);

@@ -4,8 +4,8 @@ import { setTakesImages } from "./attachments.js";
 import { setContextLength } from "./chat.js";
 import { setWaiting } from "./composer.js";
 import { machine, offerControls, onMachineChange, refreshMachine } from "./controls.js";
-import { byId } from "./dom.js";
-import { get } from "./gateway.js";
+import { byId, notify } from "./dom.js";
+import { get, notePairedDevice } from "./gateway.js";
 import { markOwn } from "./machines.js";
 import { drawModels, isSwitching, modelField, preferredModel, refreshSwitch } from "./models.js";
 import "./pairing.js";
@@ -42,7 +42,8 @@ async function refreshSwarm() {
   setWaiting(Boolean(swarm?.waiting));
   draw();
   if (!swarm) return;
-  offerControls(swarm.has_controls);
+  offerControls(swarm.has_controls, swarm.is_paired);
+  if (swarm.is_paired) notePairedDevice();
   if (swarm.waiting) return showStatus("soon", "waiting", swarm.waiting.message);
   setContextLength(swarm.context_length);
   setTakesImages(swarm.takes_images);
@@ -55,6 +56,10 @@ async function refreshSwarm() {
 
 function showFailure(error) {
   drawSwarmError(error);
+  if (error.code === "expelled") {
+    notify(error.message);
+    return showStatus("no", "excluded from the swarm", error.message);
+  }
   if (error.status !== 401) return showStatus("no", error.status ? "not ready" : "not connected", error.message);
   showStatus("no", "API key missing or wrong", error.message);
   if (!hasAskedForKey) askForKey();

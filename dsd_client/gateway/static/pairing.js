@@ -1,6 +1,6 @@
 // "Pair a phone": shows the link and the QR code that open this page on another device. `dsd up` provides their routes.
 
-import { button, byId, copyButton, create } from "./dom.js";
+import { button, byId, copyButton, create, sentence } from "./dom.js";
 import { post } from "./gateway.js";
 
 const ROUTE = "v1/dsd/machine";
@@ -37,12 +37,26 @@ async function unpair() {
   return [create("p", "", "The paired devices are locked out.")];
 }
 
-async function show(content) {
-  byId("pairing").replaceChildren(...(await content().catch((error) => [create("div", "error", create("p", "", error.message))])));
+async function offerAnew() {
+  await unpair();
+  return offer();
 }
 
-byId("pair-phone").addEventListener("click", async () => {
-  await show(offer);
+function failure({ message, code }) {
+  if (code !== "address_in_use") return [create("div", "error", create("p", "", message))];
+  const [cause] = message.split("; "); // the button is the remedy
+  return [create("div", "error", create("p", "", sentence(cause))), button("", null, "Pair all devices anew, on a free port", () => show(offerAnew))];
+}
+
+async function show(content) {
+  const waiting = create("p", "hint", "One moment…");
+  byId("pairing").replaceChildren(waiting);
+  const found = await content().catch(failure);
+  if (waiting.isConnected) waiting.replaceWith(...found); // otherwise the dialog was closed meanwhile
+}
+
+byId("pair-phone").addEventListener("click", () => {
   byId("pair").showModal();
+  show(offer);
 });
 byId("pair").addEventListener("close", () => byId("pairing").replaceChildren()); // the link holds the key

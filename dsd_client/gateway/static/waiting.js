@@ -23,6 +23,8 @@ export function drawWaiting(swarm, machine) {
 
 /** Return a title and a sentence for what the user should know first. */
 function cause({ waiting, outage, outage_cause: departure, missing_memory_bytes: missing, peers }, machine) {
+  const isReplaced = missing === 0 || peers.some((peer) => !peer.isOwn && (peer.next_layers || peer.state === "joining"));
+  if (machine?.is_paused && isReplaced) return ["This machine is paused", "The other machines are taking over its layers."];
   if (machine?.is_paused) return ["This machine is paused", "The swarm cannot serve the model without it. Resume it, or add another machine."];
   if (machine?.state === "starting") return ["This machine is starting", "It looks for the other machines, and chooses its layers."];
   if (machine?.state === "restarting") return ["This machine is restarting", machine.detail];

@@ -4,6 +4,7 @@ They exist only in a gateway that `dsd up` started. The join code admits anyone 
 the rest of the API: `--cors-origin` does not apply, and every request needs a key, even on loopback (`control_access.py`).
 """
 
+import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NotRequired, Protocol
@@ -100,7 +101,10 @@ class Choices(TypedDict):
 
 
 class Switch(TypedDict):
-    """The progress of a switch: "checking", "downloading", "loading", "done" or "failed". Bytes are of all machines."""
+    """The progress of a switch: "checking", "downloading", "loading", "done", "failed" or "cancelled".
+
+    The bytes are those of all machines.
+    """
 
     model: str
     state: str
@@ -138,6 +142,11 @@ class Controls(MemberControls, Protocol):
 
     def switch(self) -> Switch | None: ...
 
+    def cancel_switch(self) -> None: ...
+
+    def expulsion(self) -> str:
+        """Return why the swarm no longer admits this machine's node, or ""."""
+
     def drafter(self) -> str | None:
         """Return the `drafter` that the default model's client should have now, or None to keep the present one."""
 
@@ -151,6 +160,7 @@ def routes(
     """Return the routes of the controls, behind the dependencies `access`."""
     router = APIRouter(prefix=PREFIX, dependencies=access)
     router.include_router(member_routes(controls), dependencies=owner_only(owner_key))
+    pausing = threading.Lock()
 
     @router.get("")
     def machine() -> Machine:
@@ -158,9 +168,13 @@ def routes(
         return controls.machine()
 
     @router.post("/pause")
-    def pause() -> Machine:
-        """Drain this machine's node and free its memory."""
-        controls.set_paused(True)
+    def pause(at_once: bool = False) -> Machine:
+        """Hand this machine's layers over and free its memory. With `at_once`, do not wait for the other machines."""
+        with pausing:  # To the launcher, a second wish means "at once", so a repeated request must not pass for one.
+            if not controls.machine()["is_paused"]:
+                controls.set_paused(True)
+            if at_once:
+                controls.set_paused(True)
         return controls.machine()
 
     @router.post("/resume")
@@ -206,6 +220,12 @@ def routes(
     @router.get("/switch")
     def switch() -> Switch | None:
         """Report the last switch that was ordered on this machine."""
+        return controls.switch()
+
+    @router.post("/switch/cancel")
+    def cancel_switch() -> Switch | None:
+        """Cancel that switch and its downloads. This is refused once the machines are loading their layers."""
+        controls.cancel_switch()
         return controls.switch()
 
     return router

@@ -19,6 +19,8 @@ from dsd_core.network.http_server import HttpServer, listen
 log = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.5
+CLOSING_SECONDS = 0.25
+"""uvicorn accepts connections for up to 0.1 s after it is told to exit."""
 
 
 async def serve_paired_devices(gateway: Gateway, saved: Callable[[], Pairing | None], events: Events) -> None:
@@ -39,17 +41,22 @@ async def serve_paired_devices(gateway: Gateway, saved: Callable[[], Pairing | N
         except AddressInUse:
             if failed != pairing:
                 log.warning("another program uses port %d, so paired devices cannot connect; see `dsd pair`", pairing.port)
+                events.emit("paired", port=None)  # An earlier gateway may have reported the port as open.
             failed = pairing
             await asyncio.sleep(POLL_SECONDS)
             continue
         with listener:
-            server = HttpServer(await asyncio.to_thread(create_app, gateway, pairing.key), grace_seconds=GRACE_SECONDS)
+            server = HttpServer(await asyncio.to_thread(create_app, gateway, pairing.key), grace_seconds=2 * GRACE_SECONDS)
             serving = asyncio.create_task(server.serve([listener]))
             events.emit("paired", port=pairing.port)
+            seconds_left = GRACE_SECONDS
             try:
                 while await current() == pairing:  # noqa: ASYNC110 - another process writes the file
                     await asyncio.sleep(POLL_SECONDS)
+                seconds_left = 0  # The devices are locked out.
             finally:
                 server.should_exit = True
+                await asyncio.wait([serving], timeout=seconds_left + CLOSING_SECONDS)
+                server.disconnect_all()
                 await serving
         events.emit("paired", port=None)

@@ -74,7 +74,7 @@ class Ledger:
             entries = self.entries()
             given = self._valid(entries, name)
             if given and given[-1].grant.may_serve and not may_serve:
-                raise UsageError(f"{name} is invited to serve", "add --serve to see that invitation again", "revoke it first")
+                raise UsageError(f"{name} is invited to serve", "invite them to serve again to see it", "revoke it first")
             if given and given[-1].grant.may_serve == may_serve:
                 return given[-1]
             if len(entries) >= MAX_INVITATIONS:

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 COMMAND = "dsd up --join SECRET-CODE"
 ROUTES = [("GET", ""), ("POST", "/pause"), ("POST", "/resume"), ("POST", "/invite")]
 ROUTES += [("GET", "/models"), ("POST", "/use"), ("GET", "/switch"), ("POST", "/pair"), ("POST", "/unpair")]
-ROUTES += [("POST", "/plan")]
+ROUTES += [("POST", "/plan"), ("POST", "/switch/cancel")]
 MEMBER_ROUTES = [("GET", "/members"), ("POST", "/members/invite"), ("POST", "/members/revoke")]
 OWNER = {"X-DSD-Owner-Key": "owner"}
 BODY = {"model": "next", "name": "east"}
@@ -51,6 +51,9 @@ class RecordingControls:
 
     def switch(self):
         return None
+
+    def cancel_switch(self):
+        self.wishes.append("cancel")
 
     def invite(self, name, *, may_serve):
         self.wishes.append(("invite", name, may_serve))
@@ -96,10 +99,10 @@ async def call_all(client, headers, *, caller="127.0.0.1", api_key=None, routes=
 )
 async def test_the_controls_answer_to_the_owners_key_and_to_the_api_key(client, headers, options):
     responses, wishes = await call_all(client, headers, **options)
-    machine, paused, resumed, invited, models, used, switch, paired, _, planned = responses
+    machine, paused, resumed, invited, models, used, switch, paired, _, planned, _ = responses
     assert planned.json() == {"model": "next", "fits": True, "spills": False, "rows": {"split": ["SECRET"]}}
     assert [each.json()["is_paused"] for each in (machine, paused, resumed)] == [False, True, False]
-    assert wishes == [True, False, "next", "unpair"]
+    assert wishes == [True, False, "next", "unpair", "cancel"]
     assert (models.json()["choices"], used.json()["state"], switch.json()) == ([], "checking", None)
     assert (invited.json()["command"], invited.headers["Cache-Control"]) == (COMMAND, "no-store")
     assert (paired.json()["link"], paired.headers["Cache-Control"]) == ("SECRET", "no-store")
@@ -135,6 +138,15 @@ async def test_the_controls_refuse_other_origins_and_requests_without_their_key(
     assert [each.status_code for each in responses] == [status] * len(ROUTES + MEMBER_ROUTES)
     assert wishes == []
     assert not any("SECRET" in each.text or "Access-Control-Allow-Origin" in each.headers for each in responses)
+
+
+@pytest.mark.parametrize(
+    ("paths", "wishes"),
+    [(["", ""], [True]), (["", "?at_once=true"], [True, True]), (["?at_once=true"], [True, True])],
+    ids=["repeated", "hurried", "at once"],
+)
+async def test_only_at_once_passes_a_second_wish_for_a_pause_to_the_launcher(client, paths, wishes):
+    assert (await call_all(client, OWNER, routes=[("POST", f"/pause{path}") for path in paths]))[1] == wishes
 
 
 @pytest.mark.parametrize("api_key", [None, "key"])

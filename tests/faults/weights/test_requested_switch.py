@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import httpx
 
+from dsd_client.gateway.app import create_app
 from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.models import model_picker, waiting
@@ -16,9 +17,10 @@ from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import OutOfCapacity, UsageError
 from dsd_core.gguf.format import read_header
 from dsd_core.gguf.local_file import LocalFile
-from dsd_core.network.http_server import listen
+from dsd_core.network.http_server import HttpServer, listen
 from dsd_core.tasks import in_background
 from dsd_node.switching.requests import Step, allow_auto_switch
+from tests.client.gateway.chat_visitor import visitor
 from tests.client.gateway.scripted import events_in
 from tests.conftest import eventually
 from tests.core.gguf.tiny_models import write
@@ -32,8 +34,11 @@ OTHER = "dsd-embedded-drafter:Q8_0"
 
 
 @asynccontextmanager
-async def gateway_of(swarm, **config):
-    """Yield an HTTP client for a gateway that follows `swarm`, whose founder lets requests switch."""
+async def gateway_of(swarm, paired=None, **config):
+    """Yield an HTTP client for a gateway that follows `swarm`, whose founder lets requests switch.
+
+    With the listener `paired`, it also serves paired devices there.
+    """
     allow_auto_switch(swarm.directory / "desktop", True)
     options = {"join": [swarm.token], "model": None, "drafter": "none", "data_dir": None, "insecure_loopback": False}
     gateway = Gateway(None, GatewayConfig(**config), options)
@@ -45,6 +50,10 @@ async def gateway_of(swarm, **config):
         await eventually(lambda: gateway.router.listing.order is not None)
         listener = cleanup.enter_context(listen("127.0.0.1", 0))
         await cleanup.enter_async_context(in_background(serve(gateway, listener)))
+        if paired:
+            server = HttpServer(create_app(gateway, "paired"), grace_seconds=1)
+            cleanup.push_async_callback(asyncio.wait, [asyncio.create_task(server.serve([paired]))])
+            cleanup.callback(setattr, server, "should_exit", True)
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         yield await cleanup.enter_async_context(httpx.AsyncClient(base_url=url, timeout=90, trust_env=False))
 
@@ -112,6 +121,36 @@ async def test_a_stream_that_is_queued_when_the_swarm_switches_gets_its_model_ba
         last = events_in(lines)[-1]
         assert (last.get("error"), last["model"], last["dsd"]["new_tokens"]) == (None, SMALL, 2)
         assert swarm.loads("desktop")[-2:] == [OTHER, SMALL]
+
+
+async def test_a_paired_device_never_switches_and_the_page_only_after_asking(started):
+    async def page_answer(url, **options):
+        async with visitor(url, **key) as page:
+            chat = await page.send("Hello", options={"model": OTHER, "max_tokens": 2, **options})
+            return (await page.ended(chat))["turns"][-1]
+
+    key = {"Authorization": "Bearer paired"}
+    async with started(OTHER, others=()) as swarm:
+        assert (await swarm.use(SMALL)).step == Step.DONE
+        with listen("127.0.0.1", 0) as paired:
+            phones_url = f"http://127.0.0.1:{paired.getsockname()[1]}"
+            async with (
+                gateway_of(swarm, paired) as http,
+                httpx.AsyncClient(base_url=phones_url, headers=key, timeout=90, trust_env=False) as phone,
+            ):
+                url = str(http.base_url).rstrip("/")
+                await until_listed(http, {SMALL: "loaded", OTHER: "unloaded"})
+                await until_listed(phone, {SMALL: "loaded"})
+                views = [(await each.get("/v1/dsd/swarm")).json() for each in (http, phone)]
+                assert [(view["stored_models"], view["is_paired"]) for view in views] == [([OTHER], False), ([], True)]
+                for path in APIS:
+                    status, error = await answering(phone, OTHER, path)
+                    assert (status, "a paired device cannot switch" in str(error)) == (404, True)
+                assert "a paired device cannot switch" in str((await page_answer(phones_url, may_switch=True))["error"])
+                assert "confirm a switch" in str((await page_answer(url))["error"])
+                assert (await answering(phone, SMALL), swarm.loads("desktop")) == (SMALL, [OTHER, SMALL])
+                assert not (await page_answer(url, may_switch=True))["error"]
+                assert await answering(phone, OTHER) == OTHER
 
 
 async def test_without_the_founder_no_stored_model_is_listed_and_a_request_for_one_says_why(started, monkeypatch):

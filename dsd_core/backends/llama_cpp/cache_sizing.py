@@ -2,7 +2,7 @@
 
 llama.cpp can resize it only through host memory. So a stage's GPU gets all that its layout names at the first request, and
 elsewhere it doubles as the sessions' reservations grow. A Mac gets only what other programs have left, and beyond that grows in
-smaller steps.
+smaller steps. If a GPU's cache must be resized and the host has no memory for the copy, its contents are prefilled again.
 """
 
 from abc import abstractmethod
@@ -30,10 +30,10 @@ from dsd_core.model.block_files import fits_in_host_memory
 from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.model.swapping import Allocation
 from dsd_core.pipelines.memory.layout import MemoryLayout
+from dsd_core.pipelines.memory.packing import MAX_PREALLOCATED_CELLS
 
-PREALLOCATED_CONTEXTS, MAX_PREALLOCATED_CELLS = 4, 1 << 18
-"""A GPU gets cells for at most this many full contexts ahead of need. llama.cpp scans all cells whenever a draft is dropped,
-which took 2 ms per pass for twice this many."""
+PREALLOCATED_CONTEXTS = 4
+"""A GPU gets cells for at most this many full contexts ahead of need."""
 PREALLOCATION_ATTEMPTS = 6
 """Each asks for a quarter less, so a card that a game has mostly filled still gets some cells ahead of need."""
 CHEAP_EVICTION_SHARE = 1 / 8
@@ -86,6 +86,9 @@ class ResizingSpan(SharedCacheSpan):
         source = [] if allocation.replaces_source else [each for each in self._prefixes if each is allocation.source]
         prefixes = [each for each in self._prefixes if each is not allocation.source]
         self._offload.update(self.send(AskFree()).fields["free"])  # A game may have started or ended.
+        if source_to_drop := self._immovable_source(allocation):
+            self._require_fit(allocation, self._occupancy(Allocation(allocation.tokens), self._kv_caches))
+            return [*prefixes, source_to_drop]
         self._require_fit(allocation, self._occupancy(allocation, [*prefixes, *source]))
         if self._needs(wanted).cells <= self._cells:  # Any prefix frees a sequence, however short it is.
             prefixes.sort(key=self._eviction_cost)
@@ -105,10 +108,34 @@ class ResizingSpan(SharedCacheSpan):
         is_cheap = self._planned_cells and sum(map(self._eviction_cost, in_place)) <= CHEAP_EVICTION_SHARE * wanted.cells
         return in_place if is_cheap or not self._may_grow_for(wanted) else []
 
+    def _immovable_source(self, allocation: Allocation) -> LlamaSessionCache | None:
+        """Return the conversation that an allocation continues, if that needs a resize and the host cannot take its copy.
+
+        A refusal would end its request, whereas a client prefills a lost KV cache again. Beside other sessions it can wait.
+        """
+        source = next((each for each in self._kv_caches if each is allocation.source), None)
+        prefixes = [each for each in self._prefixes if each is not source]
+        if source is None or not allocation.replaces_source or len(self._kv_caches) > len(prefixes) + 1:
+            return None
+        is_stuck = self._lacks_host_memory_for(source.nbytes) and not self._holds(self._occupancy(allocation, prefixes))
+        return source if is_stuck else None
+
+    def _lacks_host_memory_for(self, copied_bytes: int) -> bool:
+        """Return whether a GPU's KV cache cannot be copied. The memory plan reserves nothing for that."""
+        return self._planned_cells > 0 and self._offload.counts_host and not fits_in_host_memory(copied_bytes)
+
+    def _drop_until_copyable(self) -> None:
+        """Drop cached prefixes, and then the longest sessions, until the host has memory for a copy of the rest."""
+        for kv_cache in sorted(self._kv_caches, key=lambda each: (not each.is_kept, -each.nbytes)):
+            if self._lacks_host_memory_for(self._occupancy().copied_bytes):
+                self._drop(kv_cache)
+
     def would_move_source(self, allocation: Allocation) -> bool:
         displaced = self.displaced_by(allocation)
+        if allocation.source in displaced:
+            return True
         is_rebuilt = self._planned_cells > 0 and not self._holds(self._occupancy(allocation, displaced))
-        return allocation.source in self._kv_caches and (allocation.source in displaced or is_rebuilt)
+        return allocation.source in self._kv_caches and is_rebuilt
 
     def _ensure_capacity(self, allocation: Allocation) -> None:
         """Evict prefixes or enlarge the KV cache until an allocation fits. Raises OutOfCapacity."""
@@ -191,12 +218,24 @@ class ResizingSpan(SharedCacheSpan):
         return self._cache_bytes(self._with_headroom(CacheSize(layout.tokens, self._initial_sequences), layout.sessions))
 
     def preallocate(self, nbytes: int) -> None:
-        most = min(PREALLOCATED_CONTEXTS * self._file.max_positions, MAX_PREALLOCATED_CELLS) if self._gpus else 0
-        if self.layout and (self._is_unified or self.layout.tokens < self._file.max_positions):
-            most = min(most, self.layout.tokens)
-        self._planned_cells = round_cells(bisect_right(range(1, most + 1), nbytes, key=self.kv_bytes))
+        cells = range(1, self._most_preallocated_cells + 1)
+        self._planned_cells = round_cells(bisect_right(cells, nbytes, key=self.kv_bytes))
         if not nbytes:
             self._shrink()
+
+    @property
+    def _most_preallocated_cells(self) -> int:
+        most = min(PREALLOCATED_CONTEXTS * self._file.max_positions, MAX_PREALLOCATED_CELLS) if self._gpus else 0
+        if self.layout and (self._is_unified or self.layout.tokens < self._file.max_positions):
+            return min(most, self.layout.tokens)
+        return most
+
+    def _max_cache_bytes(self) -> int | None:
+        """Return the size that the KV cache can reach, or None if free memory is unknown."""
+        cells, uncopied = self._most_preallocated_cells, 0
+        if self.layout and cells:
+            uncopied = max(self._planned_bytes(replace(self.layout, tokens=cells)), self.kv_bytes(cells))
+        return self._offload.max_cache_bytes(self._allocated_bytes, uncopied)
 
     @property
     def _is_unified(self) -> bool:
@@ -335,8 +374,9 @@ class ResizingSpan(SharedCacheSpan):
         needed = self._needs(replace(self._occupancy(), shared=0))
         wanted = max(self._initial_cells, 2 * needed.cells)
         frees_drafter = self._loan.is_reclaimed and self._cache_bytes(replace(self._size, cells=wanted)) <= self._loan.limit
+        is_copyable = not self._lacks_host_memory_for(self._occupancy().copied_bytes)
         with suppress(DsdError):  # the next session handles a dead worker
-            if self._kv_caches and (self._cells > 2 * wanted or frees_drafter):
+            if self._kv_caches and (self._cells > 2 * wanted or frees_drafter) and is_copyable:
                 self._rebuild(replace(self._size, cells=wanted))
             elif not self._kv_caches and not self._is_shrunk:
                 self._empty_cache(self._initial_cells)

@@ -278,7 +278,8 @@ class GgufRuntime:
         hardware = hardware.without(-min(max(0, gone), workload.drafter_bytes + self.options.reserved))
         planner = MemoryPlanner(self.parts(), hardware, workload)
         if not planner.fits(layers):  # Layers that the user has named are served with whatever KV cache is left.
-            planner = MemoryPlanner(self.parts(), hardware, replace(workload, context_length=MIN_CELLS, min_sessions=1))
+            least = replace(workload, context_length=MIN_CELLS, min_sessions=1, is_context_given=False)
+            planner = MemoryPlanner(self.parts(), hardware, least)
         return planner
 
     def _laid_out(self, layout: MemoryLayout) -> "GgufRuntime":

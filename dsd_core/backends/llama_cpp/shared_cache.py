@@ -88,11 +88,11 @@ class SharedCacheSpan(SwappingSpan):
     def grow(self, kv_cache: SessionKvCache, tokens: int) -> None:
         """Raise a session's capacity to `tokens` tokens.
 
-        Like `keep`, `resume` and `copy`, raises PeerLost if llama.cpp exits.
+        Like `keep`, `resume` and `copy`, raises PeerLost if llama.cpp exits, or if the session had to be dropped.
         """
         own = require_open(kv_cache)
         self._ensure_capacity(Allocation(tokens, own, own.capacity, replaces_source=True))
-        own.resize(tokens, self.kv_bytes(tokens))
+        require_open(own).resize(tokens, self.kv_bytes(tokens))
 
     def keep(self, kv_cache: SessionKvCache, line: Sequence[int]) -> None:
         """Retain the path `line` as a cached prefix, or release the session's KV cache if part of the path was evicted."""
@@ -253,11 +253,13 @@ class SharedCacheSpan(SwappingSpan):
         if not prefix.closed and not self.swap_out(prefix):
             self._drop(prefix)
 
-    def _drop(self, prefix: LlamaSessionCache) -> None:
-        """Free a resident prefix. Unlike `close`, this never shrinks the KV cache, which the caller is about to fill."""
-        prefix.lose()
-        self._leave_cache(prefix)
-        self._cancel_swap_out(prefix)
+    def _drop(self, kv_cache: LlamaSessionCache) -> None:
+        """Free a resident prefix or session. Unlike `close`, this never shrinks the KV cache, which is about to be filled."""
+        self._sampling.release(kv_cache)
+        kv_cache.lose()
+        self._leave_cache(kv_cache)
+        self._cancel_swap_out(kv_cache)
+        self._end_swap_in(kv_cache)
         self._release_head()
 
     def swap_out(self, kv_cache: LlamaSessionCache) -> bool:

@@ -43,8 +43,10 @@ class LayoutSearch:
         if may_quantise and parts.quantised:
             self.packers.append(Packer(parts.quantised, quantises_kv=True))
         self.least = Demand(workload.least_cells, workload.min_sessions, PASS_ROWS)
+        self.smallest = replace(self.least, pass_rows=TILE_ROWS)
+        """The demand that needs the least memory."""
         levels = {min(workload.max_context, max(workload.context_length, level)) for level in (*objective.CONTEXT_LEVELS, 0)}
-        self._contexts = sorted(levels, reverse=True)
+        self._contexts = [workload.given_context] if workload.given_context else sorted(levels, reverse=True)
         has_snapshots = workload.has_snapshots and any(layer.snapshot_bytes for layer in parts.layers)
         self._snapshot_prices = objective.SNAPSHOT_PRICES if has_snapshots else {0: 1.0}
         pairs = product(objective.PASS_PRICES.items(), self._snapshot_prices.items())
@@ -75,13 +77,13 @@ class LayoutSearch:
         self, packer: Packer, span: range, hardware: Hardware, longest: float = math.inf, *, margin: float = 1.0
     ) -> Scored | None:
         """Return the best layout with one type of KV cache, among contexts up to `longest`. `margin` multiplies each."""
-        if (smallest := packer.fastest(span, hardware, replace(self.least, pass_rows=TILE_ROWS))) is None:
+        if (smallest := packer.fastest(span, hardware, self.smallest)) is None:
             return None
         least_units = self._deep_units(smallest, hardware)
         most_units = self._unspilled_units(span, hardware)
         best, below = None, math.inf
         for context in (each for each in self._contexts if each <= longest):
-            price = objective.context_price(context)
+            price = 1.0 if self._workload.given_context else objective.context_price(context)
             if least_units * price >= below:
                 break
             is_least = context <= self._workload.context_length and margin <= 1
@@ -108,7 +110,8 @@ class LayoutSearch:
         if not layout.uploads or 0 < layout.host_ffn < len(layout.span) / 2:
             return layout
         packer, prices = self.packers[layout.quantises_kv], objective.UPLOAD_PASS_PRICES
-        resized = (packer.fastest(layout.span, hardware, replace(Demand.of(layout), pass_rows=rows)) for rows in prices)
+        demands = (Demand(layout.tokens, layout.sessions, rows, layout.snapshots) for rows in prices)
+        resized = (packer.fastest(layout.span, hardware, demand) for demand in demands)
         return min(filter(None, resized), key=lambda each: self._deep_units(each, hardware) * prices[each.pass_rows])
 
     def gains_from_head(self, plain: Scored, drafting: Scored, hardware: Hardware) -> bool:

@@ -1,6 +1,7 @@
 """The memory planner: how a machine serves a span. `packing.py` does the sums.
 
 1. The layout with the lowest score wins (`layout_search.py`). It has the sessions and the context that the user insists on.
+   A context that the user has given is also the longest for which any speed is given up.
 2. A draft model has its memory if it gains more than that costs. If it can give way, the KV cache takes that memory too once a
    long context needs it.
 3. All other memory is KV cache: for longer requests and further conversations, and then for the draft model's whole context.
@@ -9,11 +10,12 @@
 from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import cached_property
+from functools import cache, cached_property
 from itertools import combinations
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.pipelines.memory import objective
+from dsd_core.pipelines.memory.bisection import first_true
 from dsd_core.pipelines.memory.hardware import Hardware
 from dsd_core.pipelines.memory.layout import CACHE_STEP, PASS_ROWS, TILE_ROWS, MemoryLayout
 from dsd_core.pipelines.memory.layout_search import LayoutSearch, Scored
@@ -142,13 +144,12 @@ class MemoryPlanner:
         return [span for ends in combinations(range(self.num_layers + 1), 2) if (span := range(*ends)) not in self.refused]
 
     def _has_memory_for(self, span: range) -> bool:
-        smallest = replace(self._least, pass_rows=TILE_ROWS)
-        return any(packer.fastest(span, self.hardware, smallest) for packer in self.search.packers)
+        return any(packer.fastest(span, self.hardware, self.search.smallest) for packer in self.search.packers)
 
     def _like(self, layout: MemoryLayout, hardware: Hardware, **changes: int) -> MemoryLayout | None:
         """Return a layout with the same parts on the host, for the fewest sessions and with `changes` to its demand."""
-        demand = replace(Demand.of(layout), **{"sessions": self._least.sessions, **changes})
-        return self.packer_of(layout).like(layout, hardware, demand)
+        kept = {"tokens": layout.tokens, "pass_rows": layout.pass_rows, "snapshots": layout.snapshots}
+        return self.packer_of(layout).like(layout, hardware, Demand(**kept | {"sessions": self._least.sessions} | changes))
 
     def _planned_anew(self, layout: MemoryLayout, hardware: Hardware) -> MemoryLayout | None:
         """Return the best layout in other memory that has the same type of KV cache."""
@@ -167,7 +168,8 @@ class MemoryPlanner:
             return None if alone.spills else self._in_spare_memory(alone, AGENT_CONTEXT)
         if alone.spills and not workload.drafter_may_spill:
             return None
-        if shared := self._in_spare_memory(alone, TARGET_CONTEXT if workload.drafter_gives_way else AGENT_CONTEXT):
+        usual = TARGET_CONTEXT if workload.drafter_gives_way else AGENT_CONTEXT
+        if shared := self._in_spare_memory(alone, workload.given_context or usual):
             return shared
         shared = self._in_reserved_memory(alone, objective.SURPLUS_SLOWDOWN if is_beside_head else objective.DRAFTER_GAIN)
         if shared and (workload.drafter_may_spill or not shared.spills):
@@ -194,7 +196,7 @@ class MemoryPlanner:
         if workload.drafter_gives_way and self.context_tokens(beside) < workload.max_context:
             grown = self._with_all_memory(beside, self.hardware)
             return self._lending(grown if self.context_tokens(grown) > context else alone)
-        if workload.drafter_spares_context and self.context_tokens(beside) < context:
+        if workload.drafter_spares_context and not workload.given_context and self.context_tokens(beside) < context:
             return None
         return self._with_drafter(beside, workload.drafter_bytes)
 
@@ -221,7 +223,8 @@ class MemoryPlanner:
             return beside is None or on_fastest(beside) < on_fastest(layout)
 
         sizes = range(min(INITIAL_CACHE_TOKENS, self._least.tokens), layout.tokens + 1, CACHE_STEP)
-        if not (count := bisect_left(sizes, True, key=displaces_drafter)):
+        guess = len(sizes) + self.packer_of(layout).spare_tokens(layout, rest) // CACHE_STEP
+        if not (count := first_true(sizes, displaces_drafter, guess)):
             # A draft model gains more than the larger half of a pass.
             rows = layout.pass_rows // 2
             halved = self._like(layout, self.hardware, pass_rows=rows) if rows >= PASS_ROWS else None
@@ -234,7 +237,7 @@ class MemoryPlanner:
         workload, parts = self.workload, self.parts
         if not parts.row_bytes or (layout.gpus and parts.active_share == 1):
             return layout  # A GPU is saturated by PASS_ROWS rows, unless they are spread over many experts.
-        context = workload.max_context if layout.gpus else AGENT_CONTEXT
+        context = workload.given_context or (workload.max_context if layout.gpus else AGENT_CONTEXT)
         tokens = max(workload.cells_for(context), workload.context_length * workload.sessions)
         useful = LARGE_PASS_ROWS[1:] if layout.gpus and not layout.uploads else LARGE_PASS_ROWS
         sizes = (rows for rows in useful if rows > layout.pass_rows)
@@ -249,20 +252,24 @@ class MemoryPlanner:
             most = max(most, MAX_SPREAD_TOKENS if hardware.spreads else workload.max_context * workload.sessions)
 
         def widest(sessions: int, least: int) -> MemoryLayout | None:
+            @cache
             def grown(tokens: int) -> MemoryLayout | None:
                 larger = self._like(layout, hardware, tokens=tokens, sessions=sessions)
                 return larger if larger and (hardware.spreads or larger.layer_units <= layout.layer_units) else None
 
+            if (shortest := grown(least)) is None:
+                return None
             sizes = range(least, max(least, most) + CACHE_STEP, CACHE_STEP)
-            count = bisect_left(sizes, True, key=lambda tokens: grown(tokens) is None) if grown(least) else 0
-            return grown(sizes[count - 1]) if count else None
+            guess = 1 + self.packer_of(layout).spare_tokens(shortest, hardware) // CACHE_STEP
+            return grown(sizes[first_true(sizes, lambda tokens: grown(tokens) is None, guess) - 1])
 
         alone = widest(self._least.sessions, layout.tokens) or layout
         if not (layout.snapshots or (layout.gpus and self.parts.window_tokens)):
             return alone
         context = self.context_tokens(alone)
         usable = workload.request_share * alone.tokens
-        kept = max(objective.context_level(context) or context, (1 - CONVERSATIONS_SHARE) * usable)
+        level = min(context, workload.given_context * workload.sessions) or objective.context_level(context) or context
+        kept = max(level, (1 - CONVERSATIONS_SHARE) * usable)
         least = min(alone.tokens, max(workload.cells_for(kept), self._least.tokens))
         counts = range(GPU_CONVERSATIONS if layout.gpus else CPU_CONVERSATIONS, alone.sessions, -1)
         return next(filter(None, (widest(sessions, least) for sessions in counts)), alone)

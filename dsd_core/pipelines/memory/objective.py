@@ -2,7 +2,8 @@
 
     score = the time per token at USUAL_DEPTH * the prices of a short context, of few snapshots, and of the pass size
 
-The lowest score wins. A draft head or a draft model divides it by a fixed gain.
+The lowest score wins. A draft head or a draft model divides it by a fixed gain. If the user has given a context, it is the only
+one that is scored.
 """
 
 import math

@@ -41,6 +41,13 @@ class Workload:
     """The share of the KV cells that one request may use."""
     has_snapshots: bool = True
     """Whether the node's llama.cpp can roll recurrent states back."""
+    is_context_given: bool = False
+    """Whether the user has chosen `context_length`. It is then the target, and a longer context is worth no speed."""
+
+    @property
+    def given_context(self) -> int:
+        """The context that the user has chosen, or 0."""
+        return self.context_length if self.is_context_given else 0
 
     @property
     def least_cells(self) -> int:

@@ -38,7 +38,7 @@ def test_the_experts_of_as_few_layers_as_possible_move_to_host_memory():
     assert (layout.expert_cache_bytes, layout.cached_expert_bytes) == (2.5 * GIB, 15 * GIB)
     assert layout.host_bytes - static.host_bytes == layout.spilled_bytes - static.spilled_bytes == 3 * GIB
     assert layout.gpus[0].nbytes == static.gpus[0].nbytes - GIB / 2
-    assert layout.describe().endswith("experts of 4:19 in host memory (16.0 GiB), 2.5 GiB of the GPU as expert cache")
+    assert layout.describe().endswith("experts of 4:19 in host memory (15.3 GiB), 2.5 GiB of the GPU as expert cache")
 
 
 def test_a_cache_beyond_the_gpu_gets_what_that_can_give():
@@ -55,7 +55,7 @@ def test_with_cpu_moe_the_cache_takes_what_the_context_leaves_and_the_kv_cache_m
 @pytest.mark.parametrize(
     ("nbytes", "changes", "problem"),
     [
-        (4 * GIB, {"host_budget": 15 * GIB}, "it needs 4.0 GiB more host memory, and 2.0 GiB is left; pass a smaller"),
+        (4 * GIB, {"host_budget": 15 * GIB}, "it needs 4.0 GiB more host memory, and 2.7 GiB is left; pass a smaller"),
         (4 * GIB, {"spill_budget": 13 * GIB}, "it needs 4.0 GiB more host memory, and 1.0 GiB is left"),
         (100 * MIB, {}, "100 MiB cannot hold the 416 MiB of experts that one token reads; pass a larger --expert-cache"),
         (GIB, {"gpus": (Gpu("cuda", int(2.2 * GIB)),)}, "the GPU has no more to give"),

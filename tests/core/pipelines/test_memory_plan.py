@@ -5,10 +5,11 @@ from dataclasses import replace
 
 import pytest
 
+from dsd_core.pipelines.memory.bisection import first_true
 from dsd_core.pipelines.memory.hardware import Gpu, Hardware
 from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
 from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts
-from dsd_core.pipelines.memory.packing import Demand, Packer
+from dsd_core.pipelines.memory.packing import MAX_PREALLOCATED_CELLS, Demand, Packer
 from dsd_core.pipelines.memory.workload import Workload
 
 MB = 1 << 20
@@ -90,3 +91,49 @@ def test_a_drafter_that_gives_way_costs_a_single_gpu_no_context():
             assert shared.tokens > alone.tokens - 256, seed
             lent += shared.cache_beside_drafter > 0
     assert lent > 5
+
+
+def test_the_fewest_steps_of_spilling_are_those_that_trying_each_finds():
+    spilled = 0
+    for seed in range(300):
+        parts, hardware, _, span = random_case(seed)
+        packer, demand = Packer(parts), Demand(256 * (1 + seed), 1, 512)
+        if hardware.gpus:
+            fewest = next((step for step in range(2 * len(span)) if packer._pack(span, hardware, demand, step)), None)
+            found = packer._least_spill(span, hardware, demand)
+            assert (found and found[0]) == fewest, seed
+            spilled += bool(fewest)
+    assert spilled > 50
+
+
+@pytest.mark.parametrize("guess", [-5, 0, 3, 4, 9, 10, 50])
+def test_a_bisection_finds_the_same_index_from_any_guess(guess):
+    found = [first_true(range(0, 100, 10), (10 * index).__le__, guess) for index in range(11)]
+    assert found == list(range(11))
+
+
+def test_a_given_context_is_reached_and_a_longer_one_costs_no_speed():
+    lengthened = 0
+    for seed in range(100):
+        parts, hardware, workload, span = random_case(seed)
+        given = replace(workload, context_length=8192, min_sessions=1, drafter_bytes=0, is_context_given=True)
+        planner = MemoryPlanner(parts, hardware, given)
+        if layout := planner.layout(span):
+            exact = Packer(parts).fastest(span, hardware, Demand(given.least_cells, 1, layout.pass_rows))
+            assert planner.context_tokens(layout) >= 8192, seed
+            assert layout.layer_units <= exact.layer_units, seed
+            lengthened += layout.tokens > given.least_cells
+    assert lengthened > 20
+
+
+def test_only_a_cache_that_grows_by_copying_is_limited_by_host_memory():
+    parts = ModelParts((LayerParts(100 * MB, token_bytes=4096),) * 8, Ends())
+    workload, whole = Workload(4096, 1, 1, 1 << 20, request_share=1.0), range(8)
+
+    def tokens(host_mb, *gpu_mb):
+        hardware = Hardware(host_mb * MB, tuple(Gpu("gpu", each * MB) for each in gpu_mb))
+        return MemoryPlanner(parts, hardware, workload).layout(whole).tokens
+
+    assert tokens(10, 4000) == tokens(50_000, 4000) > 65_536
+    assert tokens(10, 20_000) == MAX_PREALLOCATED_CELLS < tokens(50_000, 20_000)
+    assert tokens(4000) == 3200 * MB // (2 * 8 * 4096)

@@ -128,3 +128,15 @@ def test_a_burst_of_sessions_leaves_a_later_one_the_whole_context(rig):
             session.close()
         span.grow(survivor, context)
         assert survivor.capacity == context
+
+
+def test_a_request_regains_the_snapshots_that_an_overlapping_ones_cells_have_taken(rig, default_library):
+    if default_library is None:
+        pytest.skip(NOT_APPLICABLE + "only llama.cpp 1.0 rolls a hybrid back")
+    with stage(rig, HYBRID, 4) as (span, context):
+        longer, survivor = span.reserve(context), prefilled(span, 7000)
+        assert span.rollback_rows < span.layout.snapshots
+        assert span._size.sequences <= span.layout.sequences
+        longer.close()
+        span.grow(survivor, survivor.capacity + 256)
+        assert (span._size, survivor.closed) == (planned_size(span), False)

@@ -6,7 +6,7 @@ import re
 import sys
 from collections import Counter
 from dataclasses import astuple, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 
 from dsd_core.backends.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS
 from dsd_core.backends.llama_cpp.native.tensor_names import EXPERTS, FEED_FORWARD
@@ -53,6 +53,8 @@ SELECTION_BYTES = {
 score pools of tokens for each sequence, and their figures are for the sequences of one session."""
 UPLOADED_TENSORS = 2
 """How many weight tensors from host memory a GPU's compute buffer holds at a time."""
+CACHED_NAMES = 4096
+"""More tensors than a model has. A plan sorts them again for each machine and type of KV cache."""
 PRECISE_WEIGHT_BITS = 8
 """Weights with this many bits err so little that a q8_0 KV cache may add about as much again."""
 KV_CONVERSION = (KV_CACHE_BITS["q8_0"] + KV_CACHE_BITS["f16"]) / KV_CACHE_BITS["q8_0"]
@@ -236,14 +238,17 @@ def _bias_bytes(model: Hyperparameters) -> int:
     return SELECTION_BYTES.get(model.architecture, 0)
 
 
+@lru_cache(maxsize=CACHED_NAMES)
 def _is_expert(name: str) -> bool:
     return re.search(EXPERTS, name) is not None
 
 
+@lru_cache(maxsize=CACHED_NAMES)
 def _is_feed_forward(name: str) -> bool:
     return re.search(FEED_FORWARD, name) is not None
 
 
+@lru_cache(maxsize=CACHED_NAMES)
 def _part(name: str) -> str:
     """Return the layer, embedding or LM head that a tensor belongs to, or "" if every span has it."""
     if name.startswith("blk."):

@@ -103,16 +103,19 @@ class Offload:
         """Record each GPU's free bytes."""
         self._free = dict(zip(self._layers, free_bytes, strict=True))
 
-    def max_cache_bytes(self, allocated: int) -> int | None:
+    def max_cache_bytes(self, allocated: int, uncopied: int = 0) -> int | None:
         """Return the size to which a full KV cache of now `allocated` bytes can grow, or None if free memory is unknown.
 
-        A resize copies the contents through host memory. That halves the limit only if the cache is there too.
+        A resize copies the contents through host memory. That halves the limit only if the cache is there too. A cache of up
+        to `uncopied` bytes is allocated while it is empty.
         """
         limits = self._limits(allocated)
         if (host := self._host_free()) is not None:
             share, dedicated = self._cache_in_host()
             usable = host + share * allocated
-            limits.append(max(allocated, int(min(usable, (usable + dedicated) / (1 + share)))))
+            with_copy = min(usable, (usable + dedicated) / (1 + share))
+            without_copy = min(uncopied, (usable + dedicated) / share) if share else uncopied
+            limits.append(int(max(allocated, with_copy, without_copy)))
         return min(limits, default=None)
 
     def fits(self, nbytes: int, allocated: int, copied: int) -> bool:

@@ -38,6 +38,8 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
     """Whether nothing has ruled snapshots out. Once cleared it stays so, also for a restarted worker."""
     _is_serving = False
     """Whether a stage has asked for the KV cache. A draft model, which steps one row at a time, has no use for snapshots."""
+    _was_crowded = False
+    """Whether the KV cache was last resized for more sessions or cells than its layout has."""
 
     @property
     def rollback_rows(self) -> int:
@@ -127,6 +129,10 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
                 self._grow_for(allocation)
         super()._ensure_capacity(allocation)
 
+    def _grow_for(self, allocation: Allocation) -> None:
+        self._was_crowded = self.layout is not None and _exceeds(self._occupancy(allocation), self.layout)
+        super()._grow_for(allocation)
+
     def _regains_snapshots(self, allocation: Allocation) -> bool:
         """Return whether the KV cache lacks planned snapshots, and can have them once its cached prefixes have left.
 
@@ -136,8 +142,8 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
             return False
         is_running = allocation.replaces_source and allocation.source not in (*self._prefixes, *self._stored)
         occupancy = self._occupancy(allocation, self._leaving_for_snapshots(allocation))
-        was_crowded = self._size.sequences > self.layout.sequences
-        if len(occupancy.capacities) > self.layout.sessions or (is_running and not was_crowded):
+        has_thinned_out = self._was_crowded and not _exceeds(occupancy, self.layout)
+        if len(occupancy.capacities) > self.layout.sessions or (is_running and not has_thinned_out):
             return False
         self._offload.update(self.send(AskFree()).fields["free"])
         due = self._due(occupancy)
@@ -193,3 +199,7 @@ class StateSizingSpan(LlamaSpan, ReplayingSpan):
         if size.sequences > self._size.sequences and size.cells <= self._cells:
             return OutOfCapacity(f"the recurrent states of another session ({self.kv_bytes(0)} bytes) do not fit", "ask later")
         return super()._refusal(tokens, size)
+
+
+def _exceeds(occupancy: Occupancy, layout: MemoryLayout) -> bool:
+    return len(occupancy.capacities) > layout.sessions or occupancy.cells > layout.tokens

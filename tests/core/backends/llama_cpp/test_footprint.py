@@ -68,7 +68,7 @@ def test_gpu_and_host_memory_are_counted_separately(tmp_path: Path) -> None:
     assert size.span_bytes(range(10)) == size.span_bytes(range(10, 20)), "the embedding stays in host memory"
     first, second = (planner(bound, 6 * GIB, 2 * GIB).layout(span) for span in (range(10), range(10, 20)))
     assert (first.host_bytes - second.host_bytes) // MIB == 821
-    assert second.host_bytes > 10 * second.tokens * 4096, "a resize copies the KV cache"
+    assert second.host_bytes < 10 * second.tokens * 4096, "the host has no copy of the KV cache"
     assert not planner(bound, 6 * GIB, GIB // 2).fits(range(10))
 
 

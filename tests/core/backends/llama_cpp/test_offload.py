@@ -78,6 +78,13 @@ def test_the_kv_cache_may_fill_a_gpu_because_a_resize_copies_through_the_host() 
     assert not place.fits(3 * HOST_BYTES, allocated=2 * HOST_BYTES, copied=2 * HOST_BYTES)
 
 
+def test_a_kv_cache_that_is_allocated_while_empty_needs_no_host_memory_for_a_copy() -> None:
+    card, shared = (Offload(FILE, [device("vulkan", 10**6, kind)], MemoryOptions()) for kind in (GPU, INTEGRATED))
+    assert card.max_cache_bytes(allocated=0, uncopied=5 * HOST_BYTES) == 5 * HOST_BYTES
+    assert card.max_cache_bytes(allocated=0, uncopied=10**7) == 900_000
+    assert shared.max_cache_bytes(allocated=0, uncopied=5 * HOST_BYTES) == HOST_BYTES
+
+
 @pytest.mark.parametrize("shared", [device("vulkan", 10**6, INTEGRATED), device("cpu", 0, CPU)])
 def test_a_device_in_host_memory_leaves_half_of_it_for_the_copy(shared: Device) -> None:
     place = Offload(FILE, [shared], MemoryOptions())

@@ -1,9 +1,16 @@
-"""What `dsd launch` and `dsd up --context-length` say of the running swarm's context. Each remedy is planned first."""
+"""What `dsd launch` and `dsd up --context-length` say of the running swarm's context. Each remedy is planned first.
+
+`python -m dsd_launcher.context_advice DIR` prints the swarm's faster setting as an event for `speed_advice.py`, if it has one.
+"""
 
 import asyncio
+import json
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
+
+import click
 
 from dsd_client.peers.model_choice import find_target
 from dsd_client.peers.peer_view import survey
@@ -12,6 +19,7 @@ from dsd_core.cli import command
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import PeerRecord, is_same_model
 from dsd_launcher.home import Home
+from dsd_launcher.speed_advice import LABEL
 from dsd_launcher.swarm_machines import open_swarm, running_machines, seeds_of
 from dsd_node.forecast.context_advice import ContextAdvisor, unplanned_advice
 
@@ -35,21 +43,31 @@ def advise_context(home: Home | None, tokens: int) -> str:
     return unplanned_advice(tokens)
 
 
-def report_context(home: Home, wanted: int) -> list[str]:
+def report_context(home: Home, wanted: int | None) -> list[str]:
     """Return lines on what has come of this machine's new --context-length: the layers' places, the context and the speed."""
     if (swarm := command.run(_running_swarm(home, SETTLE_SECONDS))) is None:
         return ["context: the swarm has no pipeline yet; `dsd status` shows its context once it has"]
     shape = swarm.advisor.source.shape
     stages = (each.machine for each in swarm.records if is_same_model(each.holding, shape) and not each.placement.is_spare)
     lines = sorted(f"memory of {each.name or 'a machine'}: {each.layout}" for each in stages if each.layout)
-    wanted, context = min(wanted, shape.max_positions), f"context: {swarm.context_length:,} tokens"
+    wanted, context = min(wanted or 0, shape.max_positions), f"context: {swarm.context_length:,} tokens"
+    faster = ""
     with suppress(DsdError):
         if swarm.context_length < wanted:
             context += f", not yet {wanted:,}"
             context += f"; {swarm.advisor.remedy(wanted)}"
         elif rate := swarm.advisor.speed():
             context += f", at an estimated {rate} tokens/s"
-    return [*lines, context]
+            faster = swarm.advisor.faster_setting()
+    return [*lines, context, *([f"{LABEL}: {faster}"] if faster else [])]
+
+
+@click.command()
+@click.argument("directory", type=click.Path(path_type=Path))
+def print_faster_setting(directory: Path) -> None:
+    swarm = command.run(_running_swarm(Home(directory), SETTLE_SECONDS))
+    if swarm and (advice := swarm.advisor.faster_setting()):
+        print(json.dumps({"event": LABEL, "message": advice}), flush=True)
 
 
 async def _running_swarm(home: Home, seconds: float) -> _RunningSwarm | None:
@@ -73,3 +91,7 @@ async def _with_pipeline(home: Home, swarm: Swarm) -> _RunningSwarm | None:
             records = swarm.roster.listed.alive
             return _RunningSwarm(ContextAdvisor(source, running_machines(home, records)), records, context_length)
     return None
+
+
+if __name__ == "__main__":
+    command.main(print_faster_setting, "dsd")

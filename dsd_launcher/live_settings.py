@@ -20,7 +20,6 @@ from dsd_launcher.switching import POLL_SECONDS, StepLines, apply_auto_switch
 from dsd_launcher.up_options import LIVE_FLAGS
 from dsd_node import control
 from dsd_node.__main__ import cli as node_cli
-from dsd_node.sizing import DEFAULT_SIZING
 
 PUBLISH_SECONDS = 0.5
 """The launcher has published the node's new layers by then."""
@@ -128,8 +127,9 @@ def _reload(home: Home, setup: Setup, previous: Setup, changed: list[str]) -> No
             show(printable(line))
 
 
-def _context_length(setup: Setup) -> int:
-    return int(chosen(setup, node_cli, "context-length") or DEFAULT_SIZING.context_length)
+def _context_length(setup: Setup) -> int | None:
+    tokens = chosen(setup, node_cli, "context-length")
+    return int(tokens) if tokens else None
 
 
 def _reload_request(setup: Setup) -> control.Reload:

@@ -14,6 +14,7 @@ from dsd_launcher.child import Message
 from dsd_launcher.output import Output
 from dsd_launcher.programs import GATEWAY, NODE
 from dsd_launcher.second_model import SECOND, SecondProgress
+from dsd_launcher.speed_advice import SpeedAdvice
 from dsd_launcher.transfer import Transfer, percent
 
 PERCENT_STEP = 20
@@ -39,6 +40,7 @@ class Progress:
         self.is_serving = False
         """Whether the running node has loaded layers, which others could take over."""
         self.second = SecondProgress(state, output)
+        self.speed_advice = SpeedAdvice(output.say, self.log_of("planner"))
         self._output = output
         self._news = SwarmNews(output.say, self._say_ready)
         self._download, self._drafter_download, self._projector_download = Transfer(), Transfer(), Transfer()
@@ -138,6 +140,7 @@ class Progress:
                 self.enter(Phase.SERVING, self._serving)
                 if layout := event.get("layout"):
                     self._output.say(f"memory: {layout}")
+                self.speed_advice.on_ready(event)
                 self._say_gateway_wait()
             case {"event": "unloaded"}:
                 self.enter(Phase.SERVING, f"{self._serving}, unloaded until the next request")
@@ -202,6 +205,7 @@ class Progress:
                     event = {**event, "outage": outage, "is_ready": False, "missed_machine": "this machine or its relay"}
                 state.is_needed, state.outage, state.drafts = state.peer_id in needed, outage or "", _describe_drafts(drafts)
                 self._news.note(event)
+                self.speed_advice.on_swarm(event)
                 self._on_projector(event.get("projector_download"))
 
     def _on_projector(self, download: Message | None) -> None:

@@ -59,7 +59,8 @@ class Supervisor:
             gateway = tasks.create_task(self._keep_running(GATEWAY, self._stop, self._progress.on_gateway_event))
             if self._has_node:
                 tasks.create_task(self._run_second_node())
-                await self._run_node()
+                async with in_background(self._progress.speed_advice.run(self._home.directory)):
+                    await self._run_node()
             else:
                 self._progress.enter(Phase.USING, "this invitation is only for using the swarm, so this machine serves nothing")
             await gateway

@@ -52,7 +52,7 @@ def own_machine(setup: Setup | None) -> SwarmMachine:
     machine = this_machine(saved("device") or "auto", None if gib is None else int(gib * GIB), DEFAULT_SIZING)
     resources = replace(
         machine.resources,
-        context_length=int(length) if length.isdecimal() else DEFAULT_SIZING.context_length,
+        context_length=int(length) if length.isdecimal() else 0,
         kv_cache_type=(saved("kv-cache-type") or DEFAULT_SIZING.options.kv_setting).lower(),
         cpu_moe=(saved("cpu-moe") or "").lower() in TRUE_WORDS,
         expert_cache_bytes=int(GIB * (parse_gib(saved("expert-cache") or "") or 0)),

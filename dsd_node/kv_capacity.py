@@ -34,12 +34,12 @@ def require_usable_kv_cache(span: Span, budget: KvBudget, max_positions: int, co
 def warn_of_short_context(
     span: Span, budget: KvBudget, max_positions: int, config: NodeConfig, *, is_private: bool = False
 ) -> None:
-    """Log a warning if the KV cache limits requests to less than agents or the owner need.
+    """Log a warning if the KV cache limits requests to less than the owner has given, or else than agents need.
 
     Only in a public swarm does a client's first request get less than its later ones.
     """
     new, known = (min(max_positions, context_length(span, budget, stranger=stranger)) for stranger in (True, False))
-    ample = min(max_positions, max(AGENT_TOKENS, config.sizing.context_length))
+    ample = min(max_positions, config.sizing.context_length or AGENT_TOKENS)
     if (known if is_private else new) >= ample:
         return
     memory = "free some memory"

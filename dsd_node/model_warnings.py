@@ -9,7 +9,6 @@ from dsd_core.model.expert_cache import WITHOUT_CACHE
 from dsd_core.model.interface import Model
 from dsd_core.pipelines.memory.expert_cache import NEEDS_CUDA
 from dsd_node.node_config import NodeConfig
-from dsd_node.sizing import DEFAULT_SIZING
 
 log = logging.getLogger(__name__)
 
@@ -21,6 +20,6 @@ def warn_about_model(model: Model, config: NodeConfig) -> None:
     if config.sizing.options.expert_cache_bytes and gguf_architecture(model) is None:
         log.warning(WITHOUT_CACHE, NEEDS_CUDA)
     wanted, limit = config.sizing.context_length, model.shape.max_positions
-    if wanted > limit and (config.names_context_length or wanted != DEFAULT_SIZING.context_length):
+    if wanted and wanted > limit:
         cause = f"--context-length {wanted} exceeds the {limit} tokens of {model.name}, which remain the limit"
         log.warning("%s; --yarn FACTOR lengthens the context of most models", cause)

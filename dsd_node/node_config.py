@@ -53,8 +53,6 @@ class NodeConfig:
     """Whether to use mDNS discovery on the LAN. It is always off for a node that listens on loopback."""
     round_seconds: float = 1.0
     """The duration of a gossip round, in seconds."""
-    names_context_length: bool = False
-    """Whether the user has chosen `sizing.context_length`, even if it equals the default."""
     role: Role = Role.TARGET
     metrics: Address | None = None
     """The address of the Prometheus endpoint; None disables it."""

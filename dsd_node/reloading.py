@@ -130,8 +130,8 @@ class OwnerRequests:
             advice = f"add a machine, {more_memory(plan.sizing.options.budget)}, or pass a lower --context-length"
             advice += ", or a smaller model to --also" * bool(plan.second)
             raise OutOfCapacity(f"with these settings the model would not fit the swarm: {shortfall}", advice)
-        if plan.sizing.context_length > self._current.config.sizing.context_length:
-            require_no_shorter_context(before, after, plan.size, plan.sizing.context_length)
+        if plan.sizing.least_context > self._current.config.sizing.least_context:
+            require_no_shorter_context(before, after, plan.size, plan.sizing.least_context)
         return plan.layers(self._peer, [record for record in records if record.peer != self._peer])
 
     async def _download(self, plan: ServingPlan, layers: range) -> None:

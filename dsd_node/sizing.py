@@ -13,9 +13,10 @@ DEFAULT_OPTIONS = MemoryOptions(may_quantise_kv=True)
 
 @dataclass(frozen=True, slots=True)
 class Sizing:
-    """A node leaves KV capacity for `sessions` sessions of `context_length` tokens, as far as that costs it no layer."""
+    """A node leaves KV capacity for `sessions` sessions of `least_context` tokens, as far as that costs it no layer."""
 
-    context_length: int = SESSION_POSITIONS
+    context_length: int | None = None
+    """The context that the owner has given as the target. Without one, the planner weighs context against speed."""
     sessions: int = SESSIONS
     options: MemoryOptions = DEFAULT_OPTIONS
     min_sessions: int = 1
@@ -24,6 +25,10 @@ class Sizing:
     """The draft model to leave memory for: a name, "auto" for the model's sibling or the general drafter, or None."""
     second_model: str | None = None
     """The model of `dsd up --also` to leave memory for, or None."""
+
+    @property
+    def least_context(self) -> int:
+        return self.context_length or SESSION_POSITIONS
 
 
 DEFAULT_SIZING = Sizing()

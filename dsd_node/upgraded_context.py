@@ -9,7 +9,7 @@ from dsd_node.placement.serving_plan import ServingPlan
 
 log = logging.getLogger(__name__)
 
-SPLIT_RULE = 2
+SPLIT_RULE = 3
 """The version of the rule for splits and memory plans, as stored with a span. Raise it if a change shortens contexts."""
 KEPT_SHARE = 0.9
 """A context with at least this share of the earlier one counts as kept. Free memory differs that much between starts."""

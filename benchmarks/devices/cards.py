@@ -15,7 +15,7 @@ from dsd_core.model.memory_options import KV_CACHE_BITS
 from dsd_node.draft_head import OFF
 from dsd_node.forecast.machines import parse_machines
 from dsd_node.forecast.swarm_plan import StageReport, SwarmPlan, plan_swarm
-from dsd_node.sizing import SESSION_POSITIONS, Sizing
+from dsd_node.sizing import Sizing
 from testbed.emulation.gpu_profiles import KV_VALUES, STATE_BYTES
 from testbed.emulation.virtual_gpu.hollow_hub import hub_of_this_process
 
@@ -53,7 +53,7 @@ class Cards:
         Raises UsageError if the race does not fit that plan, or the test bed cannot emulate it.
         """
         with hub_of_this_process():
-            plan = _plan(name, SESSION_POSITIONS, has_head=demand.has_head)
+            plan = _plan(name, None, has_head=demand.has_head)
             if plan.context_length < demand.tokens:
                 plan = _plan(name, demand.tokens, has_head=demand.has_head)
         if problem := _problem(plan, demand):
@@ -66,7 +66,7 @@ class Cards:
         return "q8_0" if any(cache.kv_cache_type == "q8_0" for cache in self.caches) else "f16"
 
 
-def _plan(name: str, context_length: int, *, has_head: bool) -> SwarmPlan:
+def _plan(name: str, context_length: int | None, *, has_head: bool) -> SwarmPlan:
     machines = parse_machines(name, Sizing(context_length, drafter=AUTO))
     return plan_swarm(find_model(MODEL), machines, AUTO if has_head else OFF)
 

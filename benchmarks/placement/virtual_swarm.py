@@ -31,7 +31,7 @@ class SizedModel(FakeModel):
 
     @cached_property
     def parts(self) -> ModelParts:
-        cache, ends = DEFAULT_SIZING.context_length * self.token_bytes, self.size.ends
+        cache, ends = DEFAULT_SIZING.least_context * self.token_bytes, self.size.ends
         layers = tuple(LayerParts(MB * layer - cache, token_bytes=self.token_bytes) for layer in self.size.layers)
         return ModelParts(layers, Ends(MB * ends.first, MB * ends.last, MB * ends.shared), common_bytes=MB * self.size.buffers)
 
@@ -52,7 +52,7 @@ class VirtualSwarm:
             token_bytes=token_bytes or 1,
             end_bytes=MB * size.ends.last,
             hidden_size=ROW_BYTES // 4,
-            max_positions=131_072 if token_bytes else DEFAULT_SIZING.context_length,
+            max_positions=131_072 if token_bytes else DEFAULT_SIZING.least_context,
             size=size,
         )
 

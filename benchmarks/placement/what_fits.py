@@ -24,7 +24,7 @@ from dsd_node.draft_head import OFF
 from dsd_node.forecast.machines import parse_machines
 from dsd_node.forecast.swarm_plan import SwarmPlan, plan_swarm
 from dsd_node.forecast.wording import one_machine_is_as_fast, plan_lines
-from dsd_node.sizing import SESSION_POSITIONS, Sizing
+from dsd_node.sizing import Sizing
 from testbed.emulation.virtual_gpu.hollow_hub import hub_of_this_process
 
 ROOT = Path(__file__).parents[2]
@@ -35,7 +35,7 @@ SMALLER_FILE = f"{README_MODEL}:{CATALOGUE[README_MODEL].smaller_quantisation}"
 
 
 @cache
-def plan_for(model: str, home: str, context: int = SESSION_POSITIONS, *, drafts: bool = True) -> SwarmPlan:
+def plan_for(model: str, home: str, context: int | None = None, *, drafts: bool = True) -> SwarmPlan:
     machines = parse_machines(home, Sizing(context, drafter=AUTO if drafts else None))
     return plan_swarm(find_model(model), machines, AUTO if drafts else OFF)
 

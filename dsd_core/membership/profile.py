@@ -39,6 +39,8 @@ class Profile:
     """The lengths of the last spans for which the machine lacks the memory for the model's draft head."""
     surcharges: tuple[Steps, ...] = ((), (), ())
     """For each of the three curves, what the score adds to a span's time, in percent."""
+    given_context: int = 0
+    """The context that the machine's owner has chosen for the split, or 0."""
 
 
 def steps_of(percentages: Sequence[tuple[int, float]]) -> Steps:

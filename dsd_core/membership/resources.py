@@ -22,6 +22,7 @@ class Resources:
     gpus: tuple[GpuResources, ...]
     host_budget: int | None
     context_length: int
+    """The context that its owner has given, or 0."""
     sessions: int
     min_sessions: int = 1
     spill_budget: int | None = None

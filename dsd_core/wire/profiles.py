@@ -16,7 +16,7 @@ def profile_to_bytes(profile: Profile | None) -> bytes:
     if profile is None:
         return b""
     first, middle, last = map(_curve_to_wire, (profile.first, profile.middle, profile.last), profile.surcharges)
-    said = peer_pb2.Profile(first=first, middle=middle, last=last)
+    said = peer_pb2.Profile(first=first, middle=middle, last=last, given_context=min(profile.given_context, MAX_UINT32))
     bits = sum(1 << length for length in profile.headless_lengths)
     said.headless_lengths = bits.to_bytes((bits.bit_length() + 7) // 8, "little")
     return said.SerializeToString(deterministic=True)
@@ -31,7 +31,7 @@ def profile_from_bytes(content: bytes) -> Profile | None:
         bits = int.from_bytes(said.headless_lengths[:MAX_LENGTH_BYTES], "little")
         headless = frozenset(length for length in range(bits.bit_length()) if bits >> length & 1)
         surcharges = tuple(_steps_from_wire(curve.surcharges) for curve in (said.first, said.middle, said.last))
-        return Profile(first, middle, last, headless, surcharges)
+        return Profile(first, middle, last, headless, surcharges, said.given_context)
     except (DecodeError, ValueError):
         return None
 

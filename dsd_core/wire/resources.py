@@ -27,7 +27,7 @@ def resources_from_bytes(content: bytes) -> Resources | None:
         said = peer_pb2.Resources.FromString(content)
     except DecodeError:
         return None
-    has_workload = said.context_length and 1 <= said.min_sessions <= said.sessions <= MAX_SESSIONS
+    has_workload = 1 <= said.min_sessions <= said.sessions <= MAX_SESSIONS
     names = [gpu.name for gpu in said.gpus[: MAX_GPUS + 1]]
     has_gpus = len(set(names)) == len(names) <= MAX_GPUS
     if not (has_workload and has_gpus and all(map(_WORD.fullmatch, [*names, said.kv_cache_type]))):

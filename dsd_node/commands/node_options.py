@@ -33,7 +33,6 @@ def node_config(given: Mapping[str, Any]) -> NodeConfig:
     if "sessions" in given:
         source_of, default = click.get_current_context().get_parameter_source, click.core.ParameterSource.DEFAULT
         min_sessions = 1 if source_of("sessions") is default else given["sessions"]
-        fields["names_context_length"] = source_of("context_length") is not default
         options = MemoryOptions(
             cpu_moe=take("cpu_moe"),
             swa_full=take("swa_full"),

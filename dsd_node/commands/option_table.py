@@ -21,7 +21,7 @@ from dsd_core.model.memory_options import AUTO_KV_TYPE, KV_CACHE_BITS
 from dsd_core.sizes import GIB
 from dsd_node.limits.hours import Hours
 from dsd_node.relay.limits import parse_nodes
-from dsd_node.sizing import SESSION_POSITIONS, SESSIONS
+from dsd_node.sizing import SESSIONS
 
 MAX_DISK_GIB = 1 << 20
 MAX_CONTEXT_TOKENS = 10**9
@@ -163,7 +163,7 @@ _TABLE = (
     Option(
         "--context-length", "TOKENS", "Session length to leave KV cache for. Spare memory allows longer ones.",
         Kind.MODEL, TokenCount(1), lambda tokens: min(tokens, MAX_CONTEXT_TOKENS),
-        default=SESSION_POSITIONS, shown_default="32768", is_live=True, is_backed_up=True, is_reported=True,
+        shown_default="32768", is_live=True, is_backed_up=True, is_reported=True,
     ),
     Option(
         "--sessions", "N", "Number of such sessions to leave KV cache for.",

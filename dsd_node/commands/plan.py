@@ -18,9 +18,10 @@ from dsd_core.sizes import format_bytes
 from dsd_node.commands.plan_options import PlanningHome
 from dsd_node.draft_head import AUTO, OFF
 from dsd_node.forecast.expert_cache import expected_cache
+from dsd_node.forecast.faster_context import plan_with_faster_setting
 from dsd_node.forecast.machines import SwarmMachine, parse_machines, this_machine
 from dsd_node.forecast.outline import Outline
-from dsd_node.forecast.swarm_plan import SwarmPlan, plan_swarm
+from dsd_node.forecast.swarm_plan import SwarmPlan
 from dsd_node.forecast.wording import LABEL_WIDTH, plan_lines, projector_place
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 from dsd_node.sizing import Sizing
@@ -102,7 +103,8 @@ def print_plan(
     plan = _plan_beside_own_node(model, running, sizing) or plan_serving(model, device, dtype, memory, [], sizing=sizing)
     require_loadable(plan.source, sizing.options, even_if_small=True)
     running = [_with_flags(machine, sizing, home.typed_flags) for machine in running]
-    swarm = plan_swarm(plan.source, imagined or running or [this_machine(device, memory, under_dsd_up)], draft_head)
+    planned = imagined or running or [this_machine(device, memory, under_dsd_up)]
+    swarm = plan_with_faster_setting(plan.source, planned, draft_head)
     report = _report(plan, sizing, draft_head, swarm)
     text = json.dumps(asdict(report)) if as_json else _format(report, is_imagined=bool(imagined), is_running=bool(running))
     print(text, flush=True)
@@ -122,7 +124,7 @@ def _plan_beside_own_node(model: str | None, running: Sequence[SwarmMachine], si
 def _with_flags(machine: SwarmMachine, sizing: Sizing, flags: Set[str]) -> SwarmMachine:
     """Return a machine with the values that `sizing` has for some of SIZING_FLAGS."""
     changes: dict[str, dict[str, Any]] = {
-        "--context-length": {"context_length": sizing.context_length},
+        "--context-length": {"context_length": sizing.context_length or 0},
         "--sessions": {"sessions": sizing.sessions, "min_sessions": sizing.min_sessions},
         "--kv-cache-type": {"kv_cache_type": sizing.options.kv_setting},
         "--cpu-moe": {"cpu_moe": sizing.options.cpu_moe},
@@ -136,8 +138,8 @@ def _with_flags(machine: SwarmMachine, sizing: Sizing, flags: Set[str]) -> Swarm
 
 def _report(plan: ServingPlan, sizing: Sizing, draft_head: str, swarm: SwarmPlan) -> Report:
     shape, hardware = plan.source.shape, plan.planner.hardware
-    lengths = {min(length, shape.max_positions) for length in (*CONTEXT_LENGTHS, sizing.context_length, shape.max_positions)}
-    chosen = min(sizing.context_length, shape.max_positions)
+    lengths = {min(length, shape.max_positions) for length in (*CONTEXT_LENGTHS, sizing.least_context, shape.max_positions)}
+    chosen = min(sizing.least_context, shape.max_positions)
     chat, tools, sampling = _generation(plan.source)
     return Report(
         model=plan.source.name,

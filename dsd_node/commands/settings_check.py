@@ -16,7 +16,7 @@ from dsd_core.model.tokenizer import vocabulary_hash
 from dsd_core.sizes import GIB, format_bytes
 from dsd_node.placement.second_model import require_second_model, with_second_model
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
-from dsd_node.sizing import SESSION_POSITIONS, Sizing
+from dsd_node.sizing import Sizing
 
 
 @click.command()
@@ -26,9 +26,15 @@ from dsd_node.sizing import SESSION_POSITIONS, Sizing
 @click.option("--also")
 @click.option("--device", default="auto")
 @click.option("--memory", type=MEMORY)
-@click.option("--context-length", default=SESSION_POSITIONS)
+@click.option("--context-length", type=int)
 def check(
-    model: str | None, drafter: str | None, fit: bool, also: str | None, device: str, memory: float | None, context_length: int
+    model: str | None,
+    drafter: str | None,
+    fit: bool,
+    also: str | None,
+    device: str,
+    memory: float | None,
+    context_length: int | None,
 ) -> None:
     if drafter and drafter.startswith("recall:"):
         _require_draft_cache(Path(drafter.removeprefix("recall:")), model)

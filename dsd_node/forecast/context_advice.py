@@ -6,10 +6,11 @@ from dataclasses import dataclass
 from dsd_core.model.interface import Model
 from dsd_core.reporting.memory_advice import price_of_context
 from dsd_core.sizes import format_bytes
+from dsd_node.forecast.faster_context import plan_with_faster_setting
 from dsd_node.forecast.longer_context import MIN_GAIN, Change, Remedy, SmallerFile, cheapest_remedy, smaller_file_remedy
 from dsd_node.forecast.machines import SwarmMachine
 from dsd_node.forecast.swarm_plan import SwarmPlan, plan_swarm
-from dsd_node.forecast.wording import format_rate
+from dsd_node.forecast.wording import describe_faster, format_rate
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +42,10 @@ class ContextAdvisor:
         """Return the estimated tokens per second, or "" if the swarm cannot be planned."""
         rate = self._present_plan().tokens_per_second
         return format_rate(rate) if rate else ""
+
+    def faster_setting(self) -> str:
+        """Name a shorter context with which fewer weights spill, or return "" if there is none."""
+        return describe_faster(plan_with_faster_setting(self.source, self.machines, is_patient=False))
 
     def _cheaper_file(self, remedy: Remedy | None, present: SwarmPlan, tokens: int) -> SmallerFile | None:
         """Return a smaller file if the present one has no `remedy`, or if it wins back speed that the `remedy` costs."""

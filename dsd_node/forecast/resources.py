@@ -50,7 +50,7 @@ def resources_for(hardware: Hardware, sizing: Sizing, speeds: dict[str, float] |
     return Resources(
         gpus=tuple(gpus)[:MAX_GPUS],
         host_budget=hardware.host_budget,
-        context_length=sizing.context_length,
+        context_length=sizing.context_length or 0,
         sessions=sizing.sessions,
         min_sessions=min(sizing.min_sessions, sizing.sessions),
         spill_budget=hardware.spill_budget,
@@ -89,7 +89,7 @@ def sizing_of(resources: Resources) -> Sizing:
     request_share = 1.0 if resources.grants_all_cells else REQUEST_SHARE
     options = replace(options, request_share=request_share, has_snapshots=not resources.lacks_snapshots)
     drafter = AUTO if resources.wants_drafter else None
-    return Sizing(resources.context_length, resources.sessions, options, resources.min_sessions, drafter)
+    return Sizing(resources.context_length or None, resources.sessions, options, resources.min_sessions, drafter)
 
 
 def _typical_speed(gpu: GpuResources, unbudgeted: int) -> float:

@@ -59,6 +59,17 @@ class StageReport:
 
 
 @dataclass(frozen=True, slots=True)
+class FasterSetting:
+    """A `--context-length` with which fewer weights spill."""
+
+    context_length: int
+    machines: tuple[str, ...]
+    """Those that have yet to get it."""
+    tokens_per_second: float
+    spilled_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class SwarmPlan:
     """The object `swarm` in the JSON of `dsd plan` and `dsd models`. The rates are estimates, for one short conversation."""
 
@@ -89,6 +100,8 @@ class SwarmPlan:
     """False if some of the machines behind the two rates were timed, and the speed of others is assumed."""
     kv_conversion_seconds: float = 0.0
     """What q8_0 KV caches add to a round, in a conversation that fills the context."""
+    faster: FasterSetting | None = None
+    """Only `faster_context.py` looks for one."""
 
 
 def plan_swarm(
@@ -99,8 +112,16 @@ def plan_swarm(
     It reads the headers of the model and its draft head, and computes for up to a few seconds. Unless `is_patient`, the hub
     gets one short attempt for the head.
     """
+    return plan_outline(outline_for(source, machines, draft_head, is_patient=is_patient), machines)
+
+
+def outline_for(source: Model, machines: Sequence[SwarmMachine], draft_head: str, *, is_patient: bool) -> Outline:
     on_gpus = any(machine.resources.gpus for machine in machines)
-    outline = Outline.of(source, draft_head, on_gpus=on_gpus, is_patient=is_patient)
+    return Outline.of(source, draft_head, on_gpus=on_gpus, is_patient=is_patient)
+
+
+def plan_outline(outline: Outline, machines: Sequence[SwarmMachine]) -> SwarmPlan:
+    """Do the same as `plan_swarm` for a model whose headers have been read."""
     machines = _taking_part(outline, machines)
     plans = _plans_of(outline, machines)
     unplanned = SwarmPlan(True, [each.name for each in machines], list(filter(None, map(_assumptions, machines))))

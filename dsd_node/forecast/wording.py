@@ -28,6 +28,7 @@ def plan_rows(plan: SwarmPlan) -> dict[str, list[str]]:
             "context": [f"{plan.context_length:,} tokens", *_quantised_caches(plan)],
             "download": [_download(plan), *_downloads_of_spares(plan, unused)],
             "estimate": [_speed(plan), *_verdict(plan)],
+            **({"faster": [describe_faster(plan)]} if plan.faster else {}),
         }
     return rows | {"assumes": plan.assumptions[:MAX_SEARCHED]} if plan.assumptions else rows
 
@@ -40,6 +41,16 @@ def plan_summary(plan: SwarmPlan) -> str:
     head = f"{plan.draft_head} head" if plan.draft_head else "its head is unknown" if plan.head_problem else "no head"
     download = f"{format_bytes(plan.download_bytes)} to download" if plan.download_bytes else "no download"
     return f"{split}; {spills}; {head}; context {plan.context_length:,}; {download}; estimate: {_speed(plan)}"
+
+
+def describe_faster(plan: SwarmPlan) -> str:
+    """Name the setting with which a plan is faster, or return "" if it has none."""
+    if (faster := plan.faster) is None:
+        return ""
+    where = f" on {' and '.join(faster.machines)}" if len(plan.machines) > 1 else ""
+    rates = f"about {format_rate(faster.tokens_per_second)} tokens/s instead of {format_rate(plan.tokens_per_second or 0.0)}"
+    spills = f"{format_bytes(faster.spilled_bytes)} of weights" if faster.spilled_bytes else "no weights"
+    return f"`dsd up --context-length {faster.context_length}`{where} gives {rates}, with {spills} in RAM"
 
 
 def projector_place(plan: SwarmPlan) -> str:

@@ -42,7 +42,7 @@ def load_with_last_kv_type(
     if data_dir is None or not plan.sizing.options.may_quantise_kv or plan.planner.parts.quantised is None:
         return load(plan, layers)
     earlier = read_choices(data_dir)
-    plain = Choice(plan.source.shape.files_hash, (layers.start, layers.stop), plan.sizing.context_length)
+    plain = Choice(plan.source.shape.files_hash, (layers.start, layers.stop), plan.sizing.least_context)
     quantised = replace(plain, kv_cache_type="q8_0")
     last_type = next((choice.kv_cache_type for choice in earlier if choice in (plain, quantised)), "")
     workload = replace(plan.planner.workload, last_kv_type=last_type)

@@ -133,9 +133,14 @@ class ServingPlan:
         """Say where the parts of a loaded span lie, how long a request may be, and what is left for a draft model."""
         if (layout := self.layout_of(span)) is None:
             where = f"{span.layers.start}:{span.layers.stop} on {self.runtime.device}"
-            return {"layout": where, "context_tokens": 0, "drafter_bytes": 0}
+            return {"layout": where, "context_tokens": 0, "drafter_bytes": 0, "spilled_bytes": 0}
         reserved = layout.reserved_bytes if self.planner.workload.drafter_bytes else self.drafter_bytes
-        return {"layout": layout.describe(), "context_tokens": self.planner.context_tokens(layout), "drafter_bytes": reserved}
+        return {
+            "layout": layout.describe(),
+            "context_tokens": self.planner.context_tokens(layout),
+            "drafter_bytes": reserved,
+            "spilled_bytes": layout.spilled_bytes,
+        }
 
     def kv_budget(self, span: Span, measured: int, memory: int | None) -> int:
         """Return the KV cache budget of a loaded span, given a safe share of the `measured` free bytes, and `--memory`.
@@ -306,7 +311,7 @@ def workload_of(source: Model, sizing: Sizing, drafts: DrafterSize) -> Workload:
     most, drafter = source.shape.max_positions, sizing.drafter
     is_named = drafter not in (None, AUTO)
     return Workload(
-        context_length=min(most, sizing.context_length),
+        context_length=min(most, sizing.least_context),
         sessions=sizing.sessions,
         min_sessions=min(sizing.min_sessions, sizing.sessions),
         max_context=most,
@@ -317,4 +322,5 @@ def workload_of(source: Model, sizing: Sizing, drafts: DrafterSize) -> Workload:
         is_drafter_named=is_named,
         request_share=sizing.options.request_share,
         has_snapshots=sizing.options.has_snapshots,
+        is_context_given=sizing.context_length is not None,
     )

@@ -6,6 +6,7 @@ from dsd_core.backends.model_list import LocalModel
 from dsd_core.hub.catalogue import Entry
 from dsd_node.forecast.machines import SwarmMachine
 from dsd_node.forecast.resources import hardware_of
+from dsd_node.sizing import SESSION_POSITIONS
 
 CATALOGUE_CACHE_TOKENS = 16_384
 """The tokens of KV cache for which the catalogue states its sizes."""
@@ -35,7 +36,7 @@ def local_fit(model: LocalModel, machines: Sequence[SwarmMachine]) -> bool | Non
 
 
 def catalogue_fit(entry: Entry, machines: Sequence[SwarmMachine]) -> bool | None:
-    context_length = max(machine.resources.context_length for machine in machines)
+    context_length = max(machine.resources.context_length or SESSION_POSITIONS for machine in machines)
     cache = 1e9 * entry.cache_gigabytes * context_length / CATALOGUE_CACHE_TOKENS
     return _estimate(entry.loaded_bytes, entry.loaded_bytes + CACHE_FACTOR * cache, total_budgets(machines))
 

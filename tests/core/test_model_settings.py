@@ -164,6 +164,6 @@ def test_a_node_warns_of_a_missing_template_and_of_a_context_length_beyond_the_m
     caplog.set_level(logging.WARNING)
     warn_about_model(find_model(f"{path}+template={'a' * 64}"), config)
     assert not caplog.messages
-    warn_about_model(find_model(str(path)), replace(config, names_context_length=True))
+    warn_about_model(find_model(str(path)), replace(config, sizing=Sizing(4096)))
     assert "has no chat template" in caplog.messages[0]
     assert "--context-length 4096 exceeds" in caplog.messages[1]

@@ -264,7 +264,7 @@ def test_the_json_ready_line_has_the_address_join_token_and_layers(commands: Com
         "dsd-node", "start", "--model", str(target), "--layers", "1:3", "--listen", "127.0.0.1:0", "--json",
     )  # fmt: skip
     ready = _ready(node)
-    memory = {"layout", "context_tokens", "drafter_bytes"}
+    memory = {"layout", "context_tokens", "drafter_bytes", "spilled_bytes"}
     assert set(ready) == {"event", "address", "peer_id", "join", "model", "layers", "reachability", "relays"} | memory
     assert (ready["reachability"], ready["relays"]) == ("untested", [])
     assert (ready["event"], ready["model"], ready["layers"]) == ("ready", str(target), [1, 3])

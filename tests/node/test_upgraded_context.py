@@ -82,7 +82,7 @@ def test_a_watch_is_read_as_it_was_first_stored(load, tmp_path, caplog):
 def test_an_upgrade_from_0_11_0_is_watched_although_its_own_watch_has_ended(load, tmp_path, caplog):
     load(39_000)
     stored = json.loads((tmp_path / SPANS_FILE).read_text())
-    assert stored["spans"][0].pop("split_rule") == 2
+    assert stored["spans"][0].pop("split_rule") == 3
     (tmp_path / SPANS_FILE).write_text(json.dumps(stored))
     load(20_000)
     load(10_000)

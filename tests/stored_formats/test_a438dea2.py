@@ -36,11 +36,11 @@ def test_a_later_span_precedes_the_file_of_layers_that_is_no_longer_written(node
     assert read_last_layers(node_dir, MANIFEST_HASH) == range(2, 5)
 
 
-def test_its_split_rule_is_still_the_present_one(node_dir, caplog):
+def test_a_context_that_was_given_as_a_floor_is_announced_if_it_shrinks(node_dir, caplog):
     [span] = read_stored_spans(node_dir)
     assert (span.model.name, span.context_tokens) == ("dsd-embedded:F16", 4096)
     assert _watch_upgrade(node_dir, replace(span, context_tokens=1024), []) == UpgradeWatch()
-    assert not caplog.messages
+    assert "the context is now 1,024 tokens, and was up to 4,096 before the upgrade" in caplog.text
 
 
 def test_the_saved_options_are_read(node_dir):

@@ -61,8 +61,15 @@ class StagePlanner:
 
     @cached_property
     def profile(self) -> Profile:
-        """The costs of the spans within `reach`. They take up to a few seconds for a large model that spills."""
-        profile = profile_of(self._estimate, self.reach)
+        """The costs of the spans within `reach`."""
+        return self.profile_with(has_middle=True)
+
+    def profile_with(self, *, has_middle: bool) -> Profile:
+        """Return `profile`, or without `has_middle` only what a pipeline of two stages needs."""
+        profile = profile_of(self._estimate, self.reach, has_middle=has_middle)
+        # In a public swarm, one owner's choice must not shorten everybody's context.
+        is_private = self.workload.request_share == 1
+        profile = replace(profile, given_context=self.workload.given_context * is_private)
         if not self._with_head:
             return profile
         count = self._num_layers

@@ -39,8 +39,11 @@ class SpanEstimate:
     """What the score adds to `layer_units` for a q8_0 KV cache, few snapshots or small passes."""
 
 
-def profile_of(estimate: Callable[[range], SpanEstimate | None], reach: bytes) -> Profile:
-    """Describe a machine by the estimates for one span of each length and kind. `estimate` gives None for an unusable span."""
+def profile_of(estimate: Callable[[range], SpanEstimate | None], reach: bytes, *, has_middle: bool = True) -> Profile:
+    """Describe a machine by the estimates for one span of each length and kind. `estimate` gives None for an unusable span.
+
+    Without `has_middle`, the profile is valid only for a pipeline of at most two stages.
+    """
     count = len(reach)
 
     def curve(spans_of: Callable[[int], Iterable[range]]) -> tuple[Curve, Steps]:
@@ -58,7 +61,7 @@ def profile_of(estimate: Callable[[range], SpanEstimate | None], reach: bytes) -
         return [range(start, start + length) for start in starts]
 
     first, first_steps = curve(lambda length: [range(length)] if length < count else [])
-    middle, middle_steps = curve(middle_spans)
+    middle, middle_steps = curve(middle_spans) if has_middle else ((), ())
     last, last_steps = curve(lambda length: [range(count - length, count)])
     return Profile(first, middle, last, surcharges=(first_steps, middle_steps, last_steps))
 

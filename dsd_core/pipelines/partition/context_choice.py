@@ -22,6 +22,7 @@ from dsd_core.pipelines.memory.objective import (
 )
 from dsd_core.pipelines.memory.tiers import layer_units, span_tables
 from dsd_core.pipelines.partition.members import SpanHolder
+from dsd_core.pipelines.partition.orders import ROUNDING
 from dsd_core.pipelines.partition.splits import TIE_SECONDS, Bounds, Split, SplitSearch
 from dsd_core.pipelines.token_rate import STAGE_SECONDS
 
@@ -37,11 +38,25 @@ LAN_HOP_MARGIN = 1.1
 """AGENT_CONTEXT is always worth a further stage on a LAN, even if its hop takes this many times as long as usual."""
 
 
+def given_context(members: Sequence[SpanHolder]) -> int:
+    """Return the context that replaces the split's usual target, or 0. It is the shortest that an owner has given.
+
+    More than TARGET_CONTEXT counts only once all machines plan for it. Until then, the few that do would get most layers.
+    """
+    given = [each.profile.given_context for each in members if each.profile]
+    shortest = min(filter(None, given), default=0)
+    return shortest if shortest <= TARGET_CONTEXT or all(given) else 0
+
+
+def context_choice(search: SplitSearch, members: Sequence[SpanHolder]) -> "ContextChoice":
+    return GivenContextChoice(search, members) if given_context(members) else ContextChoice(search, members)
+
+
 def target_context(members: Sequence[SpanHolder], wanted: int = TARGET_CONTEXT) -> float:
-    """Return the `wanted` context, or the model's own limit if that is lower. The shortest spans show that limit."""
+    """Return the given context, or else `wanted`, or the model's own limit if that is lower. The shortest spans show it."""
     profiles = (each.profile for each in members if each.profile)
     points = (point for profile in profiles for point in (*profile.first, *profile.middle, *profile.last))
-    return min(wanted, max((point.context for point in points), default=math.inf))
+    return min(given_context(members) or wanted, max((point.context for point in points), default=math.inf))
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,9 +152,12 @@ class ContextChoice:
             bounds = Bounds(min(TARGET_CONTEXT, CONTEXT_SHARE_WITH_HEAD * plain.context))
             fastest, drafting = self._search.fastest(members, bounds), with_head.fastest(members, bounds)
             return HeadContest(fastest.seconds, drafting.seconds, bounds) if fastest and drafting else None
+        return self._scored_contest(members, plain, with_head)
+
+    def _scored_contest(self, members: Sequence[SpanHolder], plain: Split, with_head: SplitSearch) -> HeadContest | None:
         if (fastest := with_head.fastest(members)) is None:
             return None
-        drafting = ContextChoice(with_head, members).for_target(members, fastest)
+        drafting = context_choice(with_head, members).for_target(members, fastest)
         bounds = Bounds(min(plain.context, drafting.context, self.target) / MIN_CONTEXT_GAIN)
         return HeadContest(self._score(plain), self._score(drafting), bounds)
 
@@ -196,6 +214,27 @@ class ContextChoice:
             return split
         saved = split.surcharge_seconds - even.surcharge_seconds
         return even if saved >= -TIE_SECONDS and even.seconds + saved <= limit else split
+
+
+class GivenContextChoice(ContextChoice):
+    """Chooses the fastest split with the context that an owner has given. A longer one only decides between equals."""
+
+    def ideal(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool = False) -> Split:
+        needed = self.for_target(members, best, in_order=in_order)
+        stages, limit = [each for each in members if each.peer in needed.spans], needed.seconds * (1 + ROUNDING)
+        longest = self._longest(stages, needed, lambda _: limit, in_order=in_order)
+        return self._evened(stages, longest, limit, in_order=in_order)
+
+    def for_target(self, members: Sequence[SpanHolder], best: Split, *, in_order: bool = False) -> Split:
+        """A machine without the option may not reach that context with any span."""
+        split = self._search.fastest(members, Bounds(self.target), in_order=in_order)
+        return split or self._lowest_score(members, best, in_order=in_order)
+
+    def fair_seconds(self, members: Sequence[SpanHolder], present: Split, best: Split) -> float:
+        return self._score(self.for_target(members, best)) / context_price(self.firm_context(present))
+
+    def head_contest(self, members: Sequence[SpanHolder], best: Split, with_head: SplitSearch) -> HeadContest | None:
+        return self._scored_contest(members, self.for_target(members, best), with_head)
 
 
 def _priced_context(split: Split) -> float:

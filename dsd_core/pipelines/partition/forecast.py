@@ -67,7 +67,8 @@ def forecast(machines: Sequence[Machine], round_trip: float = LAN_ROUND_TRIP_SEC
     members = []
     for name, machine in by_name.items():
         member = SpanHolder(name, machine.span, machine.speed, machine.planner.reach, bool(machine.span), round_trips=links)
-        members.append(replace(member, profile=machine.planner.profile, gpu=machine.gpu))
+        profile = machine.planner.profile if len(machines) > 2 else machine.planner.profile_with(has_middle=False)
+        members.append(replace(member, profile=profile, gpu=machine.gpu))
     if (split := SplitChoice(len(parts.layers), parts.refused).choose(without_speed_noise(members))) is None:
         return None
     stages, seconds = [], 0.0

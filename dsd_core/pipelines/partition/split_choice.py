@@ -15,7 +15,7 @@ from collections.abc import Sequence, Set
 from functools import lru_cache
 
 from dsd_core.pipelines.memory.objective import CONTEXT_SLACK, HEAD_GAIN
-from dsd_core.pipelines.partition.context_choice import ContextChoice
+from dsd_core.pipelines.partition.context_choice import ContextChoice, context_choice
 from dsd_core.pipelines.partition.flow import Connections
 from dsd_core.pipelines.partition.hops import transfer_noise
 from dsd_core.pipelines.partition.members import ESTIMATE_ERROR, SpanHolder
@@ -58,7 +58,7 @@ class SplitChoice:
         best = self._search.fastest(members)
         if best is None:
             return None
-        contexts = ContextChoice(self._search, members)
+        contexts = context_choice(self._search, members)
         ideal = contexts.ideal(members, best)
         needed = Bounds(contexts.needed_context(members, ideal))
 
@@ -82,7 +82,7 @@ class SplitChoice:
         may_lack_head = any(each.profile and each.profile.headless_lengths for each in members)
         if not may_lack_head or (best := self._search.fastest(members)) is None:
             return False
-        if (contest := ContextChoice(self._search, members).head_contest(members, best, with_head)) is None:
+        if (contest := context_choice(self._search, members).head_contest(members, best, with_head)) is None:
             return False
         # A serving split has the benefit of the doubt, or noise around the gain would move layers back and forth.
         pinned, gain = [each.pinned(each.span) for each in members], HEAD_GAIN

@@ -402,8 +402,9 @@ class Resources(google.protobuf.message.Message):
     spreads: builtins.bool
     counts_transients: builtins.bool
     context_length: builtins.int
-    """The next three are never zero."""
+    """The context that its owner has given, or 0."""
     sessions: builtins.int
+    """The next two are never zero."""
     min_sessions: builtins.int
     kv_cache_type: builtins.str
     cpu_moe: builtins.bool
@@ -490,8 +491,11 @@ class Profile(google.protobuf.message.Message):
     MIDDLE_FIELD_NUMBER: builtins.int
     LAST_FIELD_NUMBER: builtins.int
     HEADLESS_LENGTHS_FIELD_NUMBER: builtins.int
+    GIVEN_CONTEXT_FIELD_NUMBER: builtins.int
     headless_lengths: builtins.bytes
     """The last spans for which the peer lacks the memory for the model's draft head: a little-endian bit set of their lengths."""
+    given_context: builtins.int
+    """The context that the peer's owner has chosen for the split, or 0."""
     @property
     def first(self) -> global___Profile.Curve:
         """Spans from the first layer, between the ends, and up to the last layer."""
@@ -507,9 +511,10 @@ class Profile(google.protobuf.message.Message):
         middle: global___Profile.Curve | None = ...,
         last: global___Profile.Curve | None = ...,
         headless_lengths: builtins.bytes = ...,
+        given_context: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["first", b"first", "last", b"last", "middle", b"middle"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["first", b"first", "headless_lengths", b"headless_lengths", "last", b"last", "middle", b"middle"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["first", b"first", "given_context", b"given_context", "headless_lengths", b"headless_lengths", "last", b"last", "middle", b"middle"]) -> None: ...
 
 global___Profile = Profile
 

@@ -16,7 +16,7 @@ RESOURCES = replace(RESOURCES, expert_cache_bytes=4 << 30)
 
 
 def test_a_record_carries_its_resources_if_it_has_any():
-    for resources in (RESOURCES, replace(RESOURCES, gpus=(), host_budget=None, spill_budget=None), None):
+    for resources in (RESOURCES, replace(RESOURCES, context_length=0, gpus=(), host_budget=None, spill_budget=None), None):
         record = record_of(Identity.ephemeral(), machine=MachineInfo(resources=resources))
         assert record_from_wire(record_to_wire(record)).machine.resources == resources
 
@@ -24,7 +24,7 @@ def test_a_record_carries_its_resources_if_it_has_any():
 def test_resources_that_no_planner_could_use_count_as_absent():
     many = tuple(GpuResources(f"cuda:{index}", 1) for index in range(MAX_GPUS + 1))
     wrong_gpus = many, GPUS[:1] * 2, (GpuResources("\x1b[2J", 1),)
-    for changes in ({"context_length": 0}, {"sessions": 0}, {"min_sessions": 5}, *({"gpus": gpus} for gpus in wrong_gpus)):
+    for changes in ({"sessions": 0}, {"min_sessions": 5}, *({"gpus": gpus} for gpus in wrong_gpus)):
         assert resources_from_bytes(resources_to_bytes(replace(RESOURCES, **changes))) is None
 
 
@@ -34,5 +34,4 @@ def test_damaged_resources_are_ignored_or_valid():
         cut = chance.randrange(len(valid))
         if found := resources_from_bytes(valid[:cut] + chance.randbytes(chance.randrange(3)) + valid[cut + 1 :]):
             assert resources_from_bytes(resources_to_bytes(found)) == found
-            assert found.context_length > 0
             assert 1 <= found.min_sessions <= found.sessions

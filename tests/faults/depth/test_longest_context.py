@@ -13,6 +13,7 @@ from testbed.emulation.virtual_gpu.counts import Role
 from testbed.emulation.virtual_gpu.machine import pc
 from testbed.emulation.virtual_gpu.swarm import Conversation, dsd_up
 from testbed.processes import run_to_end
+from tests.conftest import eventually
 
 
 async def drafts_with_model(member) -> bool:
@@ -79,3 +80,17 @@ async def test_a_refusal_keeps_the_cache_and_names_a_setting_that_fits_the_promp
             done = await run_to_end(*command, env=os.environ | member.machine.environment)
             assert done.returncode == 0, done.stdout
         assert (await agent.turn(context * 3 // 2, max_tokens=1)).prompt_tokens > context * 3 // 2
+
+
+async def test_dsd_up_names_the_faster_context_and_the_running_node_takes_it(rig):
+    machine = rig.machine(pc(7))
+    machine.card.set_time_scale(0)
+    async with dsd_up(rig, rig.model("Qwen3-8B", layers=48), [machine], "--drafter=none") as (member,):
+        usual = await member.context_length()
+        await eventually(lambda: "faster: " in member.log, seconds=60)
+        advised = re.search(r"faster: `dsd (up --context-length (\d+))` gives", member.log)
+        done = await member.dsd(*advised[1].split())
+        assert done.returncode == 0, done.stdout
+        context = int(re.search(r"context: ([\d,]+) tokens", done.stdout)[1].replace(",", ""))
+        assert int(advised[2]) <= context < 32_768 <= usual
+        assert (await Conversation(member.url).turn(100)).completion_tokens

@@ -53,7 +53,7 @@ def f32_counts_as_quantised(monkeypatch):
     monkeypatch.setattr(footprint, "PRECISE_WEIGHT_BITS", 33)
 
 
-def plan_for(path, memory=None, kv_setting="auto", context=4096):
+def plan_for(path, memory=None, kv_setting="auto", context=None):
     sizing = Sizing(context, 1, DEFAULT_OPTIONS.with_kv_setting(kv_setting))
     return serving_plan.plan_serving(str(path), "cuda,cpu", "auto", memory, (), sizing=sizing)
 
@@ -95,7 +95,7 @@ def test_two_stages_give_the_logits_of_the_whole_model_on_a_cpu(rig, tiny, famil
         needed_bytes = least_unspilled_bytes if spills else unspilled_bytes
         budgets = {half: needed_bytes(path, half, kv_cache_type) - lacking for half in halves}
         planned = Recording(
-            {half: plan_for(path, budgets[half], setting, TARGET_CONTEXT if spills else 4096) for half in halves}
+            {half: plan_for(path, budgets[half], setting, TARGET_CONTEXT if spills else None) for half in halves}
         )
         logits = run_spans(planned, halves)
         on_cpu = {each: run_spans(source.runtime("cpu").with_memory(DEFAULT_OPTIONS.with_kv_setting(each)), [whole])
@@ -142,7 +142,7 @@ def test_a_span_that_llama_cpp_refuses_with_q8_0_is_loaded_with_f16(rig, tiny, c
 def test_a_restart_keeps_the_type_although_the_free_memory_differs_a_little(rig, tiny, tmp_path):
     path, whole = tiny(DENSE), range(8)
 
-    def is_quantised(share, data_dir=tmp_path, context=4096):
+    def is_quantised(share, data_dir=tmp_path, context=None):
         plan = plan_for(path, int(share * enough_for_f16), context=context)
         with closing(load_with_last_kv_type(lambda each, layers: each.runtime.load(layers), data_dir, plan, whole)) as span:
             return span.layout.quantises_kv

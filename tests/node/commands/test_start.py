@@ -117,6 +117,7 @@ async def test_a_node_reports_ready_and_stops_when_cancelled(
     assert JoinToken.decode(said.pop("join")).seeds == ((announce, peer),)
     assert (said.pop("reachability"), said.pop("relays")) == ("untested", [])
     assert (said.pop("layout")[:10], said.pop("context_tokens"), said.pop("drafter_bytes")) == ("1:3 on cpu", 512, 0)
+    assert said.pop("spilled_bytes") == 0
     assert said == {"event": "ready", "address": "127.0.0.2:9", "model": str(target), "layers": [1, 3]}
     node.cancel()
     await asyncio.wait([node])

@@ -8,9 +8,11 @@ from dsd_core.backends.find import find_model
 from dsd_core.backends.siblings import AUTO
 from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, SNAPSHOT_PRICES, TARGET_CONTEXT
 from dsd_node.forecast import speed
+from dsd_node.forecast.faster_context import plan_with_faster_setting
 from dsd_node.forecast.machines import parse_machines
 from dsd_node.forecast.swarm_plan import plan_swarm
-from dsd_node.sizing import SESSION_POSITIONS, Sizing
+from dsd_node.forecast.wording import plan_rows
+from dsd_node.sizing import Sizing
 from testbed.emulation.virtual_gpu.hollow_hub import hub_of_this_process
 
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
@@ -26,17 +28,17 @@ def hub():
         yield hub
 
 
-def planned(model, machines, context=SESSION_POSITIONS):
+def planned(model, machines, context=None):
     return plan_swarm(find_model(model), parse_machines(machines, Sizing(context, drafter=AUTO)))
 
 
 @pytest.mark.parametrize(
     ("model", "machines", "asked", "context", "snapshots"),
     [
-        (MODEL, "11.6+11", SESSION_POSITIONS, TARGET_CONTEXT, 3),
+        (MODEL, "11.6+11", None, TARGET_CONTEXT, 3),
         (MODEL, "11.6+11", 43_000, 43_000, 2),
-        (MODEL, "11+11", SESSION_POSITIONS, TARGET_CONTEXT, 2),
-        (MODEL, "15.6+11.6", SESSION_POSITIONS, AGENT_CONTEXT, 4),
+        (MODEL, "11+11", None, TARGET_CONTEXT, 2),
+        (MODEL, "15.6+11.6", None, AGENT_CONTEXT, 4),
         (f"{MODEL}:IQ4_XS", "11+11", AGENT_CONTEXT, AGENT_CONTEXT, 3),
     ],
 )
@@ -75,3 +77,34 @@ def test_the_forecast_prices_the_fewest_snapshots_of_any_stage(monkeypatch):
     priced = planned(MODEL, "11+11").tokens_per_second
     monkeypatch.setattr(speed, "SNAPSHOT_PRICES", dict.fromkeys(SNAPSHOT_PRICES, 1.0))
     assert planned(MODEL, "11+11").tokens_per_second / priced == pytest.approx(28.8 / 26.3, rel=0.005)
+
+
+@pytest.mark.parametrize(
+    ("machines", "asked", "rate"), [("10.6+10.6", 8192, 34), ("10.8+10.8", 16_384, 34), ("19", 16_384, 50)]
+)
+def test_the_faster_setting_is_named_where_the_default_spills_and_keeps_its_promise(machines, asked, rate):
+    usual = plan_with_faster_setting(find_model(MODEL), parse_machines(machines, Sizing(drafter=AUTO)))
+    given = planned(MODEL, machines, asked)
+    assert usual.spilled_bytes > given.spilled_bytes == 0
+    assert given.context_length >= asked
+    assert given.tokens_per_second == usual.faster.tokens_per_second >= rate
+    assert plan_rows(usual)["faster"][0].startswith(f"`dsd up --context-length {asked}` ")
+
+
+@pytest.mark.parametrize(("machines", "asked"), [("11.6+11", None), ("10.6+10.6", AGENT_CONTEXT)])
+def test_no_setting_is_named_if_nothing_spills_or_the_owner_has_chosen(machines, asked):
+    plan = plan_with_faster_setting(find_model(MODEL), parse_machines(machines, Sizing(asked, drafter=AUTO)))
+    assert (plan.faster, "faster" in plan_rows(plan)) == (None, False)
+
+
+def test_a_machine_that_still_lacks_the_setting_is_named():
+    first, second = parse_machines("10.6+10.6", Sizing(drafter=AUTO))
+    first = replace(first, resources=replace(first.resources, context_length=8192))
+    faster = plan_with_faster_setting(find_model(MODEL), [first, second]).faster
+    assert (faster.context_length, faster.machines) == (8192, (second.name,))
+
+
+def test_little_ram_costs_a_large_card_neither_context_nor_speed():
+    short, ample = planned(MODEL, "23.6/8"), planned(MODEL, "23.6")
+    assert short.context_length == ample.context_length >= AGENT_CONTEXT
+    assert short.tokens_per_second == ample.tokens_per_second

@@ -83,7 +83,7 @@ def test_two_real_cards_of_12_gb_get_the_target_context_by_q8_0_and_the_plan_say
 
 def test_cards_that_hold_the_target_context_in_f16_quantise_only_for_a_context_that_is_asked_for():
     source = model_named("qwen3.8-27b")
-    usual, asked = (plan_swarm(source, pcs("11.6+11.6", context_length=tokens)) for tokens in (4096, AGENT_CONTEXT))
+    usual, asked = (plan_swarm(source, pcs("11.6+11.6", context_length=tokens)) for tokens in (0, AGENT_CONTEXT))
     assert [{stage.kv_cache_type for stage in plan.stages} for plan in (usual, asked)] == [{"f16"}, {"q8_0"}]
     assert asked.context_length >= AGENT_CONTEXT
     assert asked.tokens_per_second >= 0.65 * usual.tokens_per_second

@@ -57,7 +57,8 @@ def test_the_general_drafter_costs_a_gguf_model_neither_layers_nor_context(gpt_o
 def test_the_general_drafter_costs_a_safetensors_model_neither_layers_nor_context(target, monkeypatch):
     monkeypatch.setattr(siblings, "GENERAL_DRAFTER", Sibling(("", 0), 1, 8, "a/general", "a/general:Q8_0"))
     monkeypatch.setattr(siblings, "BUFFER_BYTES", 100_000)
-    sizing = Sizing(context_length=64, sessions=1)
+    monkeypatch.setattr("dsd_node.sizing.SESSION_POSITIONS", 64)
+    sizing = Sizing(sessions=1)
     ample = plan_serving(str(target), "cpu", "auto", GIB, (), sizing=replace(sizing, drafter="auto"))
     whole, sizes = ample.all_layers, [ample.runtime.size(tokens) for tokens in (64, 2 * ample.source.shape.max_positions)]
     least, most = (size.span_bytes(whole) for size in sizes)

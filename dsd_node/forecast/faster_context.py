@@ -1,0 +1,50 @@
+"""Finds the `--context-length` that makes a plan faster, if weights spill for the default context."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from dsd_core.model.interface import Model
+from dsd_core.pipelines.memory.objective import CONTEXT_SLACK, TARGET_CONTEXT
+from dsd_node.draft_head import AUTO
+from dsd_node.forecast.longer_context import MIN_GAIN
+from dsd_node.forecast.machines import SwarmMachine
+from dsd_node.forecast.outline import Outline
+from dsd_node.forecast.swarm_plan import FasterSetting, SwarmPlan, outline_for, plan_outline
+
+SHORTER_CONTEXTS = (8192, 16_384, TARGET_CONTEXT)
+"""The settings that are tried. Less than the first is too short for a chat with reasoning."""
+KEPT_SPEED = 0.97
+"""A longer one is named instead if it keeps this share of the speed."""
+
+
+def plan_with_faster_setting(
+    source: Model, machines: Sequence[SwarmMachine], draft_head: str = AUTO, *, is_patient: bool = True
+) -> SwarmPlan:
+    """Return what `plan_swarm` does, with its field `faster`. Raises DsdError."""
+    outline = outline_for(source, machines, draft_head, is_patient=is_patient)
+    plan = plan_outline(outline, machines)
+    return replace(plan, faster=_faster_setting(outline, machines, plan))
+
+
+def _faster_setting(outline: Outline, machines: Sequence[SwarmMachine], present: SwarmPlan) -> FasterSetting | None:
+    """If some owners have given a context already, only that one is tried on the other machines."""
+    machines = [each for each in machines if each.name in present.machines]
+    undecided = tuple(each.name for each in machines if not each.resources.context_length)
+    if not any(stage.spilled_bytes and stage.machine in undecided for stage in present.stages):
+        return None
+    given = min((each.resources.context_length for each in machines if each.resources.context_length), default=0)
+    shorter = [tokens for tokens in SHORTER_CONTEXTS if CONTEXT_SLACK * tokens < present.context_length]
+    least_rate, found = MIN_GAIN * (present.tokens_per_second or 0.0), None
+    for tokens in [given] if given else shorter:
+        plan = plan_outline(outline, [_with_context(machine, tokens) for machine in machines])
+        if (rate := plan.tokens_per_second) is None or rate < least_rate:
+            break
+        least_rate = max(least_rate, KEPT_SPEED * rate)
+        found = FasterSetting(tokens, undecided, rate, plan.spilled_bytes)
+    return found
+
+
+def _with_context(machine: SwarmMachine, tokens: int) -> SwarmMachine:
+    """Layers move for such a gain, so the machine is not held to those that it has."""
+    resources = replace(machine.resources, context_length=machine.resources.context_length or tokens)
+    return replace(machine, resources=resources, holding=None, follows_switches=True)

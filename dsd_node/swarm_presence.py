@@ -235,6 +235,8 @@ class SwarmPresence(Presence):
         self._report.pair(served_name(plan.sizing.second_model), self._voucher)
         self._report.offer(resources_of(plan, wants_head=config.draft_head != OFF))
         self._report.use(plan.runtime.gpus, plan.memory)  # Peers compare their GPUs while they claim layers.
+        if self._switching:
+            self._switching.order_first(plan)
         claim = partial(self._claim, plan)
         self._traffic.begin(plan.source.shape)
         if config.layers is not None:

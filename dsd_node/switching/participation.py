@@ -4,9 +4,9 @@ from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any
 
-from dsd_core.membership.orders import OrderedModel
+from dsd_core.membership.orders import Order, OrderedModel
 from dsd_core.membership.record import Role
-from dsd_core.network.access.founder import is_restored
+from dsd_core.network.access.founder import is_restored, next_sequence, sign_order
 from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
 from dsd_core.wire.v1 import switch_pb2_grpc
@@ -17,7 +17,7 @@ from dsd_node.placement.current_model import CurrentModel
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.rpc.late_services import LateServices
-from dsd_node.serving_history import read_last_layers
+from dsd_node.serving_history import ordered_model_of, read_last_layers
 from dsd_node.sharing.weight_sharing import WeightSharing
 from dsd_node.span_loader import SpanLoader
 from dsd_node.switching.coordinator import Coordinator
@@ -66,6 +66,16 @@ class Participation:
         if self._proof and self._membership.model:
             return self._membership.model
         return order.current if order else None
+
+    def order_first(self, plan: ServingPlan) -> None:
+        """Sign a new swarm's first order, before its founder claims layers.
+
+        A machine that has only the join code learns from the order who the founder is, and so whose weights to trust.
+        """
+        if self._proof and not self._resumes_order and self._book.latest() is None:
+            sequence = next_sequence(0, supersedes_unknown=True)
+            order = Order(self._identity.peer_id, self._proof, sequence, ordered_model_of(plan, ""))
+            self._book.add(sign_order(self._identity, order))
 
     def jobs(
         self, choice: LayerChoice, current: CurrentModel, loader: SpanLoader, planner: Planner, status: NodeStatus

@@ -14,8 +14,10 @@ import pytest
 from dsd_client.client import Client
 from dsd_core.address import Address
 from dsd_core.errors import ModelNotFound, NoPeers
-from dsd_core.membership.record import Role
+from dsd_core.membership.record import Role, State
+from dsd_core.network.access.founder import latest_order
 from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_core.network.seeds import Seeds
 from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
@@ -119,6 +121,16 @@ async def test_two_nodes_may_be_started_at_once(world, monkeypatch):
     second.start(layers="2:4", join=[str(first.address)], wait=False)
     await world.until_served()
     assert world.pipelines() == [{"first": range(2), "second": range(2, 4)}]
+
+
+@simulated
+async def test_a_founders_first_claim_shows_whose_hash_list_to_trust(world):
+    """A PC that joins with only the code knows the founder by its order. Without one, it could not get a local file."""
+    world.add("first", HALF).start(MODEL)
+    anchor = Seeds.parse([await world.join_token()]).anchor
+    while not (records := await world.records()):
+        await asyncio.sleep(0.1)
+    assert (records[0].state, latest_order(records, anchor) is None) == (State.JOINING, False)
 
 
 @simulated

@@ -70,6 +70,7 @@ class Code(StrEnum):
     OTHER_MODEL = auto()
     """The peer is healthy but serves another of the swarm's models."""
     ONLY_RELAYS = auto()
+    ONLY_DRAFTS = auto()
     PRIVATE_SWARM = auto()
     FORGED_INVITATION = auto()
     UNTRUSTED = auto()
@@ -186,6 +187,7 @@ class Refused(DsdError):
     is_impostor = _HasCode(Code.IMPOSTOR)
     serves_another_model = _HasCode(Code.OTHER_MODEL)
     is_relay = _HasCode(Code.ONLY_RELAYS)
+    is_drafter = _HasCode(Code.ONLY_DRAFTS)
 
 
 class ModelNotFound(DsdError):

@@ -52,7 +52,7 @@ class Supervisor:
 
     async def run(self) -> None:
         """Run until Ctrl-C, SIGTERM or `dsd down`, and then drain. Raises ProcessFailed if a child has never worked."""
-        self._stop = stop_signal(ctrl_c=True)
+        self._stop = stop_signal()
         self._read_wishes()
         async with asyncio.TaskGroup() as tasks:
             polling = tasks.create_task(self._poll())

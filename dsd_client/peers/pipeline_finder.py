@@ -123,7 +123,7 @@ class PipelineFinder:
         route = select_pipeline(stages, failures, wishes)
         for failure in failures:
             if (reason := str(failure)) not in self._left_out:
-                is_usual = isinstance(failure, Refused) and failure.serves_another_model
+                is_usual = isinstance(failure, Refused) and (failure.serves_another_model or failure.is_drafter)
                 log.log(logging.DEBUG if is_usual else logging.INFO, "left out: %s", reason)
                 self._left_out.add(reason)
         return Selection(route, tuple(stages))

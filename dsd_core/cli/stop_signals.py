@@ -27,7 +27,7 @@ _stopping = threading.Event()
 _interrupted = threading.Event()
 
 
-def stop_signal(*, ctrl_c: bool = True) -> asyncio.Event:
+def stop_signal() -> asyncio.Event:
     """Return an event that the first stop request or Ctrl-C sets. A second one cancels the calling task."""
     stop, task = asyncio.Event(), asyncio.current_task()
     assert task is not None
@@ -43,7 +43,7 @@ def stop_signal(*, ctrl_c: bool = True) -> asyncio.Event:
         on_request()
 
     on_signal(signal.SIGTERM, on_request)
-    if ctrl_c and signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
+    if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
         on_signal(signal.SIGINT, on_ctrl_c)
     return stop
 

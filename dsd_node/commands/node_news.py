@@ -61,16 +61,17 @@ async def follow_node(config: NodeConfig, status: NodeStatus, say: Callable[[str
     listen = Address("127.0.0.1" if config.listen.is_unspecified else config.listen.host, port)
     state, judged_layout = NodeState(str(listen), peer), None
     published, published_at = NodeState("", ""), -math.inf
-    news, computed_tokens, computed_at = NodeNews(say), 0, -math.inf
+    news, work_done, worked_at = NodeNews(say), (0, 0), -math.inf
     file = config.data_dir / STATE_FILE if config.data_dir else None
     try:
         while True:
             now, records, departed = asyncio.get_running_loop().time(), status.records(), status.departed()
             own = next((record for record in records if record.peer == peer), None)
-            if (tokens := status.work().computed_tokens) != computed_tokens:
-                computed_tokens, computed_at = tokens, now
+            work = status.work()
+            if (work.served_requests, work.computed_tokens) != work_done:
+                work_done, worked_at = (work.served_requests, work.computed_tokens), now
             is_drafter = own is not None and own.role is Role.DRAFTER
-            has_drafted = is_drafter and now - computed_at < 60 * DRAFTING_MINUTES
+            has_drafted = is_drafter and now - worked_at < 60 * DRAFTING_MINUTES
             layout = sorted(map(_place_of, records)), [each.record.peer for each in departed], has_drafted
             if layout != judged_layout:
                 judge = partial(with_standing, state, own)

@@ -13,7 +13,7 @@ from dsd_core.pipelines.partition.leaving import can_do_without
 from dsd_core.reporting.swarm_wait import wait_for
 
 DRAFTING_MINUTES = 10
-"""How long after its last draft a drafter node counts as in use. A chat pauses for minutes between its turns."""
+"""How long after its last request a drafter node counts as in use. A chat pauses for minutes between its turns."""
 
 
 def with_standing(
@@ -57,7 +57,7 @@ def with_drafter_standing(
     if not state.is_ready:
         return state
     if has_drafted:
-        return replace(state, use=f"in use; a client has drafted with it in the last {DRAFTING_MINUTES} minutes", is_used=True)
+        return replace(state, use=f"in use; a client has used it in the last {DRAFTING_MINUTES} minutes", is_used=True)
     if target and not own_target:
         return replace(state, use="unused; it drafts for a model that the swarm no longer serves, so start it again")
     return replace(state, use="unused; it awaits a client with --drafter swarm, since no other sends its text to a drafter")

@@ -94,4 +94,4 @@ async def _refuse_as_paused(requests: Any, context: Any) -> None:
 
 
 async def _refuse_as_drafter(requests: Any, context: Any) -> None:
-    raise Refused("this node only drafts", "start nodes that serve the model's layers in its swarm")
+    raise Refused("this node only drafts", "start nodes that serve the model's layers in its swarm", code=Code.ONLY_DRAFTS)

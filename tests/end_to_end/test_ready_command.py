@@ -73,7 +73,8 @@ def test_a_drafter_chooses_its_model_for_the_swarm_and_says_when_a_client_uses_i
 
     wait_until(lambda: says("this node: unused; it awaits a client with --drafter swarm"))
     assert says("node: serving the draft model 'dsd-embedded-drafter:Q8_0'")
-    assert "drafting with n-gram lookup" not in chat(command, tmp_path / "home")
+    printed = chat(command, tmp_path / "home")
+    assert ("drafting with n-gram lookup" in printed, "left out" in printed) == (False, False), printed
     wait_until(lambda: says("this node: in use"))
 
 

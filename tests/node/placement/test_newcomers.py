@@ -128,7 +128,7 @@ async def test_a_founders_first_claim_shows_whose_hash_list_to_trust(world):
     """A PC that joins with only the code knows the founder by its order. Without one, it could not get a local file."""
     world.add("first", HALF).start(MODEL)
     anchor = Seeds.parse([await world.join_token()]).anchor
-    while not (records := await world.records()):
+    while not (records := await world.records()):  # noqa: ASYNC110 - a remote list has no event
         await asyncio.sleep(0.1)
     assert (records[0].state, latest_order(records, anchor) is None) == (State.JOINING, False)
 

@@ -139,7 +139,7 @@ def chat(words: tuple[str, ...], system: str | None, resume: bool, no_history: b
     "--prompts",
     type=UserPath(),
     metavar="FILE",
-    help="JSON Lines file of prompts: GSM8K records, HumanEval records or strings.",
+    help="JSON Lines file of prompts: GSM8K records, HumanEval records or strings. `bench adaptive` asks a string as a chat.",
 )
 @click.option(
     "--limit", type=click.IntRange(1), default=8, show_default=True, metavar="N", help="Maximum number of prompts to use."

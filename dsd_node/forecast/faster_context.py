@@ -27,12 +27,12 @@ def plan_with_faster_setting(
 
 
 def _faster_setting(outline: Outline, machines: Sequence[SwarmMachine], present: SwarmPlan) -> FasterSetting | None:
-    """If some owners have given a context already, only that one is tried on the other machines."""
+    """If some owners have given a context already, only the longest is tried on the other machines."""
     machines = [each for each in machines if each.name in present.machines]
     undecided = tuple(each.name for each in machines if not each.resources.context_length)
     if not any(stage.spilled_bytes and stage.machine in undecided for stage in present.stages):
         return None
-    given = min((each.resources.context_length for each in machines if each.resources.context_length), default=0)
+    given = max(each.resources.context_length for each in machines)
     shorter = [tokens for tokens in SHORTER_CONTEXTS if CONTEXT_SLACK * tokens < present.context_length]
     least_rate, found = MIN_GAIN * (present.tokens_per_second or 0.0), None
     for tokens in [given] if given else shorter:

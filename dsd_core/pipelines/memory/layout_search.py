@@ -110,9 +110,18 @@ class LayoutSearch:
         if not layout.uploads or 0 < layout.host_ffn < len(layout.span) / 2:
             return layout
         packer, prices = self.packers[layout.quantises_kv], objective.UPLOAD_PASS_PRICES
-        demands = (Demand(layout.tokens, layout.sessions, rows, layout.snapshots) for rows in prices)
-        resized = (packer.fastest(layout.span, hardware, demand) for demand in demands)
-        return min(filter(None, resized), key=lambda each: self._deep_units(each, hardware) * prices[each.pass_rows])
+
+        def resized(rows: int) -> MemoryLayout | None:
+            return packer.fastest(layout.span, hardware, Demand(layout.tokens, layout.sessions, rows, layout.snapshots))
+
+        least_units = self._deep_units(resized(TILE_ROWS) or layout, hardware)
+        best, below = layout, math.inf
+        for rows, price in prices.items():
+            if least_units * price >= below:
+                break
+            if (each := resized(rows)) and (score := self._deep_units(each, hardware) * price) < below:
+                best, below = each, score
+        return best
 
     def gains_from_head(self, plain: Scored, drafting: Scored, hardware: Hardware) -> bool:
         """Return whether a last span's layout with the draft head beats `plain`. It decides that for all stages."""

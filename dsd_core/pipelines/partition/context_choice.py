@@ -39,13 +39,14 @@ LAN_HOP_MARGIN = 1.1
 
 
 def given_context(members: Sequence[SpanHolder]) -> int:
-    """Return the context that replaces the split's usual target, or 0. It is the shortest that an owner has given.
+    """Return the context that replaces the split's usual target, or 0. It is the longest that an owner has given.
 
     More than TARGET_CONTEXT counts only once all machines plan for it. Until then, the few that do would get most layers.
     """
     given = [each.profile.given_context for each in members if each.profile]
-    shortest = min(filter(None, given), default=0)
-    return shortest if shortest <= TARGET_CONTEXT or all(given) else 0
+    if (longest := max(given, default=0)) <= TARGET_CONTEXT:
+        return longest
+    return min(given) if min(given) >= TARGET_CONTEXT else 0
 
 
 def context_choice(search: SplitSearch, members: Sequence[SpanHolder]) -> "ContextChoice":

@@ -63,9 +63,10 @@ def test_a_shorter_context_on_one_machine_alone_never_slows_the_swarm():
 
 
 @pytest.mark.parametrize(
-    ("given", "target"), [((0, 0), 0), ((8192, 0), 8192), ((16_384, 8192), 8192), ((65_536, 0), 0), ((65_536, 70_000), 65_536)]
+    ("given", "target"),
+    [((0, 0), 0), ((8192, 0), 8192), ((8000, 512), 8000), ((65_536, 0), 0), ((65_536, 8192), 0), ((65_536, 70_000), 65_536)],
 )
-def test_the_target_is_the_shortest_given_context_and_a_long_one_needs_all_machines(given, target):
+def test_the_target_is_the_longest_given_context_but_a_very_long_one_needs_all_machines(given, target):
     profiles = (profile_from_bytes(profile_to_bytes(machine("a", 3800, tokens).planner.profile)) for tokens in given)
     assert given_context([SpanHolder("a", range(0), Speed(1.0), profile=profile) for profile in profiles]) == target
 

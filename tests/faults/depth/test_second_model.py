@@ -51,7 +51,8 @@ async def test_both_models_fit_at_their_full_contexts_also_after_a_reload(rig):
     machine = rig.machine(pc(12))
     coder = CODER.write(rig.model("Qwen3-8B").with_name("coder.gguf"))
     cache_hashes(coder, machine)
-    async with dsd_up(rig, rig.model("Qwen3-8B"), [machine], f"--also={coder}", "--prefix-cache-disk=0") as (member,):
+    flags = f"--also={coder}", "--prefix-cache-disk=0", "--context-length=4096"  # Both targets leave the rest to spare memory.
+    async with dsd_up(rig, rig.model("Qwen3-8B"), [machine], *flags) as (member,):
         await contexts(member)
         await Conversation(member.url, "first").turn(10, model="coder.gguf")  # Now the gateway knows its exact context.
         machine.card.set_time_scale(0)

@@ -25,6 +25,7 @@ from dsd_node.__main__ import cli as node_cli
 from dsd_node.commands.node_options import node_config
 from dsd_node.commands.option_table import NODE_OPTIONS
 from dsd_node.commands.saved_options import FILE, read_options
+from testbed.machines.homes import printed, up
 
 CODE = JoinCode.generate().encode()
 SETUP = Setup((CODE,), "smollm2", is_founder=True)
@@ -51,15 +52,15 @@ def config_of(arguments):
 
 
 def test_both_commands_take_the_table_and_beside_it_only_what_concerns_one_call():
-    start, up = ({key_of(each) for each in command.params if each.param_type_name == "option"} for command in (
+    start, dsd_up = ({key_of(each) for each in command.params if each.param_type_name == "option"} for command in (
         node_cli.commands["start"], cli.commands["up"],
     ))  # fmt: skip
     of_both = {"join", "chat-template", "yarn", "data-dir", "verbose"}
     of_start = {"private", "fresh", "wait", "json", "quiet", "log-format", "insecure-loopback"}
     for_the_launcher = {"reserve-for-drafter", "reserve-for-model", "pause-dir", "beside"}
     assert start == NODE_OPTIONS.keys() | of_both | of_start | for_the_launcher
-    assert up == SAVED_OPTIONS.keys() | of_both | {"model", "new", "no-browser", "service"}
-    assert (NODE_OPTIONS.keys() - up, SAVED_OPTIONS.keys()) == ({"role"}, VALUES.keys())
+    assert dsd_up == SAVED_OPTIONS.keys() | of_both | {"model", "new", "no-browser", "service"}
+    assert (NODE_OPTIONS.keys() - dsd_up, SAVED_OPTIONS.keys()) == ({"role"}, VALUES.keys())
 
 
 def test_only_options_that_restrict_nothing_are_no_limits():
@@ -86,6 +87,14 @@ def test_an_option_gives_the_same_node_under_both_commands(flag, tmp_path, monke
     ports = PORTS if flag == "listen" else replace(PORTS, node=Address("127.0.0.1", 4101))
     under_up = config_of(node_program(home, home.read_setup(), ports).arguments[1:])
     assert under_up == config_of([*defaults_of_up, *typed]) != config_of(defaults_of_up)
+
+
+@pytest.mark.faults("commands")
+async def test_dsd_up_serves_the_named_layers_also_after_a_restart(tmp_path):
+    options = "dsd-embedded:F16", "--layers=0:3", "--kv-cache-type=q8_0", "--draft-head=off", "--drafter=none", "--no-lan"
+    for arguments in (options, ()):
+        async with up(tmp_path / "home", *arguments) as output:
+            assert await printed(output, r"serving: layers (\d+:\d+).*") == "0:3"
 
 
 def test_the_second_node_keeps_to_the_machines_limits(tmp_path):

@@ -10,7 +10,7 @@ import pytest
 from dsd_core.errors import DsdError
 from testbed.emulation.virtual_gpu.card import MIB
 from testbed.emulation.virtual_gpu.counts import Role
-from testbed.emulation.virtual_gpu.machine import pc
+from testbed.emulation.virtual_gpu.machine import gaming_pc, pc
 from testbed.emulation.virtual_gpu.swarm import Conversation, dsd_up
 from testbed.processes import run_to_end
 from tests.conftest import eventually
@@ -83,7 +83,7 @@ async def test_a_refusal_keeps_the_cache_and_names_a_setting_that_fits_the_promp
 
 
 async def test_dsd_up_names_the_faster_context_and_the_running_node_takes_it(rig):
-    machine = rig.machine(pc(7))
+    machine = rig.machine(gaming_pc(8))
     machine.card.set_time_scale(0)
     async with dsd_up(rig, rig.model("Qwen3-8B", layers=48), [machine], "--drafter=none") as (member,):
         usual = await member.context_length()

@@ -144,11 +144,16 @@ class Uploads:
             self._held_bytes -= len(content)
 
 
+def _integer(digits: str) -> int:
+    """Let the event loop take the GIL, which `json.loads` holds except in Python code. A long import is mostly numbers."""
+    return int(digits)
+
+
 def _parse(content: bytearray, model: type[Parsed]) -> Parsed:
     if sum(map(content.count, (b",", b"[", b"{"))) > MAX_SEPARATORS:
         raise InvalidRequest(f"the request has more than {MAX_SEPARATORS} JSON values", None, "send less")
     try:
-        return model.model_validate(json.loads(content))
+        return model.model_validate(json.loads(content, parse_int=_integer))
     except ValidationError as error:
         errors = error.errors(include_url=False, include_input=False)
         raise RequestValidationError([{**each, "loc": ("body", *each["loc"])} for each in errors]) from None

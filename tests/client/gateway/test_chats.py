@@ -447,6 +447,13 @@ async def test_an_imported_answer_with_too_many_origins_keeps_its_text(guest, mo
     assert turn["content"] == {"text": "abcde", "origins": [["accepted", 1]] * 2}
 
 
+async def test_parsing_an_import_offers_the_gil_at_each_origin(guest, monkeypatch):
+    numbers = []
+    monkeypatch.setattr(bodies, "_integer", lambda digits: numbers.append(digits) or int(digits))
+    await guest.post("import", **OLD | {"turns": [OLD_TURN | {"content": {"text": "a" * 350, "origins": [["own", 7]] * 50}}]})
+    assert numbers.count("7") >= 50
+
+
 async def test_a_conversation_that_an_old_tab_has_changed_since_its_import_becomes_a_second_chat(guest, script):
     await guest.post("import", **OLD)
     await exchange(guest, script, "on the new page", "one", chat="a1")

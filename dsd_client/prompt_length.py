@@ -10,6 +10,8 @@ MAX_TOKENS_PER_CUT = 16
 """The most tokens that a cut between two pieces adds, by splitting a word, a character sequence or a control token."""
 EXACT_COUNT_RATIO = 1.25
 """Texts of up to this many context lengths pass, so that their error has the exact count. Agents compact by that excess."""
+MAX_UNCOUNTED_BYTES_PER_TOKEN = 8
+"""A text that is on course to fit passes uncounted once its rest has at most this many bytes per token of context."""
 
 Encode = Callable[[str], Sequence[int]]
 
@@ -22,11 +24,15 @@ def refuse_oversized(text: str, context: int | None, encode: Encode, counted: in
     if context is None or len(text) <= PIECE_CHARACTERS:
         return
     threshold, uncounted_bytes = EXACT_COUNT_RATIO * context, _size(text)
+    tokens_per_byte = 1.0  # A token covers at least one byte.
     for start in range(0, len(text), PIECE_CHARACTERS):
-        if counted + uncounted_bytes <= threshold:  # A token covers at least one byte.
+        is_bounded = uncounted_bytes <= MAX_UNCOUNTED_BYTES_PER_TOKEN * context
+        if is_bounded and counted + tokens_per_byte * uncounted_bytes <= threshold:
             return
         piece = text[start : start + PIECE_CHARACTERS]
-        counted += len(encode(piece)) - MAX_TOKENS_PER_CUT
+        tokens = len(encode(piece))
+        tokens_per_byte = tokens / _size(piece)
+        counted += tokens - MAX_TOKENS_PER_CUT
         uncounted_bytes -= _size(piece)
         refuse_count(counted, context)
 

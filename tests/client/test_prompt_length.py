@@ -40,6 +40,17 @@ def test_a_text_with_fewer_bytes_than_the_context_is_not_tokenized_twice():
     assert pieces == []
 
 
+def test_only_one_piece_of_a_long_text_that_fits_is_tokenized_twice():
+    pieces = []
+    refuse_oversized("word " * 30_000, 32_768, lambda piece: pieces.append(piece) or piece.split())
+    assert len(pieces) == 1
+
+
+def test_a_sparse_beginning_does_not_let_a_huge_text_pass():
+    with pytest.raises(PromptTooLong):
+        refuse_oversized(" " * 10_000 + "a " * 800_000, 32_768, str.split)
+
+
 @pytest.mark.faults("sessions")
 async def test_the_sdk_refuses_early_and_a_closed_client_leaves_no_tokenizer_process(quiet, tmp_path):
     model = build_family("bpe-gguf", tmp_path)

@@ -1,5 +1,6 @@
-"""A running node refuses a named draft model that its gateway would have to go without."""
+"""A running node takes a shorter context, and refuses a named draft model that its gateway would have to go without."""
 
+import asyncio
 from dataclasses import replace
 
 import pytest
@@ -7,9 +8,11 @@ import pytest
 from dsd_core.backends.find import find_model
 from dsd_core.backends.siblings import DrafterSize, require_drafter
 from dsd_core.errors import OutOfCapacity, VocabularyMismatch
-from dsd_node import reloading
+from dsd_node import control, reloading
 from dsd_node.placement import serving_plan
 from dsd_node.sizing import Sizing
+from testbed.simulation.model import SMALL
+from testbed.simulation.world import simulated
 from tests.core.gguf.small_model import VOCABULARY, write_model
 from tests.node.placement.home_models import qwen3_8b
 from tests.node.placement.test_homes import GIB, pc, plan_of
@@ -31,3 +34,17 @@ def test_a_named_drafter_must_fit_but_an_automatic_one_need_not(tmp_path, monkey
     reloading._require_named_drafter(replace(tight, sizing=Sizing(drafter="auto")), tight.all_layers)
     with pytest.raises(OutOfCapacity, match="of memory that org/large would take"):
         reloading._require_named_drafter(tight, tight.all_layers)
+
+
+@simulated
+async def test_a_running_node_takes_a_shorter_context_and_the_default_again_and_tells_its_peers(world):
+    desk = world.add("desk")
+    desk.start(SMALL, sizing=Sizing(2000))
+    await world.until(lambda: desk.served)
+    for tokens in (500, None):
+        control.ask(desk.data_dir, control.Reload(None, {"context_length": tokens}))
+        await world.until(lambda: (report := control.read_report(desk.data_dir)) and report.has_ended)
+        assert control.read_report(desk.data_dir).step == control.Step.DONE
+        await asyncio.sleep(3)
+        (record,) = await world.records(desk)
+        assert record.placement.profile.given_context == (tokens or 0)

@@ -98,7 +98,7 @@ def test_no_setting_is_named_if_nothing_spills_or_the_owner_has_chosen(machines,
 
 
 def test_a_machine_that_still_lacks_the_setting_is_named():
-    first, second = parse_machines("10.6+10.6", Sizing(drafter=AUTO))
+    first, second = parse_machines("10+10", Sizing(drafter=AUTO))
     first = replace(first, resources=replace(first.resources, context_length=8192))
     faster = plan_with_faster_setting(find_model(MODEL), [first, second]).faster
     assert (faster.context_length, faster.machines) == (8192, (second.name,))

@@ -8,18 +8,16 @@ from dataclasses import replace
 from dsd_core.errors import DsdError, ProcessFailed, UsageError
 from dsd_core.fetched_drafter import needs_fetching
 from dsd_core.home_files import Phase, Setup
-from dsd_core.sizes import GIB, parse_gib
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.output import printable, show
 from dsd_launcher.preflight import require_drafter, require_memory
 from dsd_launcher.programs import drafter_of
 from dsd_launcher.running_release import RESTART, other_release
-from dsd_launcher.saved_setup import chosen
+from dsd_launcher.saved_setup import node_config_of
 from dsd_launcher.second_model import LABEL, PRICE_LABEL
 from dsd_launcher.switching import POLL_SECONDS, StepLines, apply_auto_switch
 from dsd_launcher.up_options import LIVE_FLAGS
 from dsd_node import control
-from dsd_node.__main__ import cli as node_cli
 
 PUBLISH_SECONDS = 0.5
 """The launcher has published the node's new layers by then."""
@@ -123,29 +121,18 @@ def _reload(home: Home, setup: Setup, previous: Setup, changed: list[str]) -> No
     if "context-length" in changed and state.peer_id:
         from dsd_launcher.context_advice import report_context  # `dsd up` needs no planner otherwise.
 
-        for line in report_context(home, _context_length(setup)):
+        for line in report_context(home, node_config_of(setup).sizing.context_length):
             show(printable(line))
 
 
-def _context_length(setup: Setup) -> int | None:
-    tokens = chosen(setup, node_cli, "context-length")
-    return int(tokens) if tokens else None
-
-
 def _reload_request(setup: Setup) -> control.Reload:
-    memory, drafter = chosen(setup, node_cli, "memory"), drafter_of(setup)
-    gib = parse_gib(memory or "")
+    config, drafter = node_config_of(setup), drafter_of(setup)
     sizing = {
-        "context_length": _context_length(setup),
+        "context_length": config.sizing.context_length,
         "drafter": drafter if needs_fetching(drafter) else None,
         "second_model": setup.options.get("also"),
     }
-    minutes = chosen(setup, node_cli, "idle-unload")
-    return control.Reload(
-        memory=None if gib is None else int(gib * GIB),
-        sizing=sizing,
-        idle_unload_seconds=60 * float(minutes or 0) or None,
-    )
+    return control.Reload(memory=config.memory, sizing=sizing, idle_unload_seconds=config.idle_unload_seconds)
 
 
 def _save_options(home: Home, values: Mapping[str, str], flags: list[str]) -> None:

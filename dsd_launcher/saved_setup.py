@@ -8,7 +8,7 @@ from dataclasses import fields, replace
 import click
 
 from dsd_client.__main__ import cli as client_cli
-from dsd_core.address import Address
+from dsd_core.address import DEFAULT_PORT, Address
 from dsd_core.cli import settings
 from dsd_core.cli.option_types import require_whole_list
 from dsd_core.errors import ErrorText, UsageError
@@ -17,8 +17,10 @@ from dsd_core.model_settings import split_name
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.seeds import Seeds, rejoin_tokens
 from dsd_launcher.model_names import is_host, model_name
-from dsd_launcher.up_options import FOR_NODE, LIMIT_FLAGS, SAVED_OPTIONS, as_text, for_another_model
+from dsd_launcher.up_options import FOR_NODE, LIMIT_FLAGS, SAVED_OPTIONS, as_arguments, as_text, for_another_model
+from dsd_node.__main__ import cli as node_cli
 from dsd_node.commands.model_options import name_with_options
+from dsd_node.commands.node_options import node_config
 from dsd_node.node_config import NodeConfig
 
 WORD = re.compile(r"[^.:]*")
@@ -143,6 +145,15 @@ def chosen(setup: Setup, program: click.Group, key: str) -> str | None:
     except UsageError as error:
         text = ErrorText.of(error).after(f"{source} cannot be used")
         raise UsageError(text.cause, *text.remedies, f"override it with `dsd up --{key}`") from None
+
+
+def node_config_of(setup: Setup) -> NodeConfig:
+    """Return the `chosen` options as `dsd-node start` reads them, for a node on the usual port. Raises UsageError."""
+    values = {flag: value for flag in FOR_NODE if (value := chosen(setup, node_cli, flag))}
+    values["listen"] = f"0.0.0.0:{DEFAULT_PORT}"
+    with node_cli.commands["start"].make_context("start", as_arguments(FOR_NODE.values(), values)) as context:
+        given = {option.name: context.params[option.name] for option in FOR_NODE.values()}
+        return node_config(given | {"model": setup.model, "join": setup.join, "reserve_for_drafter": None})
 
 
 def rolled_back(refused: Setup, previous: Setup | None) -> Setup:

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 
 from dsd_client.peers.swarm import Swarm
 from dsd_core.cli import command
@@ -15,19 +14,14 @@ from dsd_core.membership.record import PeerRecord
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import transport
-from dsd_core.sizes import GIB, parse_gib
 from dsd_launcher.home import Home
 from dsd_launcher.programs import drafter_of
-from dsd_launcher.saved_setup import chosen
+from dsd_launcher.saved_setup import node_config_of
 from dsd_launcher.switching import plain_node
-from dsd_node.__main__ import cli as node_cli
 from dsd_node.forecast.machines import SwarmMachine, machines_in, this_machine
-from dsd_node.sizing import DEFAULT_SIZING
 
 SWARM_SECONDS = 5.0
 """How long the swarm gets to answer. A plan for this machine alone is of use without it."""
-TRUE_WORDS = ("1", "true", "t", "yes", "y", "on")
-"""The values that click reads as a flag that is set."""
 
 
 def seeds_of(home: Home, *, is_default_home: bool) -> Seeds:
@@ -47,19 +41,11 @@ def running_machines(home: Home, records: Sequence[PeerRecord]) -> list[SwarmMac
 
 def own_machine(setup: Setup | None) -> SwarmMachine:
     """Describe the node that `dsd up` would start here with its saved options."""
-    saved = partial(chosen, setup or Setup(()), node_cli)
-    gib, length = parse_gib(saved("memory") or ""), saved("context-length") or ""
-    machine = this_machine(saved("device") or "auto", None if gib is None else int(gib * GIB), DEFAULT_SIZING)
-    resources = replace(
-        machine.resources,
-        context_length=int(length) if length.isdecimal() else 0,
-        kv_cache_type=(saved("kv-cache-type") or DEFAULT_SIZING.options.kv_setting).lower(),
-        cpu_moe=(saved("cpu-moe") or "").lower() in TRUE_WORDS,
-        expert_cache_bytes=int(GIB * (parse_gib(saved("expert-cache") or "") or 0)),
-        swa_full=(saved("swa-full") or "").lower() in TRUE_WORDS,
-        wants_head=saved("draft-head") != "off",
-        wants_drafter=needs_fetching(drafter_of(setup or Setup(()))),
-    )
+    setup = setup or Setup(())
+    config = node_config_of(setup)
+    machine = this_machine(config.device, config.memory, config.sizing)
+    wants_drafter = needs_fetching(drafter_of(setup))
+    resources = replace(machine.resources, wants_head=config.draft_head != "off", wants_drafter=wants_drafter)
     return replace(machine, resources=resources)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from dsd_core.address import DEFAULT_PORT, Address
+from dsd_core.address import Address
 from dsd_core.home_files import HOW_TO_START, Phase, Setup, State
 from dsd_core.network.access.founder import founders_key
 from dsd_core.network.seeds import Seeds
@@ -14,12 +14,9 @@ from dsd_core.node_files import NodeState, join_token_of
 from dsd_launcher.home import Home
 from dsd_launcher.plain_node import PlainNode
 from dsd_launcher.ports import choose_ports
-from dsd_launcher.saved_setup import chosen
-from dsd_launcher.up_options import FOR_NODE, as_arguments, as_text
-from dsd_node.__main__ import cli as node_cli
+from dsd_launcher.saved_setup import node_config_of
+from dsd_launcher.up_options import as_text
 from dsd_node.commands.findings import Finding, Level
-from dsd_node.commands.node_options import node_config
-from dsd_node.commands.option_table import NODE_OPTIONS
 from dsd_node.commands.saved_options import Options
 from dsd_node.commands.status import findings_of
 from dsd_node.node_config import NodeConfig
@@ -55,13 +52,13 @@ def of_new_machine(home: Home) -> Subject:
     says = f"this machine is in no swarm yet; {HOW_TO_START}"
     if home.relay_dir.exists():
         says = "this machine only relays; `dsd doctor` on any member tests the paths to it"
-    return Subject(_node_config(NO_SETUP, Address("0.0.0.0", DEFAULT_PORT)), notes=[Finding("swarm", Level.NOTE, says)])
+    return Subject(node_config_of(NO_SETUP), notes=[Finding("swarm", Level.NOTE, says)])
 
 
 def of_home(home: Home, setup: Setup, state: State | None) -> Subject:
     """`state` is None unless `dsd up` runs. Raises UsageError for damaged settings."""
     listen = Address.parse(state.listen) if state and state.listen else choose_ports(setup).node
-    config = replace(_node_config(setup, listen), data_dir=home.node_dir)
+    config = replace(node_config_of(setup), listen=listen, data_dir=home.node_dir)
     has_service = home.environment_file.exists()
     subject = Subject(config, setup, home.directory, state=state, has_service=has_service, checks_model=bool(setup.model))
     if setup.seeds.anchor is None:
@@ -91,14 +88,6 @@ def of_plain_node(config: NodeConfig, options: Options, running: NodeState | Non
         members=seeds if seeds.anchor else None,
         peers_dir=config.data_dir,
     )
-
-
-def _node_config(setup: Setup, listen: Address) -> NodeConfig:
-    """Return the settings with which `dsd up` would start its node, as `dsd-node start` reads them."""
-    values = {flag: value for flag in FOR_NODE if (value := chosen(setup, node_cli, flag))} | {"listen": str(listen)}
-    with node_cli.commands["start"].make_context("start", as_arguments(FOR_NODE.values(), values)) as context:
-        given = {option.name: context.params[option.name] for option in NODE_OPTIONS.values()}
-        return node_config(given | {"model": setup.model, "join": setup.join, "reserve_for_drafter": None})
 
 
 def _notes_on(state: State | None) -> list[Finding]:

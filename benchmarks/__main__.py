@@ -18,7 +18,7 @@ GROUPS = {
     ),
     "speculation": ("ablation", "planner", "simulated", "overlap"),
     "placement": ("homes", "settling", "staying", "returning", "distant_homes", "clubs", "peer_lists", "what_fits", "absences"),
-    "papers": ("law", "table1", "communication"),
+    "papers": ("law", "table1", "communication", "shared_host"),
     "acceptance": ("margins", "activations", "rotated_error", "kv_error"),
     "drafts": ("drafters", "heads", "trimming", "record", "fit_ranking", "translation"),
     "images": ("images",),

@@ -10,6 +10,7 @@ from statistics import fmean
 from dsd_core.decoding.costs import UNKNOWN_COSTS, PipelineCosts
 from dsd_core.decoding.frames import UNSHARED, ComputeTime, Lateness, Sharing
 from dsd_core.decoding.ids import TokenId
+from dsd_core.decoding.lookahead.competition import Competition
 from dsd_core.decoding.lookahead.cost_model import FIRST_ROWS, CostModel
 from dsd_core.decoding.lookahead.frame_size import FrameSize
 from dsd_core.decoding.lookahead.plan import Measurements
@@ -86,6 +87,7 @@ class Estimates:
     """Describes how the latest frame's passes were shared with other sessions."""
     expected_sessions: int = 0
     """The sessions that crowded the pipeline when this one opened. It halves with each verdict, as those report the truth."""
+    competition: Competition = field(default_factory=Competition)
     frame_size: FrameSize = field(default_factory=FrameSize)
     _latest_shape: tuple[int, int] | None = None
     """The rows and the leaves of the latest frame's passes, on which their graphs depend."""
@@ -98,6 +100,7 @@ class Estimates:
     def begin_request(self, *, has_drafter: bool) -> None:
         """Doubt the bad news that would keep its own correction from being measured."""
         self.reliability.change_subject()
+        self.competition.begin_request()
         self._other_sessions = 0.0
         if self.costs.network_seconds is not None:
             self._network = LowQuantile(min(self._network.seconds, self.costs.network_seconds))
@@ -123,6 +126,7 @@ class Estimates:
     def assume(self, costs: PipelineCosts) -> None:
         """Start over from what a pipeline advertises. A stage without a curve counts as the average of the others."""
         self._lateness = Lateness.IMPOSSIBLE
+        self.competition = Competition(costs)
         self.costs, curves = costs, [curve for curve in costs.stages if curve is not None]
         usual = fmean(curve.seconds(1) for curve in curves) if curves else 1.0
         seconds = [curve.seconds(1) if curve else usual for curve in costs.stages] or [usual]
@@ -294,6 +298,7 @@ class Estimates:
     def on_committed(self, candidates: Sequence[TreeToken], choice: TokenId) -> None:
         self.reliability.judge(candidates, choice)
         self._retry.on_committed(was_useful=any(draft.token == choice for draft in candidates))
+        self.competition.on_committed()
         self.undrafted += 1
 
     def on_answered(
@@ -325,6 +330,8 @@ class Estimates:
                 one = total / (1 + ROW_SHARE * (rows - 1))
                 self.target = CostModel(lambda rows: one * (1 + ROW_SHARE * (rows - 1)), shared=self._shared)
                 self._slowest_share = share
+        if is_usual or rows <= FIRST_ROWS:  # The drafts behind a prompt are the first evidence.
+            self.competition.add(rows, total, frames, drafts)
         if is_usual:
             is_alone = time.sharing.decoding < 2 and not frames
             shows_latency = is_alone or seconds - total < self._network.seconds  # A wait for other frames is no latency.

@@ -149,6 +149,8 @@ class PipelinedTrees(Lookahead):
         if best is None or best.probability < least or not view.has_capacity(self._leaving + 1):
             return False
         stage = self._in_flight.stages[self._soonest(view).id]
+        if estimates.competition.holds_back(stage.awaited, stage.load, is_prompt=view.is_prompt):
+            return False
         if self.distrusts_clock and self._is_full(stage):
             return False
         leaves_at = stage.free_at

@@ -1,7 +1,7 @@
 """`streaming`, the default policy. `schedule.py` chooses a schedule for each step, and that schedule's policy makes the moves.
 
-Two judges measure what no plan predicts: `guard.py` whether pipelining beats rounds, and `replica_account.py` whether replicas
-pay. Their findings go into the choice.
+Three judges measure what no plan predicts: `guard.py` whether pipelining beats rounds, `competition.py` whether stages secretly
+share a host, and `replica_account.py` whether replicas pay. Their findings go into the choice.
 """
 
 from collections.abc import Mapping, Sequence
@@ -113,7 +113,7 @@ class Streaming(Lookahead):
             serving_lanes=len(view.lanes),
             has_replicas=view.has_replicas,
             replicas_pay=self._state.replicas.pays,
-            is_guard_engaged=self._state.guard.engaged,
+            is_guard_engaged=self._state.guard.engaged or self._estimates.competition.is_seen,
         )
         if (plans, situation) != self._chosen_for:
             self._chosen_for, self._next_choice = (plans, situation), choose_schedule(plans, situation)
@@ -161,5 +161,6 @@ class Streaming(Lookahead):
             "new_graph_seconds": measured.new_graph_seconds,
             "threshold": self._planner.plan.threshold,
             "frame_nodes": self._trees.frame_rows,
+            "hidden_sharing": int(self._estimates.competition.is_seen),
             "guard_engagements": self._state.guard.engagements,
         }

@@ -1,7 +1,5 @@
 """A cold client on CPU stages in virtual time, with true and false costs. `answer` checks the text of every run."""
 
-from statistics import fmean
-
 import pytest
 
 from dsd_core.decoding.costs import CostCurve
@@ -95,27 +93,13 @@ def test_measurements_overrule_what_is_advertised_about_cores(shared):
     assert (world.session.report()["stage_sharing"] > 0.4) is shared, world.session.report()
 
 
-def test_the_guard_notices_frames_that_queue_for_a_host_which_nobody_reports():
+def test_a_queue_for_a_host_which_nobody_reports_is_not_taken_for_latency():
     machines, state = Machines(GPU_LIKE, draft=2, shared=True, hop=5), WarmState()
     for _ in range(2):
         CpuWorld(Streaming(state=state), acceptance(0.8), 1, machines, stages_share_cores=False, drafter_stage=None).answer()
     latency = state.estimates.round_trip(1) - state.estimates.target.seconds(1)
     assert latency == pytest.approx(4 * 0.001 + 3 * 0.005, rel=0.1), "four links and three hops"
-    assert state.guard.engagements
-
-
-def mean_tpot_on_a_hidden_host(policy_of, seed):
-    machines, state = Machines(GPU_LIKE, draft=2, shared=True, hop=5), WarmState()
-    texts = [acceptance(0.8, seed=100 * seed + request) for request in range(12)]
-    worlds = (CpuWorld(policy_of(state), text, 1, machines, stages_share_cores=False, drafter_stage=None) for text in texts)
-    return fmean(world.answer().tpot() for world in worlds)
-
-
-@pytest.mark.faults("core")
-def test_on_such_a_host_streaming_takes_at_most_a_fifth_longer_than_blocking():
-    streaming = sum(mean_tpot_on_a_hidden_host(lambda state: Streaming(state=state), seed) for seed in (1, 2))
-    blocking = sum(mean_tpot_on_a_hidden_host(lambda state: OneAtATime(None, state.estimates), seed) for seed in (1, 2))
-    assert streaming / blocking <= 1.2
+    assert state.estimates.competition.is_seen
 
 
 def test_a_cost_curve_is_interpolated_and_extended():
@@ -153,7 +137,8 @@ def test_cheap_stages_on_one_machine_are_not_pipelined():
 
 
 @pytest.mark.faults("core")
-def test_clients_draft_less_while_other_sessions_wait():
+def test_clients_draft_less_while_other_sessions_wait(monkeypatch):
+    monkeypatch.setattr("dsd_core.decoding.lookahead.competition.SLOW_START_LOAD", 1e9)  # It restrains the control too.
     texts = [acceptance(0.7, seed=1)] * 4
     told, untold = (Crowd(texts, 10, Machines(MEMORY_BOUND), reporting=each).answer(40) for each in (True, False))
     assert sum(each.session.counts.wasted for each in told) < 0.7 * sum(each.session.counts.wasted for each in untold)

@@ -148,7 +148,7 @@ def test_among_other_sessions_a_head_rests_only_beside_a_faster_draft_model(step
             super()._pass_on(lane, number, frame, replace(time, sharing=Sharing(sessions=2, decoding=4)))
 
     world = Crowded(NEAR, Head(0.9, step), drafter)
-    world.run(80)
+    world.run(120)
     assert {frame.head_depth != 0 for frame in world.frames[10:]} == {is_asked}
 
 

@@ -1,27 +1,18 @@
-"""Runs the commands of docs/PUBLIC.md: a founder on a server, and a volunteer and a user behind their home routers."""
+"""The first steps of docs/PUBLIC.md: a founder on a server, and a volunteer and a user behind their home routers.
 
-import json
+The toy model stands in for the real one, and needs two machines too.
+"""
+
 import re
-import shlex
 import signal
-import sys
 from contextlib import closing
 
 import pytest
 
 from tests.faults.home.machines import MEMORY_GIB, MODEL
+from tests.faults.nat.guide import Guide, until_printed
 from tests.faults.nat.network import internet_or_skip
-from tests.faults.nat.programs import ROOT, wait_until
-
-GET = """
-import sys, urllib.error, urllib.request
-try:
-    print(urllib.request.urlopen(sys.argv[1], timeout=20).read().decode())
-except urllib.error.HTTPError as error:
-    print(error.code)
-except OSError:
-    print("null")
-"""
+from tests.faults.nat.programs import wait_until
 
 
 @pytest.fixture
@@ -30,43 +21,10 @@ def internet(tmp_path):
         yield created
 
 
-class Guide:
-    """Types the guide's commands in their order. The toy model stands in for the real one, and needs two machines too."""
-
-    def __init__(self, programs, hosts):
-        self._programs, self._hosts = programs, hosts
-        self.remaining = re.findall(r"^(\w+)\$ (.*)$", (ROOT / "docs/PUBLIC.md").read_text("utf-8"), re.MULTILINE)
-
-    def type(self, beginning, *more):
-        who, line = self.remaining.pop(0)
-        assert f"{who}$ {line}".startswith(beginning)
-        stand_ins = {"smollm2": MODEL, "0.2": MEMORY_GIB, "8": MEMORY_GIB}
-        program, *words = shlex.split(line.replace("server.example.org", self._hosts["founder"].ip))
-        arguments = program.replace("-", "_"), *(stand_ins.get(word, word) for word in words), *more
-        run = self._programs.start if words[0] in ("start", "serve") else self._programs.run
-        return run(self._hosts[who], *arguments, user=who)
-
-
-def until_printed(program, pattern, count=1):
-    def has_printed():
-        assert program.process.poll() is None, program.log
-        return len(re.findall(pattern, program.log, re.MULTILINE)) >= count
-
-    try:
-        wait_until(has_printed)
-    except AssertionError:
-        pytest.fail(f"{pattern} is not in:\n{program.log}")
-
-
 def test_a_swarm_is_founded_published_joined_from_behind_a_nat_and_used(internet, programs):
     hosts = {"founder": internet.public_host(), "volunteer": internet.home().host(), "user": internet.home().host()}
-    guide, server = Guide(programs, hosts), hosts["founder"].ip
-
-    def visit(path):
-        return hosts["user"].run(sys.executable, "-c", GET, f"http://{server}:4190{path}")
-
-    def shown():
-        return json.loads(visit("/status.json")) or {}
+    guide = Guide(programs, hosts, {"smollm2": MODEL, "0.2": MEMORY_GIB, "8": MEMORY_GIB})
+    server, visit, shown = hosts["founder"].ip, guide.visit, guide.shown
 
     founder = guide.type("founder$ dsd-node start", "--sessions", "4")
     until_printed(founder, r"^waiting: no node holds layers \d:\d of 'dsd-embedded:F16'")
@@ -81,11 +39,11 @@ def test_a_swarm_is_founded_published_joined_from_behind_a_nat_and_used(internet
     assert (shown()["model"], shown()["join_command"]) == (MODEL, f"dsd-node start --join {server}:4100")
     assert [visit(path).strip() for path in ("/v1/models", "/v1/dsd/swarm", "/metrics")] == ["404"] * 3
 
-    volunteer = guide.type("volunteer$ dsd-node start", "--sessions", "4")
+    volunteer = guide.type("volunteer$ dsd-node start --join", "--sessions", "4")
     for node in (volunteer, founder):
         until_printed(node, r"^model: 'dsd-embedded:F16' is ready; all 8 layers are served")
         until_printed(node, r"^this node: needed")
-    status = guide.type("volunteer$ dsd-node status")
+    status = guide.run("volunteer", "dsd-node status")
     assert "this node: needed; the model stops without it\nserved: 0 requests and 0 tokens in " in status.stdout
     assert f"--memory {MEMORY_GIB}" in status.stdout
     for words, expected in (
@@ -113,4 +71,3 @@ def test_a_swarm_is_founded_published_joined_from_behind_a_nat_and_used(internet
     until_printed(volunteer, r"^served: \d+ requests? and \d+ tokens in ")
     print(founder.log, volunteer.log, lacking.stdout, status.stdout, sep="\n\n")
     assert re.findall(r"Traceback|\[error", founder.log + volunteer.log) == []
-    assert guide.remaining == []

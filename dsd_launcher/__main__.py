@@ -492,7 +492,7 @@ def uninstall(data_dir: Path | None) -> None:
 
 
 @service.command("node", hidden=True)
-@click.option("--data-dir", type=UserPath(), required=True)
+@click.option("--data-dir", type=UserPath(), required=True, metavar="DIR", help="The directory of the node.")
 def run_node_service(data_dir: Path) -> None:
     """Run a plain node for the service manager, with its saved options."""
     from dsd_launcher.service.environment import restore_environment

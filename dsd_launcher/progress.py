@@ -20,7 +20,7 @@ from dsd_launcher.transfer import Transfer, percent
 PERCENT_STEP = 20
 """The terminal gets a line for each such step of a download or a load. The state has every percent."""
 PAUSE_STOPS_MODEL = "the other machines cannot hold the model, so it stops until `dsd resume`"
-STOP_CUTS_OFF = "this is the only relay, so the other homes are cut off until `dsd up`; `dsd pause` keeps them connected"
+STOP_CUTS_OFF = "this is the only relay, so the other homes are cut off until it returns; `dsd pause` keeps them connected"
 MAX_LAN_URLS = 2
 HANDING_OVER = "it serves until the other machines have taken over its layers"
 PAUSED = "its memory is free, and it still relays for the others; `dsd resume` serves again"

@@ -59,6 +59,8 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
     private_file.require_connected(home.directory)  # Otherwise this would seem to be the first start.
     previous = home.read_setup()
     setup = update(previous)
+    if setup.seeds.anchor is None:  # A browser would cover the terms, and invite a prompt that strangers can read.
+        presentation = replace(presentation, opens_browser=False)
     with _only_launcher(home) as is_only:
         if not is_only:
             if setup == previous:

@@ -51,6 +51,17 @@ def test_the_terms_come_before_anything_starts_and_a_restart_needs_no_flags(home
     assert home.read_setup() == replace(PUBLIC, options={"memory": "8"})
 
 
+@pytest.mark.parametrize(("setup", "opens_browser"), [(PUBLIC, False), (PRIVATE, True)])
+def test_no_browser_covers_the_terms(home, dsd_up, monkeypatch, setup, opens_browser):
+    opened = []
+    monkeypatch.setattr(up, "open_page", lambda *arguments: opened.append(arguments))
+    monkeypatch.setattr(up.Progress, "__init__", lambda self, state, output, on_page: on_page("http://127.0.0.1:4180"))
+    monkeypatch.setattr(up.Progress, "second", None, raising=False)
+    home.save_setup(setup)
+    dsd_up()
+    assert bool(opened) == opens_browser
+
+
 def test_a_host_never_takes_a_machine_out_of_its_private_swarm_without_new(home, dsd_up):
     home.save_setup(PRIVATE)
     assert "stays in its private swarm; `dsd up --new --join HOST`" in dsd_up("--join", HOST)

@@ -161,9 +161,9 @@ _TABLE = (
         Kind.LIMIT, default="auto", is_reported=True,
     ),
     Option(
-        "--context-length", "TOKENS", "Session length to leave KV cache for. Spare memory allows longer ones.",
+        "--context-length", "TOKENS", "The context to plan for. A shorter one can be faster. Spare memory still lengthens it.",
         Kind.MODEL, TokenCount(1), lambda tokens: min(tokens, MAX_CONTEXT_TOKENS),
-        shown_default="32768", is_live=True, is_backed_up=True, is_reported=True,
+        shown_default="32768, even if weights then spill", is_live=True, is_backed_up=True, is_reported=True,
     ),
     Option(
         "--sessions", "N", "Number of such sessions to leave KV cache for.",

@@ -214,8 +214,9 @@ _ANSWER_OPTIONS = [
         default="auto",
         show_default=True,
         metavar="auto|off|RATE",
-        help="How much other stages verify, if any are available. auto spends 5 % of the work. A RATE verifies that fraction "
-        "of the output and a new peer's first 40 tokens, which can double the work.",
+        help="How much other stages verify, if any are available. auto spends 5 % of the work, and in a public swarm checks "
+        "each new stage once. A RATE verifies that fraction of the output and a new peer's first 40 tokens, which can double "
+        "the work.",
     ),
     with_trust,
     click.option(

@@ -131,7 +131,7 @@ def _layers(text: str) -> str | None:
 _TABLE = (
     Option(
         "--model", MODEL_NAME, MODEL_NAMES, Kind.MODEL,
-        shown_default="the swarm's model, or else the embedded one; for --role drafter, the embedded drafter",
+        shown_default="the swarm's model, or else the embedded one; for --role drafter, a draft model for that",
     ),
     Option(
         "--role", "target|drafter", "Serve layers of the target model, or run a draft model for clients.",

@@ -107,7 +107,7 @@ async def test_only_the_founders_own_browser_invites_lists_and_revokes(browser, 
                 assert (await http.get(f"{controls}/members", headers=own)).status_code == 400
                 assert MARKUP in await click(page, "#member-list li:last-child button")
                 await assert_fits(page, "members-retire")
-                async with browser.page(members_url) as members_page:
+                async with browser.page(f"{members_url}/#owner={own['X-DSD-Owner-Key']}") as members_page:
                     await watch(members_page)
                     await click(page, "#member-outcome .primary")
                     assert "has retired this swarm's shared code" in await last_words(members_page, tmp_path / "south")

@@ -115,6 +115,10 @@ async def test_the_picker_switches_the_swarm_and_shows_progress_and_refusals(bro
         assert await page.texts("#switch-status .error") == ["the disk of laptop is full"]
         await page.click("#close-models")
         await page.until("!document.getElementById('switching').checkVisibility()")
+        founder.last_switch |= {"state": "loading"}
+        await page.until("document.getElementById('switching').checkVisibility()")
+        founder.last_switch |= {"state": "failed", "detail": "on laptop: raise --memory"}
+        await until_text(page, "#switching .problem", "on laptop: raise --memory (an option of `dsd up` on that machine)")
 
 
 async def test_enter_only_plans_and_a_switch_asks_first_and_can_be_cancelled(browser, client, monkeypatch):

@@ -301,6 +301,9 @@ def test_a_model_switch_can_be_requested_only_on_a_running_founder(tmp_path, mon
     assert HomeControls(founder).use("qwen3-8b")["state"] == HomeControls(founder).switch()["state"] == "checking"
     monkeypatch.setattr(requests, "EXPIRY_SECONDS", 0.0)
     assert HomeControls(founder).switch()["state"] == "failed"
+    monkeypatch.setattr(requests, "EXPIRY_SECONDS", 60.0)
+    HomeControls(founder).cancel_switch()
+    assert HomeControls(founder).switch()["state"] == "cancelled"
     founder.set_wish(Wish.PAUSE, True)
     with pytest.raises(UsageError, match="dsd resume"):
         HomeControls(founder).use("qwen3-8b")

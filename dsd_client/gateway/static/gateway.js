@@ -36,7 +36,8 @@ export async function request(path, options) {
     if (cause.name === "TimeoutError") throw new Error("the gateway has not answered in time; its machine or the network may be busy");
     throw Object.assign(new Error(expulsion ?? silence), expulsion && { code: "expelled" });
   });
-  if (response.ok && expulsion === known) expulsion = null; // a request from before the news does not refute it
+  // Neither a request from before the news refutes it, nor a control, which answers until the gateway ends.
+  if (response.ok && expulsion === known && path.startsWith("v1/dsd/swarm")) expulsion = null;
   if (response.ok) return response;
   const error = (await response.json().catch(() => null))?.error;
   const message = error ? inPageWords(error) : `the gateway responded with status ${response.status}`;

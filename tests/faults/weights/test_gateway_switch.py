@@ -11,6 +11,7 @@ from testbed.processes import KILL, spawn_async
 from tests.client.gateway.chat_page import ask, browser, change_setting, screenshot
 from tests.faults.home.machines import MODEL
 from tests.faults.test_page_machines import until_text
+from tests.faults.test_page_models import agree, click_switch
 from tests.faults.weights.test_switch_commands import SMALL, light_install
 
 __all__ = ["browser", "light_install"]
@@ -33,6 +34,10 @@ async def test_the_gateway_page_and_chat_follow_a_switch_from_the_picker(browser
                 await page.click("#wanted")
                 await page.type(MODEL)
                 await page.press_enter()
+                await page.until("document.querySelector('#plan dt')")
+                await screenshot(page, "real-plan")
+                await agree(page)
+                await click_switch(page)
                 await until_text(page, "#switch-status", f"The swarm has switched to {MODEL}.")
                 await until_text(page, "#model", MODEL)
                 await page.until("document.querySelector('#ready.yes')")

@@ -17,6 +17,7 @@ from dsd_core.errors import DsdError, ModelNotFound, UsageError
 from dsd_core.gguf.families import ANOTHER_HYBRID
 from dsd_core.hub.catalogue import CATALOGUE
 from dsd_core.install_command import torch_install_command
+from dsd_launcher.__main__ import cli as launcher_cli
 from dsd_node.cut_check import run_spans
 from testbed.processes import spawn
 from tests.conftest import build_model, save
@@ -67,6 +68,10 @@ def follow(advice, install_torch=lambda: None):
         if command == torch_install_command():
             install_torch()
             done.append(INSTALL)
+        elif command.startswith("dsd "):
+            _, action, *arguments = shlex.split(command)
+            launcher_cli.commands[action].make_context(action, arguments)
+            done.append(command)
         else:
             [name] = shlex.split(command)
             model = find_model(name)

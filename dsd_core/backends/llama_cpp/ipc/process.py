@@ -49,6 +49,10 @@ Their threads stay awake between frames, unless another worker also computes (`w
 layers of SmolLM2 took 15.4 ms per token at 10,000, 9.8 ms at 100,000 and 5.6 ms at 1,000,000.
 """
 
+HUGE_PAGES = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
+"""Makes glibc ask for transparent huge pages, which many Linux distributions give only on request. A CPU's pass reads every
+page of the weights: on one core, it got 3 % faster for SmolLM2-1.7B, and 18 % for SmolLM2-135M."""
+
 BUILD_DIRECTORY = re.compile(r"^(/|[A-Za-z]:[/\\])\S*[/\\]")
 """The directory with which llama.cpp's assertion messages begin."""
 FIRST_NTSTATUS_ERROR = 0xC000_0000
@@ -90,7 +94,7 @@ class WorkerProcess:
         """The quirks of the loaded llama.cpp release."""
         self.build = ""
         """The name of the loaded llama.cpp build, for display."""
-        defaults = {SPIN_VARIABLE: SPIN, "GGML_NO_BACKTRACE": "1", **METAL_RESIDENCY, **environment}
+        defaults = {SPIN_VARIABLE: SPIN, "GGML_NO_BACKTRACE": "1", **METAL_RESIDENCY, **HUGE_PAGES, **environment}
         self._process = piped_process.spawn(WORKER_MODULE, str(path), stderr=subprocess.PIPE, defaults=defaults)
         self._requests, self._replies = cast(BinaryIO, self._process.stdin), cast(BinaryIO, self._process.stdout)
         self._watchdog = Watchdog(self._process.kill)

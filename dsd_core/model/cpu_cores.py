@@ -10,6 +10,7 @@ import struct
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from dsd_core.model.cgroups import cpu_quota
 
@@ -41,6 +42,31 @@ def default_threads() -> int:
 def usable_cores() -> set[int]:
     """Return the ids of the logical cores that this process may run on."""
     return os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else set(range(os.cpu_count() or 1))
+
+
+class CoreTimes(NamedTuple):
+    """The seconds for which a thread has run, and for which it was ready to run while others had the cores."""
+
+    running: float = 0.0
+    waiting: float = 0.0
+
+
+def core_times_of(pid: int) -> CoreTimes:
+    """Return the totals of a process's main thread. They are 0 unless Linux tells them."""
+    nanoseconds = _read(Path(f"/proc/{pid}/schedstat")).split()[:2]
+    return CoreTimes(*(int(each) / 1e9 for each in nanoseconds))
+
+
+def uncontended_seconds(seconds: float, before: CoreTimes, after: CoreTimes) -> float:
+    """Return how long work of so many `seconds` would have taken on idle cores, given its thread's totals at both ends.
+
+    Linux counts a wait when it ends, so a part of it may lie before the work. The running time therefore bounds the result.
+    """
+    running = after.running - before.running
+    waiting = after.waiting - before.waiting
+    if running <= 0 or waiting <= 0:
+        return seconds
+    return min(seconds, max(seconds - waiting, running))
 
 
 def linux_performance_cores(devices: Path, usable: set[int]) -> int:

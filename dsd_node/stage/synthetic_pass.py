@@ -1,4 +1,8 @@
-"""A forward pass over made-up input, for timing a span and for checking that it works."""
+"""A forward pass over made-up input, for timing a span and for checking that it works.
+
+Its time is that of an idle machine: it leaves out what other programs take of a CPU. A node times itself just while the gateway
+beside it starts, and the layers are split by the result. Lasting load shows in the passes of requests.
+"""
 
 import time
 
@@ -7,7 +11,8 @@ import numpy as np
 from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule
 from dsd_core.errors import OutOfCapacity
-from dsd_core.model.interface import Span, TreeRows, compute_alone
+from dsd_core.model.cpu_cores import uncontended_seconds
+from dsd_core.model.interface import Span, TreeRows, compute_alone, core_times
 from dsd_core.model.sampler import Sampler, SampleRequest
 from dsd_core.model.swapping import Allocation, SwappingSpan
 from dsd_core.wire.hidden import DType, HiddenStates
@@ -53,9 +58,10 @@ def _time_pass(span: Span, rows: int, seed: int, *, is_prompt: bool) -> float:
     kv_cache, tokens = span.reserve(rows), positions % span.vocab_size
     keep = None if is_prompt else 1  # Without drafts, a hybrid would take the rows for a prompt, and save a checkpoint.
     frame = TreeRows(kv_cache, positions + 1, positions, positions, (), tokens, hidden, asked, keep=keep, sampling=sampling)
+    before = core_times(span)
     started = time.perf_counter()
     try:
         compute_alone(span, frame)
-        return time.perf_counter() - started
+        return uncontended_seconds(time.perf_counter() - started, before, core_times(span))
     finally:
         kv_cache.close()

@@ -4,7 +4,15 @@ import pytest
 
 from dsd_core.model import cpu_cores
 from dsd_core.model.cgroups import cpu_quota
-from dsd_core.model.cpu_cores import default_threads, fixed_threads, linux_performance_cores, windows_performance_cores
+from dsd_core.model.cpu_cores import (
+    CoreTimes,
+    core_times_of,
+    default_threads,
+    fixed_threads,
+    linux_performance_cores,
+    uncontended_seconds,
+    windows_performance_cores,
+)
 
 pytestmark = pytest.mark.quick
 
@@ -68,3 +76,16 @@ def test_a_quota_lowers_the_default(monkeypatch):
 def test_omp_num_threads_fixes_the_count(monkeypatch, value, expected):
     monkeypatch.setenv("OMP_NUM_THREADS", value)
     assert fixed_threads() == expected
+
+
+@pytest.mark.parametrize(
+    ("running", "waiting", "expected"),
+    [(9, 0, 20), (9, 10, 10), (12, 14, 12), (0, 5, 20), (-90, -90, 20)],
+    ids=["idle cores", "a busy program", "a wait that began earlier", "no run was counted", "a new process"],
+)
+def test_the_time_of_work_leaves_out_its_waits_for_a_core(running, waiting, expected):
+    assert uncontended_seconds(20, CoreTimes(100, 100), CoreTimes(100 + running, 100 + waiting)) == expected
+
+
+def test_a_process_that_is_gone_has_no_core_times():
+    assert core_times_of(1 << 30) == CoreTimes()

@@ -6,12 +6,14 @@ import pytest
 
 from dsd_core.membership.record import PlacementInfo
 from dsd_core.network.identity import Identity
+from dsd_core.pipelines.memory.model_parts import ModelSize
 from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
 from dsd_core.pipelines.partition.hops import with_traffic
 from dsd_core.pipelines.partition.members import SpanHolder, Speed, without_speed_noise
 from dsd_core.pipelines.partition.split_choice import SplitChoice
 from dsd_core.pipelines.routes.ways import stage_seconds
 from tests.core.membership.conftest import HOLDING, record_of
+from tests.core.pipelines.rounds import Computer, Home
 
 LAYERS = 24
 REACH = bytes(range(LAYERS, 0, -1))
@@ -52,6 +54,20 @@ def test_a_machine_that_would_not_speed_up_an_answer_stays_a_spare(newcomer):
 def test_two_overlapping_stages_stay_beside_a_spare_with_the_whole_model():
     stages = machine("a", range(11), has_user=True), machine("b", range(11, 24))
     assert chosen(*stages, machine("c", range(LAYERS))) == {"a": range(11), "b": range(11, 24)}
+
+
+@pytest.mark.faults("core")
+@pytest.mark.parametrize(("cut", "slowed"), [(5, "a"), (8, "a"), (14, "b"), (17, "b"), (LAYERS, "b")])
+def test_a_split_by_a_disturbed_speed_test_is_mended_once_the_speeds_are_right(cut, slowed):
+    home = Home(ModelSize((1,) * LAYERS))
+    for name, span in (("a", range(cut)), ("b", range(cut % LAYERS, LAYERS))):
+        node = home.place(Computer(name, 2 * LAYERS, SPEED, has_user=name == "a"), span)
+        speed = SPEED.scaled(2.0 if name == slowed else 1.0)
+        node.record = replace(node.record, speed=speed, draft_layers=4.0, is_estimated=True)
+    home.run_quickly(120)
+    home.nodes[slowed].record = replace(home.nodes[slowed].record, speed=SPEED)
+    home.run_quickly(900)
+    assert home.spans == {"a": range(11), "b": range(11, 24)}
 
 
 @pytest.mark.parametrize("draft_layers", [0.0, 4.0])

@@ -10,6 +10,8 @@ MAX_POINTS, MAX_PASS_SECONDS = 32, 3600.0
 """The limits of a valid curve, far beyond what a node measures."""
 CLEAR_CHANGE = 1.5
 """The ratio from which two advertised times differ clearly. A node's curve moves by less with its load and its contexts."""
+CLEAR_LEAD = 1.15
+"""The ratio from which one stage is clearly slower than another."""
 COMPARED_ROWS = (1, 2, 4, 8, 16)
 
 
@@ -89,10 +91,20 @@ class PipelineCosts:
 
     def differs_from(self, other: "PipelineCosts") -> bool:
         """Return whether the devices are of another kind, or a stage's pass or a round trip takes clearly another time."""
-        if self._without_times() != other._without_times():
+        if self._without_times() != other._without_times() or self._has_other_bottleneck(other):
             return True
         pairs = zip(self._compared_seconds(), other._compared_seconds(), strict=True)
         return any(max(pair) > CLEAR_CHANGE * min(pair) for pair in pairs)
+
+    def _has_other_bottleneck(self, other: "PipelineCosts") -> bool:
+        """Return whether the stage on the drafter's cores was the slowest in `other`, and is clearly not any more.
+
+        Verdicts do not say which stage was the slowest. Taking it for that one, a plan would find no time to draft.
+        """
+        if self.drafter_stage is None or self.drafts_on_gpu or not (self.stages and all(self.stages)):
+            return False
+        now, before = ([curve.seconds(1) for curve in costs.stages if curve] for costs in (self, other))
+        return before[self.drafter_stage] == max(before) and CLEAR_LEAD * now[self.drafter_stage] < max(now)
 
     def _without_times(self) -> tuple[object, ...]:
         has_curves = [curve is not None for curve in self.stages]

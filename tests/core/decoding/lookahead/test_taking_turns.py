@@ -116,6 +116,19 @@ def test_a_machine_that_becomes_busy_gets_fewer_drafts():
     assert min(busy_passes) < 0.75 * idle.drafter.model.passes
 
 
+@pytest.mark.parametrize("error", [1.45, 2.0])
+def test_turns_resume_once_a_stage_has_corrected_its_disturbed_calibration(error):
+    state = WarmState()
+    misled = ReplayWorld(Streaming(state=state), TRACES[2], TWO_CPUS, DraftCache())
+    first, last = misled._advertised_costs.stages
+    disturbed = CostCurve(tuple((rows, error * seconds) for rows, seconds in first.points))
+    misled._advertised_costs = replace(misled._advertised_costs, stages=(disturbed, last))
+    misled.tpot_ms()
+    later, undisturbed = (ReplayWorld(Streaming(state=each), HARDEST, TWO_CPUS, DraftCache()) for each in (state, None))
+    assert later.tpot_ms() < 1.03 * undisturbed.tpot_ms()
+    assert later.session.report()["drafter_sharing"] == pytest.approx(TWO_CPUS.shares[0], abs=0.05)
+
+
 def test_the_acceptance_rate_follows_a_change_of_subject_within_a_few_drafts():
     within, between = Reliability(), Reliability()
     for reliability in (within, between):

@@ -46,7 +46,7 @@ class Frame:
     defers_drafts: bool = field(default=False, repr=False)
     """Whether the verdicts should leave before the head drafts. Its drafts then follow in a message of their own."""
     skips_refuted: bool = field(default=False, repr=False)
-    """Whether the last stage may leave out the verdicts of drafts that its own choices refute."""
+    """Whether the last stage may leave out the drafts that its own choices refute: their verdicts, and if it can their pass."""
     feeds_next: bool = field(default=False, repr=False)
     """Whether the last stage should send its last choice and its head's drafts to the first, as the next frame's tokens."""
     following: "FrameAhead | None" = field(default=None, repr=False)

@@ -9,6 +9,7 @@ Invariants:
 3. An unknown parent not above the highest id seen is stale, and its child is dropped; above it is a protocol error.
 4. One frame may be predicted, and placed before it arrives. Any other frame frees it.
 5. A pruned token and its descendants are never placed. Pruning may precede a token's arrival, and frees nothing: `keep` does.
+   If a frame `skips_refuted`, the last stage itself prunes the drafts in it that its earlier verdicts refute.
 6. A row has an image token exactly if its position lies in one of the session's images. A non-causal image, or its rest after a
    cached prefix, is a frame of its own.
 
@@ -24,7 +25,7 @@ from numpy.typing import NDArray
 
 from dsd_core.decoding.choice.history import History
 from dsd_core.decoding.compact_tree import CompactTree
-from dsd_core.decoding.frames import Frame, FrameRow
+from dsd_core.decoding.frames import Frame, FrameRow, Verdict
 from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.decoding.images import FIRST_IMAGE_TOKEN, NO_IMAGE, Embedding, Image, PlacedImages, image_indices
 from dsd_core.decoding.prefix import Integers
@@ -92,6 +93,8 @@ class StageTree(CompactTree[_Row]):
         self._foreseen: tuple[FrameRow, ...] = ()
         self._pruned_early: set[TreeTokenId] = set()
         """Pruned tree tokens that have not arrived yet."""
+        self._choices: dict[TreeTokenId, TokenId] = {}
+        """On the last stage: the target's choice after each live tree token from `keep` on that has had its verdict."""
         self.held = len(read)
         """The number of live tree tokens in the KV cache."""
 
@@ -150,6 +153,11 @@ class StageTree(CompactTree[_Row]):
             elif row > self._highest and len(self._pruned_early) < MAX_EARLY_PRUNES:
                 self._pruned_early.add(row)
 
+    def note_verdicts(self, verdicts: Iterable[Verdict]) -> None:
+        """Remember this stage's choices. The client's pruning comes a round trip later, when the next pass has begun."""
+        self._choices = {row: choice for row, choice in self._choices.items() if row == self._keep or row in self.objects}
+        self._choices.update((verdict.node, verdict.choice) for verdict in verdicts)
+
     def register_predicted(self, row: FrameRow, *drafts: FrameRow) -> bool:
         """Register a chain that is predicted to be the whole next frame. Return False if it is invalid or does not fit."""
         parent = self.get(row.parent)
@@ -185,6 +193,8 @@ class StageTree(CompactTree[_Row]):
             if sent.id in self.objects:
                 parent = self.objects.get(sent.parent)
                 tree_row.pruned |= parent.pruned if parent else self._first_pruned is not None
+                if frame.skips_refuted and sent.id > frame.keep:
+                    tree_row.pruned |= self._choices.get(sent.parent, sent.token) != sent.token
             elif not tree_row.pruned:
                 self._placed = tree_row.position + 1
             if not tree_row.pruned:

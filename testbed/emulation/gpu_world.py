@@ -244,7 +244,7 @@ class SimulatedStage:
             self._link_free_at = max(self._link_free_at, rig.now + index * rig.gpus.host.further_frame / 1000) + transfer
             rig.call_at(self._link_free_at, partial(each.leave, self._number, frame, spent, head_seconds))
         sessions = [each for each, _, _ in batch]
-        if head_seconds:
+        if self is rig.stages[-1]:  # Its verdicts come first, since they may refute the next frame.
             rig.call_in(head_seconds, partial(self._take_next, sessions))
         else:
             self._take_next(sessions)

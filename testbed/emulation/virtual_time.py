@@ -322,6 +322,7 @@ class World:
             self._transmit(lane, number + 1, frame, time)
         else:
             arrived = VerdictsArrived(lane, self._verdicts(lane, frame), time)
+            self._lanes[lane][number].tree.note_verdicts(arrived.verdicts)
             self._later(self._delay(), partial(self._step, arrived))
 
     def _verdicts(self, lane: LaneId, frame: Frame) -> tuple[Verdict, ...]:

@@ -1,6 +1,7 @@
 """The stage's token tree against a naive reference that stores every path in full."""
 
 import random
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -8,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dsd_core.backends.pytorch.slots import SlotAllocation, TreeSlots
-from dsd_core.decoding.frames import Frame, FrameAhead, FrameRow
+from dsd_core.decoding.frames import Frame, FrameAhead, FrameRow, Verdict
 from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import OutOfCapacity, ProtocolError
 
@@ -370,3 +371,27 @@ def test_after_a_void_frame_the_backend_frees_exactly_what_it_still_holds(was_co
     tree.drop_predicted(was_computed=was_computed)
     tree.register(arriving)
     assert (tree.place(arriving).freed, tree.held) == (freed, 4)
+
+
+def tree_after_verdict(choice: int) -> StageTree:
+    """A last stage that has computed the tip 1, and has chosen `choice` after it."""
+    tree = StageTree(16)
+    tree.register(tip := frame(1, (1, 0)))
+    tree.place(tip)
+    tree.note_verdicts([Verdict(1, choice, margin=1.0)])
+    return tree
+
+
+@pytest.mark.parametrize(
+    ("choice", "may_skip", "placed"), [(20, True, [2, 3]), (40, True, [4]), (7, True, []), (7, False, [2, 3, 4])]
+)
+def test_the_last_stage_skips_the_drafts_that_its_own_verdict_refutes(choice: int, may_skip: bool, placed: list[int]) -> None:
+    tree = tree_after_verdict(choice)
+    tree.register(drafts := replace(frame(1, (2, 1), (3, 2), (4, 1)), skips_refuted=may_skip))
+    assert tree.place(drafts).nodes.tolist() == placed
+
+
+def test_a_committed_token_is_computed_even_if_the_stage_has_chosen_another() -> None:
+    tree = tree_after_verdict(7)
+    tree.register(committed := replace(frame(2, (2, 1), (3, 2)), skips_refuted=True))
+    assert tree.place(committed).nodes.tolist() == [2, 3]

@@ -192,9 +192,9 @@ def test_lookahead_limits_the_frame_size(guard: SlowdownGuard) -> None:
     sizes: list[int] = []
 
     class Counting(World):
-        def _occupy(self, lane: LaneId, number: int, frame: Frame, time: ComputeTime) -> None:
+        def _arrive(self, lane: LaneId, number: int, frame: Frame, time: ComputeTime) -> None:
             sizes.append(len(frame.nodes))
-            super()._occupy(lane, number, frame, time)
+            super()._arrive(lane, number, frame, time)
 
     cell, sure = Cell(1, 10, 0.2, 10, 0.2), Acceptance([0] * 400, [0.99] * 400, [0.99] * 400)
     Counting(Streaming(lookahead=3, state=WarmState(guard=guard)), cell, sure).run(96)

@@ -159,7 +159,7 @@ def _without_decoding(costs: PrefillCosts, load: PassDemands) -> int:
     if load.route.later_stages and load.prompt_rows:
         fewest = KERNEL_ROWS if load.prompt_rows <= MAX_UNTILED_ROWS and load.depth <= MAX_UNTILED_DEPTH else TILE_ROWS
         least = min(MIN_PIPELINED_ROWS, max(fewest, CHUNK_SECONDS / costs.mean_row_seconds))
-        rows = min(rows, _rounded_up(max(least, _pipelined_rows(costs, load))))
+        rows = min(rows, max(_rounded_up(least), _rounded(_pipelined_rows(costs, load))))
     trial_share = MAX_TRIAL_SHARE if costs.is_fitted else MAX_FIRST_TRIAL_SHARE
     if not load.is_shared and load.route.later_stages * costs.trial_rows < trial_share * load.prompt_rows:
         rows = max(rows, costs.trial_rows)
@@ -189,6 +189,13 @@ def _pipelined_rows(costs: PrefillCosts, load: PassDemands) -> float:
 def _rounded_up(rows: float) -> int:
     step = TILE_ROWS if rows > TILE_ROWS else KERNEL_ROWS
     return math.ceil(rows / step) * step
+
+
+def _rounded(rows: float) -> int:
+    """Round the best size of a pass. A size that is some factor too large costs as much as one that is as much too small."""
+    above = _rounded_up(rows)
+    below = above - KERNEL_ROWS
+    return below if rows <= TILE_ROWS and rows**2 < below * above else above
 
 
 def _rows_within(costs: PrefillCosts, seconds: float) -> int:

@@ -177,7 +177,7 @@ def slow_cpu(rows):
     return 0.06 + 0.012 * rows
 
 
-@pytest.mark.parametrize(("prompt", "depth", "rows"), [(40, 0, 16), (100, 0, 32), (1000, 0, 64), (100, 2000, 64)])
+@pytest.mark.parametrize(("prompt", "depth", "rows"), [(40, 0, 16), (100, 0, 16), (250, 0, 32), (1000, 0, 64), (100, 2000, 64)])
 def test_a_slow_first_stage_pipelines_even_a_short_prompt(prompt, depth, rows):
     load = PassDemands(512, prompt_rows=prompt, route=Route(1, 2), depth=depth, one_row_seconds=slow_cpu(1))
     costs = PrefillCosts()
@@ -192,3 +192,15 @@ def test_a_cpus_pass_beside_decoding_fills_a_kernel_unless_that_stalls_a_reader(
     slow.add(5, 5.0)
     assert [in_whole_kernels(quick, rows) for rows in (5, 16, 41)] == [16, 16, 32]
     assert in_whole_kernels(slow, 5) == 5
+
+
+@pytest.mark.parametrize("prompt_rows", [50, 100, 141, 165, 250])
+def test_two_cpus_prefill_a_short_prompt_in_the_best_size(prompt_rows):
+    def stage(rows):
+        """Eleven layers of SmolLM2-1.7B on one core."""
+        return 0.02 + 0.017 * rows
+
+    load = PassDemands(512, prompt_rows=prompt_rows, route=Route(13 / 11, 24 / 11), one_row_seconds=stage(1))
+    sizes = [[min(rows, prompt_rows - at) for at in range(0, prompt_rows, rows)] for rows in (16, 32, 48, 64)]
+    best = min(ttft(each, stage, stage) for each in sizes)
+    assert ttft(prefill(calibrated(stage, probes=()), stage, load), stage, stage) < 1.01 * best

@@ -27,8 +27,6 @@ from testbed.emulation.internet import Uplink
 SKIPPED_LAYERS = Path(__file__).with_name("skipped_layers.c")
 POLL_SECONDS = 0.1
 METRICS_PORT = 4190
-LOSSLESS_MTU = 16_000
-"""Stands in for a network card's segmentation offload. Forwarding a gigabit in packets of 1,500 bytes would take a core."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +51,7 @@ class Bed:
             changed = []
             for index, machine in enumerate(machines.all):
                 if not self.uplink.loss_percent:
-                    subprocess.run(machine.host.command("ip", "link", "set", "wan", "mtu", str(LOSSLESS_MTU)), check=True)
+                    machine.host.offload_segmentation()
                 added = {
                     "LD_PRELOAD": f"{library}:{machine.environment['LD_PRELOAD']}",
                     "HEADS": str(self.models.heads),

@@ -22,8 +22,6 @@ from testbed.processes import require_running
 THIS_CHECKOUT = Path(__file__).resolve().parents[2]
 STOP_SECONDS = 5.0
 LINE_BYTES = 16 << 20
-MAX_LAN_DELAY_MS = 5.0
-"""Machines with a shorter link, by cable or Wi-Fi, stand in one home."""
 ISOLATED = {"HF_HUB_OFFLINE": "1", "DSD_NO_PORT_MAPPING": "1"}
 """The machines reach no hub, and their routers offer no UPnP."""
 
@@ -122,7 +120,7 @@ def emulated_machines(
     """Create machines that run the code of `checkout`. With `nat`, all but the first are behind routers. Raises UsageError."""
     if problem := unavailable():
         raise UsageError(f"{problem}; BENCHMARKS.md lists what the test bed needs")
-    is_lan = nat is None and uplink.delay_ms <= MAX_LAN_DELAY_MS
+    is_lan = nat is None and uplink.is_lan
     with TemporaryDirectory(prefix="dsd-devices-") as temporary, Internet(uplink, is_lan=is_lan) as internet:
         environment, log = gpus.install(Path(temporary))
         startup = Path(temporary, "startup")

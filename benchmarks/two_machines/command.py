@@ -1,16 +1,19 @@
-"""Compare `dsd up` with llama-server and RPC on two machines. Weights and computation are real, and so is the cable.
+"""Compare `dsd up` with llama-server and RPC on two machines. Weights and computation are real.
 
     python -m benchmarks two_machines --data DIR --rpc PROGRAMS
 
-Each machine is a network namespace with half of the cores. The user sits at the first, so it also runs the gateway or
-llama-server, and the drafter. The servers take turns on each prompt, and none sees a prompt twice. The steps are:
+Each machine is a network namespace with half of the cores, and a cable of 1 Gbit/s without delay joins them. The user sits at
+the first, so it also runs the gateway or llama-server, and the drafter. The servers take turns on each prompt, and none sees a
+prompt twice. The steps are:
 
     decode    one answer at a time: its TPOT, and whether the text is that of plain decoding
     ttft      the time to the first token of prompts of several lengths
     users     one answer of each kind at once: all their tokens per second, prefill included
 
-A rival is LAYERS, the number that RPC's server holds, and may add :ngramK, :modelK or :bothK for up to K drafts. With 0
-layers, llama-server runs on one machine. It needs Linux and root. Each measurement is a line of results.jsonl under --out.
+A rival is `tensors`, which splits every tensor over both machines, or the number of layers that the second one holds. It may
+add :ngramK, :modelK or :bothK for up to K drafts. With 0 layers, llama-server runs on one machine.
+
+It needs Linux and root. Each measurement is a line of results.jsonl under --out.
 """
 
 import argparse
@@ -31,11 +34,12 @@ from benchmarks.two_machines.prompts import KINDS, prompt_of, prompt_of_length
 from benchmarks.two_machines.report import DSD, PLAIN, Result, Task, print_report
 from benchmarks.two_machines.requests import Server, fetch, measure
 from dsd_core.backends.find import find_model
-from dsd_core.errors import DsdError
+from dsd_core.errors import DsdError, UsageError
 from testbed.emulation.gpu_profiles import LINKS
 from testbed.emulation.internet import Internet
 
 STEPS = ("decode", "ttft", "users")
+RIVALS = "tensors,tensors:ngram3,tensors:both3,8,8:both3"
 WARM_UP = "Name three rivers of Europe, and say where each ends."
 WARM_UP_TOKENS = 16
 
@@ -53,7 +57,7 @@ def _parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("--data", type=Path, required=True, metavar="DIR", help="the files of MT-Bench, GSM8K and HumanEval")
     add("--rpc", type=Path, metavar="DIR", help="llama-server and ggml-rpc-server; without them, DSD runs alone")
-    add("--rivals", type=list_of(servers.Rival.parse), default="8,8:ngram7,8:both3", metavar="RIVAL,...", help="(%(default)s)")
+    add("--rivals", type=list_of(servers.Rival.parse), default=RIVALS, metavar="RIVAL,...", help="(%(default)s)")
     add("--steps", type=names_from(STEPS), default=",".join(STEPS), metavar=",".join(STEPS))
     add("--kinds", type=names_from(KINDS), default=",".join(KINDS), metavar=",".join(KINDS))
     add("--temperatures", type=list_of(not_negative), default="0,0.7", metavar="T,...", help="(%(default)s)")
@@ -65,7 +69,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--repeats", type=positive, default=3, metavar="N", help="of `ttft` and `users` (%(default)s)")
     add("--link", choices=LINKS, help="an emulated link in place of the cable")
     add("--target", type=Path, metavar="FILE", help=f"a GGUF model without a drafter, in place of {PAIRS['main'].target}")
-    add("--cut", type=positive, metavar="N", help="the layers of DSD's first machine; left out, the nodes choose")
+    add("--cut", type=positive, metavar="N", help="the layers of DSD's first machine (on a cable, the nodes choose)")
     add("--deterministic", action="store_true", help="give this flag to `dsd up`")
     add("--models", type=Path, default=Path("build/models"), metavar="DIR", help="GGUF files, reused or made (%(default)s)")
     add("--out", type=Path, default=Path("build/two_machines"), metavar="DIR", help="results and logs (%(default)s)")
@@ -75,14 +79,7 @@ def _parser() -> argparse.ArgumentParser:
 async def _run(given: argparse.Namespace) -> list[Result]:
     tasks, results = list(_tasks(given)), list[Result]()  # A missing prompt is reported before any server starts.
     async with AsyncExitStack() as stack:
-        internet = stack.enter_context(Internet()) if given.link else None
-        pair = stack.enter_context(servers.machines(_new_folder(given.out), internet))
-        if internet:  # DSD measures its links as it starts, while RPC would take minutes to upload its weights.
-            rivals = await _start_rivals(given, pair, stack)
-            internet.set_uplinks(LINKS[given.link])
-            systems = await _start_dsd(given, pair, stack) | rivals
-        else:
-            systems = await _start_dsd(given, pair, stack) | await _start_rivals(given, pair, stack)
+        systems = await _start_systems(given, stack)
         for server in systems.values():
             await asyncio.to_thread(measure, server, [WARM_UP], WARM_UP_TOKENS, 0.0)
         for (task, prompts), (name, server) in product(tasks, systems.items()):
@@ -118,9 +115,38 @@ def _tokens(given: argparse.Namespace, task: Task, system: str) -> int:
     return int(given.tokens) * (system != PLAIN)
 
 
+async def _start_systems(given: argparse.Namespace, stack: AsyncExitStack) -> dict[str, Server]:
+    """Join two machines, and start all servers. DSD measures the link and the free memory as it starts."""
+    if given.link is None:
+        pair = stack.enter_context(servers.machines(_new_folder(given.out), None))
+        servers.limit_cable(pair)
+        return await _start_dsd(given, pair, stack) | await _start_rivals(given, pair, stack)
+    uplink = LINKS[given.link]
+    internet = stack.enter_context(Internet(is_lan=uplink.is_lan))
+    pair = stack.enter_context(servers.machines(_new_folder(given.out), internet))
+    for host in () if uplink.loss_percent else internet.hosts:
+        host.offload_segmentation()
+    rivals = await _start_rivals(given, pair, stack)  # Over a slow link, RPC would take minutes to upload its weights.
+    internet.set_uplinks(uplink)
+    return await _start_dsd(given, pair, stack) | rivals
+
+
+def fixed_spans(num_layers: int, cut: int | None, link: str | None, *, has_drafter: bool) -> Sequence[str]:
+    """Return the layers of DSD's machines, or none if the nodes choose them. Raises UsageError.
+
+    Nodes split a model that fits one of them only with a draft model and a fast link. Elsewhere each gets half, as if it did
+    not fit.
+    """
+    if cut is None and has_drafter and link in (None, "lan"):
+        return ()
+    if (cut := cut or num_layers // 2) >= num_layers:
+        raise UsageError(f"the model has only {num_layers} layers", "lower --cut")
+    return f"0:{cut}", f"{cut}:{num_layers}"
+
+
 async def _start_dsd(given: argparse.Namespace, pair: Sequence[servers.Machine], stack: AsyncExitStack) -> dict[str, Server]:
     target = _target(given)
-    spans = (f"0:{given.cut}", f"{given.cut}:{find_model(str(target)).shape.num_layers}") if given.cut else ()
+    spans = fixed_spans(find_model(str(target)).shape.num_layers, given.cut, given.link, has_drafter=not given.target)
     options = ["--deterministic"] * given.deterministic
     gateway = await stack.enter_async_context(servers.dsd_up(pair, target, spans, options, has_drafter=not given.target))
     print("DSD's layers:", *servers.spans_of(await asyncio.to_thread(fetch, gateway, servers.SWARM_PATH)))

@@ -43,7 +43,7 @@ def print_report(results: Sequence[Result]) -> None:
     """Print a row for each kind of request, with medians. A row of several kinds has the geometric mean of theirs."""
     results = [each for each in results if each.task.step != "decode" or each.timing.tokens > 1]
     systems = list(dict.fromkeys(each.system for each in results))
-    table = Table("", *systems, "DSD's speed over the best RPC")
+    table = Table("", *systems, "the best RPC", "DSD's speed over it")
     for step, (unit, _) in FIGURES.items():
         of_step = [each for each in results if each.task.step == step]
         rows = {kind: [each for each in of_step if each.task.kind == kind] for kind in _kinds(of_step)}
@@ -52,10 +52,11 @@ def print_report(results: Sequence[Result]) -> None:
                 rows[f"temperature {temperature:g}"] = [each for each in of_step if each.task.temperature == temperature]
         for name, selected in (rows | {"all": of_step} if len(rows) > 1 else rows).items():
             figures = {system: figure(selected, system) for system in systems}
-            best = min((value for system, value in figures.items() if value and system.startswith("RPC")), default=None)
+            rivals = [system for system in systems if figures[system] and system.startswith("RPC")]
+            best = min(rivals, key=figures.__getitem__, default="")
             cells = [f"{value:.3g}" if value else "" for value in figures.values()]
-            table.add_row(f"{unit}: {name}", *cells, f"{best / figures[DSD]:.2f}" if best else "")
-    Console(width=WIDTH).print(table)
+            table.add_row(f"{unit}: {name}", *cells, best, f"{figures[best] / figures[DSD]:.2f}" if best else "")
+    Console(width=WIDTH + sum(map(len, systems))).print(table)
     _print_against_rpc([each for each in results if each.task.step == "decode"])
     _print_against_plain(results)
     print(f"The most that the hypervisor stole during a request: {max(each.timing.steal for each in results):.1%}")
@@ -74,20 +75,24 @@ def _kinds(results: Sequence[Result]) -> list[str]:
 
 
 def _print_against_rpc(decoded: Sequence[Result]) -> None:
-    """Print the geometric means of the requests' times, on DSD and on RPC's best single setting, with their ratios."""
+    """Print the geometric means of the requests' times, on DSD and on the setting of RPC that is best for each time."""
     timings = {(each.system, each.task): each.timing for each in decoded}
     rivals = sorted({system for system, _ in timings if system.startswith("RPC")})
     tasks = [task for system, task in timings if system == DSD and all((rival, task) in timings for rival in rivals)]
     if not (rivals and tasks):
         return
-    best = min(rivals, key=lambda rival: geometric_mean(timings[rival, task].tpot for task in tasks))
     lengths = {task: timings[DSD, task].tokens for task in tasks}
     for name in ("TPOT", "TTFT", "whole turn"):
         own_ms = [_times_ms(timings[DSD, task], lengths[task])[name] for task in tasks]
-        rival_ms = [_times_ms(timings[best, task], lengths[task])[name] for task in tasks]
-        speed, low, high = mean_ratio(list(map(truediv, rival_ms, own_ms)))
-        times = f"{geometric_mean(own_ms):.1f} ms, and {geometric_mean(rival_ms):.1f} with {best}"
-        print(f"Over all requests, DSD's {name} is {times}: {speed:.2f} times the speed (95 %: {low:.2f} to {high:.2f}).")
+        rivals_ms = {rival: [_times_ms(timings[rival, task], lengths[task])[name] for task in tasks] for rival in rivals}
+        means = {rival: geometric_mean(each) for rival, each in rivals_ms.items()}
+        best = min(means, key=means.__getitem__)
+        speed, low, high = mean_ratio(list(map(truediv, rivals_ms[best], own_ms)))
+        times = f"{geometric_mean(own_ms):.1f} ms, and {means[best]:.1f} with {best}"
+        ratio = f"{speed:.2f} times the speed (95 %: {low:.2f} to {high:.2f})"
+        print(f"Over {len(tasks)} requests, DSD's {name} is {times}: {ratio}.")
+        if len(rivals) > 1:
+            print("  All settings:", ", ".join(f"{rival} {mean:.1f}" for rival, mean in means.items()))
 
 
 def _times_ms(timing: Timing, tokens: int) -> dict[str, float]:

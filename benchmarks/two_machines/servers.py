@@ -20,6 +20,7 @@ from benchmarks.devices.machines import Program
 from benchmarks.overhead.two_hosts import two_machines
 from benchmarks.two_machines.requests import Server, fetch
 from dsd_client.gateway.monitoring.drafts import SOURCES
+from dsd_core.backends.llama_cpp.ipc.process import HUGE_PAGES
 from dsd_core.errors import DsdError, TimedOut, UsageError
 from testbed.emulation.internet import Internet
 from testbed.processes import ENDS_WITH_PARENT, KILL, spawn_async
@@ -30,6 +31,7 @@ START_SECONDS = 600.0
 POLL_SECONDS, RPC_START_SECONDS = 0.5, 1.0
 SWARM_PATH = "/v1/dsd/swarm"
 CONTEXT_PER_USER = 2048
+CABLE_MBIT = 1000
 MIN_DRAFT_PROBABILITY = 0.6
 """llama-server's drafter stops before a less likely token."""
 
@@ -75,6 +77,15 @@ def machines(folder: Path, internet: Internet | None) -> Iterator[list[Machine]]
             (own := folder / f"machine-{index + 1}").mkdir(parents=True)
             found.append(Machine(*host, cores[index * half : (index + 1) * half], own))
         yield found
+
+
+def limit_cable(pair: Sequence[Machine]) -> None:
+    """Limit each direction of the cable to CABLE_MBIT. It has no delay. Raises UsageError."""
+    for machine in pair:
+        limit = f"qdisc add dev lan root tbf rate {CABLE_MBIT}mbit burst 4kb latency 200ms"
+        ended = subprocess.run(["tc", "-netns", machine.namespace, *limit.split()], capture_output=True, text=True, check=False)
+        if ended.returncode:
+            raise UsageError(f"the cable cannot be limited ({ended.stderr.strip()})", "use --link lan")
 
 
 @asynccontextmanager
@@ -133,30 +144,51 @@ async def plain_gateway(machine: Machine) -> AsyncIterator[Server]:
 
 @dataclass(frozen=True, slots=True)
 class Rival:
-    """A setting of llama-server: the layers on the second machine, and the source and the most of its drafts."""
+    """A setting of llama-server: how it splits the model, and the source and the most of its drafts."""
 
-    remote_layers: int
+    remote_layers: int | None
+    """The layers on the second machine; None if each machine has half of every tensor."""
     drafts: str
     length: int
 
     @classmethod
     def parse(cls, text: str) -> "Rival":
-        """Parse LAYERS, or LAYERS:ngramK, LAYERS:modelK or LAYERS:bothK."""
-        if (match := re.fullmatch(r"(\d+)(?::(ngram|model|both)(\d+))?", text)) is None:
+        """Parse LAYERS or `tensors`, which :ngramK, :modelK or :bothK may follow."""
+        if (match := re.fullmatch(r"(?:(\d+)|tensors)(?::(ngram|model|both)(\d+))?", text)) is None:
             raise ValueError(text)
-        return cls(int(match[1]), match[2] or "", int(match[3] or 0))
+        return cls(int(match[1]) if match[1] else None, match[2] or "", int(match[3] or 0))
+
+    @property
+    def splits_tensors(self) -> bool:
+        return self.remote_layers is None
 
     def __str__(self) -> str:
-        where = f"RPC {self.remote_layers}" if self.remote_layers else "one machine"
+        where = {None: "RPC tensors", 0: "one machine"}.get(self.remote_layers, f"RPC {self.remote_layers}")
         return f"{where}:{self.drafts}{self.length}" if self.drafts else where
 
+    def rpc_machines(self, pair: Sequence[Machine]) -> Sequence[Machine]:
+        """Return the machines with an RPC server. llama-server gives no part of a tensor to its own process's CPU."""
+        if self.splits_tensors:
+            return pair
+        return pair[1:] if self.remote_layers else ()
+
+    def split_options(self) -> list[object]:
+        """With layers, the first machine keeps the LM head, so that no logits cross the link."""
+        if self.remote_layers is None:
+            return ["-sm", "tensor", "-ngl", "all", "-fa", "on"]
+        if not self.remote_layers:
+            return []
+        return ["-ngl", self.remote_layers + 1, "-ot", r"^(token_embd|output|output_norm)\.weight=CPU"]
+
     def draft_options(self, drafter: Path | None) -> list[object]:
+        """The draft model runs on the first machine. With split tensors it needs a device, which is that machine's server."""
         options: list[object] = []
         if self.drafts in ("ngram", "both"):
             options += ["--spec-type", "ngram-simple", "--spec-ngram-simple-size-n", 3]
             options += ["--spec-ngram-simple-size-m", self.length]
         if self.drafts in ("model", "both"):
-            options += ["--spec-type", "draft-simple", "-md", drafter, "-ngld", 0, "-devd", "none"]
+            options += ["--spec-type", "draft-simple", "-md", drafter]
+            options += ["-ngld", "all", "-devd", "RPC0"] if self.splits_tensors else ["-ngld", 0, "-devd", "none"]
             options += ["--spec-draft-n-max", self.length, "--spec-draft-p-min", MIN_DRAFT_PROBABILITY]
             options += REJECTION_SAMPLING
         return options
@@ -166,19 +198,19 @@ class Rival:
 async def llama_server(
     pair: Sequence[Machine], programs: Path, target: Path, drafter: Path | None, rival: Rival, users: int
 ) -> AsyncIterator[Server]:
-    """Run llama-server on the first machine. It keeps the LM head, so that no logits cross the link."""
-    port, threads = next(_ports), len(pair[0].cores)
+    """Run llama-server on the first machine, and the RPC servers that it needs. They get huge pages, as DSD's workers do."""
+    port, rpc_port, threads = next(_ports), next(_ports), len(pair[0].cores)
     options = ["-m", target, "--fit", "off", "-t", threads, "-np", users, "-c", CONTEXT_PER_USER * users, "--port", port]
     async with AsyncExitStack() as stack:
         started = []
-        if rival.remote_layers:
-            remote = programs / "ggml-rpc-server", "-H", pair[1].ip, "-p", port, "-t", threads
-            started.append(await stack.enter_async_context(pair[1].run("ggml-rpc-server", *remote)))
+        if hosts := rival.rpc_machines(pair):
+            for host in hosts:
+                remote = programs / "ggml-rpc-server", "-H", host.ip, "-p", rpc_port, "-t", threads
+                started.append(await stack.enter_async_context(host.run("ggml-rpc-server", *remote, variables=HUGE_PAGES)))
             await asyncio.sleep(RPC_START_SECONDS)
-            options += ["--rpc", f"{pair[1].ip}:{port}", "-ngl", rival.remote_layers + 1]
-            options += ["-ot", r"^(token_embd|output|output_norm)\.weight=CPU"]
-        command = programs / "llama-server", *options, *rival.draft_options(drafter)
-        started.append(await stack.enter_async_context(pair[0].run("llama-server", *command)))
+            options += ["--rpc", ",".join(f"{host.ip}:{rpc_port}" for host in hosts)]
+        command = programs / "llama-server", *options, *rival.split_options(), *rival.draft_options(drafter)
+        started.append(await stack.enter_async_context(pair[0].run("llama-server", *command, variables=HUGE_PAGES)))
         await _wait_for("llama-server", started, server := Server(pair[0].namespace, port), "/health")
         yield server
 
@@ -187,6 +219,7 @@ async def _wait_for(
     what: str, programs: Sequence[Program], server: Server, path: str, is_ready: Callable[[Any], bool] = bool
 ) -> None:
     """Wait until the answer to a GET of `path` is as wanted. Raises DsdError as soon as one of the `programs` ends."""
+    print(f"waiting for the {what}", file=sys.stderr)
     with suppress(TimeoutError):
         async with asyncio.timeout(START_SECONDS):
             while True:

@@ -29,6 +29,10 @@ SOURCE = Path(__file__).with_suffix(".c")
 CLONE_NEWNET = 0x40000000
 PUBLIC_NETWORK, LAN_NETWORK = "203.0.113", "192.168.7"
 PRIVATE_IP, ROUTER_IP = "192.168.1.2", "192.168.1.1"
+MAX_LAN_DELAY_MS = 5.0
+"""Machines with a shorter link, by cable or Wi-Fi, stand in one home."""
+OFFLOAD_MTU = 16_000
+"""Stands in for a network card's segmentation offload. Forwarding a gigabit in packets of 1,500 bytes would take a core."""
 ROUTER_RULES = """
 table inet router {
     chain postrouting { type nat hook postrouting priority srcnat; oifname "wan" %s; }
@@ -54,6 +58,10 @@ class Uplink:
     """The mean of an exponential addition to the delay. It never reorders packets."""
     queue_ms: float = 200.0
     """The length of the modem's queue, beyond which packets are dropped."""
+
+    @property
+    def is_lan(self) -> bool:
+        return self.delay_ms <= MAX_LAN_DELAY_MS
 
 
 HOME_UPLINK = Uplink(delay_ms=25, mbit=20, loss_percent=0.1, jitter_ms=2)
@@ -100,6 +108,10 @@ class Host:
         """Change the uplink for all later packets. Connections stay open."""
         delay, jitter, queue = uplink.delay_ms / 1e3, uplink.jitter_ms / 1e3, uplink.queue_ms / 1e3
         self._links.ask("set", self._index, delay, jitter, (uplink.mbit or 0) * 1e6, uplink.loss_percent / 100, queue)
+
+    def offload_segmentation(self) -> None:
+        """Send large packets. That suits only an uplink without loss, since each loss would then cost ten packets."""
+        _configure(self.namespace, f"link set wan mtu {OFFLOAD_MTU}")
 
     @property
     def traffic(self) -> Traffic:

@@ -3,10 +3,12 @@
 import asyncio
 import json
 import sys
+from dataclasses import replace
 
 import pytest
 
 from benchmarks.two_machines import servers
+from benchmarks.two_machines.command import fixed_spans
 from benchmarks.two_machines.prompts import KINDS, prompt_of, prompt_of_length
 from benchmarks.two_machines.report import DSD, PLAIN, Result, Task, print_report
 from benchmarks.two_machines.requests import Timing
@@ -57,15 +59,50 @@ def test_the_report_compares_with_the_best_rpc_and_names_the_worst_request(capsy
     print_report([*results, result(DSD, "decode", "chat", 0.0, tokens=1)])
     printed = capsys.readouterr().out
     rows = [[cell.strip() for cell in line.split("│")[1:-1]] for line in printed.splitlines() if line.startswith("│")]
-    assert {row[0]: row[-1] for row in rows} == {
-        "TPOT, ms: chat": "1.20",
-        "TPOT, ms: math": "2.00",
-        "TPOT, ms: all": "2.00",
-        "TTFT, s: 100": "1.50",
-        "ms per token of all users: 4": "",
+    assert {row[0]: row[-2:] for row in rows} == {
+        "TPOT, ms: chat": ["RPC 8", "1.20"],
+        "TPOT, ms: math": ["RPC 8:both3", "2.00"],
+        "TPOT, ms: all": ["RPC 8:both3", "2.00"],
+        "TTFT, s: 100": ["RPC 8", "1.50"],
+        "ms per token of all users: 4": ["", ""],
     }
     assert "DSD's TPOT is 50.0 ms, and 100.0 with RPC 8:both3: 2.00 times the speed (95 %: 2.00 to 2.00)." in printed
     assert "The worst request had 0.90 times the speed of plain decoding. 2 of 2 texts agree." in printed
+
+
+def test_each_time_is_compared_with_the_setting_that_is_best_for_it(capsys):
+    results = []
+    for system, ttft, tpot in ((DSD, 1.0, 0.05), ("RPC tensors", 0.9, 0.1), ("RPC 8", 2.0, 0.06)):
+        own = [result(system, "decode", kind, tpot) for kind in KINDS]
+        results += [replace(each, timing=replace(each.timing, ttft=ttft)) for each in own]
+    print_report(results)
+    printed = capsys.readouterr().out
+    assert "TPOT is 50.0 ms, and 60.0 with RPC 8: 1.20 times" in printed
+    assert "TTFT is 1000.0 ms, and 900.0 with RPC tensors: 0.90 times" in printed
+
+
+@pytest.mark.parametrize(
+    ("text", "name", "hosts", "options"),
+    [
+        ("tensors", "RPC tensors", ["first", "second"], "-sm tensor"),
+        ("tensors:model2", "RPC tensors:model2", ["first", "second"], "-devd RPC0"),
+        ("8:model2", "RPC 8:model2", ["second"], "-ngl 9"),
+        ("0", "one machine", [], ""),
+    ],
+)
+def test_a_rival_has_the_servers_and_options_of_its_split(text, name, hosts, options):
+    rival = Rival.parse(text)
+    assert (str(rival), list(rival.rpc_machines(["first", "second"]))) == (name, hosts)
+    assert options in " ".join(map(str, [*rival.split_options(), *rival.draft_options("drafter.gguf")]))
+
+
+def test_layers_are_fixed_wherever_the_nodes_would_not_split_the_model():
+    assert fixed_spans(24, None, None, has_drafter=True) == fixed_spans(24, None, "lan", has_drafter=True) == ()
+    assert fixed_spans(24, None, "home", has_drafter=True) == ("0:12", "12:24")
+    assert fixed_spans(24, None, None, has_drafter=False) == ("0:12", "12:24")
+    assert fixed_spans(24, 11, None, has_drafter=True) == ("0:11", "11:24")
+    with pytest.raises(UsageError, match="only 24 layers"):
+        fixed_spans(24, 24, None, has_drafter=True)
 
 
 def test_a_shorter_answer_does_not_shorten_the_rivals_whole_turn(capsys):

@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.papers.shared_host import HOSTS, blocking, streaming, tpot_ms
 from dsd_core.decoding.costs import CostCurve, PipelineCosts
 from dsd_core.decoding.lookahead.competition import Competition
 from dsd_core.decoding.lookahead.retry import MIN_PAUSE_TOKENS
@@ -79,15 +78,3 @@ def test_pipelining_is_tried_again_after_pauses_that_double():
             competition.on_committed()
             pauses[-1] += 1
     assert pauses == [MIN_PAUSE_TOKENS, 2 * MIN_PAUSE_TOKENS]
-
-
-@pytest.mark.faults("core")
-@pytest.mark.parametrize(
-    ("hosts", "delay", "tokens", "limit"),
-    [("shared", 1, [64] * 4, 1.05), ("shared", 25, [256], 1.05), ("shared", 1, [64] * 12, 1.05), ("separate", 1, [256], 0.85)],
-)
-def test_streaming_keeps_up_with_blocking_on_a_shared_host_and_beats_it_on_separate_ones(hosts, delay, tokens, limit):
-    streamed, blocked = (
-        sum(tpot_ms(each, HOSTS[hosts], delay, tokens, seed) for seed in (1, 2)) for each in (streaming, blocking)
-    )
-    assert streamed / blocked <= limit

@@ -145,6 +145,12 @@ class Stats:
     decode_tokens_per_second: float = 0.0
     """The speed after the first token, so without queueing and prefill; 0 if the whole completion came at once."""
 
+    relaxed_seconds_saved: float = field(default=0.0, kw_only=True)
+    """An estimate of how much longer the completion would have taken, had its `relaxed` drafts been rejected."""
+
+    relaxed_note: str = field(default="", kw_only=True)
+    """What relaxing did, such as "12 tokens relaxed, about 1.1 s saved", or why it did nothing; "" if it was not asked for."""
+
     reasoning_closed: bool = field(default=False, kw_only=True)
     """Whether DSD closed the reasoning, to leave room for the answer before the token limit or the context's end."""
 

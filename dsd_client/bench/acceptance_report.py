@@ -19,7 +19,8 @@ class Quality:
     """The speed and quality of a relaxed mode against its exact baseline. All fields but the speedup are fractions."""
 
     times_faster: float | None
-    unchanged: float
+    unchanged: float | None
+    """The fraction of the answers with any text that equal the exact ones; None if all are empty."""
     right: float | None
     """The fraction of correct completions. It is None, as are the loss fields, if the prompts cannot be graded."""
     loss: float | None
@@ -50,6 +51,8 @@ class AcceptanceReport(ComparisonReport):
             for figure in comparison.figures.values():
                 table.add_row(*_cells(comparison, figure, quality.get(figure.mode)))
             table.add_section()
+        notes = (figure.relaxed_note for comparison in self.cells.values() for figure in comparison.figures.values())
+        table.caption = "\n".join(f"In some modes, {note}." for note in dict.fromkeys(notes) if note) or None
         return table
 
     def as_json(self) -> dict[str, Any]:
@@ -84,9 +87,10 @@ def _quality(comparison: Comparison, questions: EvalSet, figure: Figure) -> Qual
     prompts = [str(prompt) for prompt in comparison.prompts]
     right, right_before = questions.right(prompts, texts), questions.right(prompts, before)
     paired = PairedLoss.between(right_before, right) if right is not None and right_before is not None else None
+    is_same = [text == other for text, other in zip(texts, before, strict=True) if (text + other).strip()]
     return Quality(
         times_faster=comparison.speedup(figure.mode, exact),
-        unchanged=sum(text == other for text, other in zip(texts, before, strict=True)) / len(texts),
+        unchanged=sum(is_same) / len(is_same) if is_same else None,
         right=None if right is None else sum(right) / len(right),
         loss=None if paired is None else paired.share,
         loss_bound=None if paired is None else paired.upper_bound,
@@ -94,7 +98,8 @@ def _quality(comparison: Comparison, questions: EvalSet, figure: Figure) -> Qual
 
 
 def _cells(comparison: Comparison, figure: Figure, quality: Quality | None) -> Sequence[str]:
-    speeds = (figure.name, f"{figure.ms_per_token:.1f}", times(comparison.speedup(figure.mode, OFF.name)))
+    tpot = f"{figure.ms_per_token:.1f}" if figure.ms_per_token else "-"
+    speeds = (figure.name, tpot, times(comparison.speedup(figure.mode, OFF.name)))
     right = "-" if quality is None else _percent(quality.right)
     if quality is None or not figure.exact:
         return (*speeds, *["-"] * 6, right, "-")

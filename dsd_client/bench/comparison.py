@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from dsd_client.chat.history import ChatHistory
+from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.client import Client
 from dsd_client.conversation_options import AcceptanceMode, ConversationOptions
 from dsd_client.results import Stats
@@ -56,6 +58,16 @@ HEAD_ALONE = Mode("head alone", {"speculation": "streaming", "head_drafts": "onl
 NO_HEAD = Mode("no head", {"speculation": "streaming", "head_drafts": "off"})
 HEAD_MODES = (HEAD_ALONE, NO_HEAD)
 """The two sources of drafts between which `streaming` chooses if the last stage has a draft head."""
+
+
+class ChatPrompt(list[int]):
+    """The tokens of one user message in the chat template, with what reads its answer as a chat would."""
+
+    def __init__(self, target: TargetModel, message: str) -> None:
+        history = ChatHistory(target)
+        super().__init__(history.prompt(message))
+        self.structure = OutputStructure(history.output_format)
+        self.marks = history.output_format.marks(target.tokenizer)
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +131,8 @@ class Figure:
     relaxed_per_token: float = 0.0
     nats_per_token: float = 0.0
     """The drift from accepting drafts that the target did not choose, in nats per output token."""
+    relaxed_note: str = ""
+    """Why no token was relaxed in a mode that asks for it, or ""."""
     largest_nats: float = 0.0
     """The largest drift of a single relaxed token, in nats."""
     traversals_per_token: float = 0.0
@@ -168,6 +182,11 @@ class Comparison:
         took = [self.figures[name].ms_per_token if name in self.figures else 0.0 for name in (than, mode)]
         return took[0] / took[1] if all(took) else None
 
+    @property
+    def empty_answers(self) -> int:
+        """The number of prompts to which some mode has given no text."""
+        return sum(not all(text.strip() for text in texts) for texts in zip(*self.texts.values(), strict=True))
+
     def as_json(self) -> dict[str, Any]:
         return {"figures": {name: asdict(figure) for name, figure in self.figures.items()}, "sweep": self.sweep}
 
@@ -198,7 +217,9 @@ async def compare(
     return comparison
 
 
-def fitting(target: TargetModel, prompts: Sequence[str], max_new_tokens: int, context_length: int | None = None) -> list[str]:
+def fitting(
+    target: TargetModel, prompts: Sequence[str | Sequence[int]], max_new_tokens: int, context_length: int | None = None
+) -> list[str | Sequence[int]]:
     """Return the prompts that fit the context together with `max_new_tokens`. Raises PromptTooLong if none does."""
     limit = (context_length or target.shape.max_positions) - max_new_tokens
     short = [prompt for prompt in prompts if len(target.tokens(prompt)) <= limit]
@@ -257,7 +278,10 @@ async def _answer(client: Client, prompt: str | Sequence[int], mode: Mode, plan:
     count = plan.tokens(mode)
     commits: list[tuple[float, int]] = []
     options = ConversationOptions(sampling=plan.sampling, **mode.options)
-    request = client.question(prompt, max_new_tokens=count, stop=plan.stop, at_once=False, **options)
+    structure, marks = (prompt.structure, prompt.marks) if isinstance(prompt, ChatPrompt) else (None, frozenset[int]())
+    request = client.question(
+        prompt, max_new_tokens=count, stop=plan.stop, marks=marks, structure=structure, at_once=False, **options
+    )
     async with request as (chunks, answers):
         async for chunk in chunks:
             commits.append((time.perf_counter(), len(chunk.tokens)))
@@ -291,6 +315,7 @@ def _figure(mode: Mode, repeats: Sequence[Sequence[Answer]], texts: Sequence[tup
         latency_factor=statistics.median(s.latency_factor for s in stats),
         relaxed_per_token=sum(s.relaxed for s in stats) / tokens,
         nats_per_token=sum(s.drift_nats for s in stats) / tokens,
+        relaxed_note="" if any(s.relaxed for s in stats) else statistics.mode(s.relaxed_note for s in stats),
         largest_nats=max(s.drift_max_nats for s in stats),
         traversals_per_token=sum(s.frames for s in stats) / after_the_first,
         network_ms_per_token=1e3 * sum(s.network_seconds for s in stats) / after_the_first,

@@ -29,6 +29,11 @@ class EvalSet:
     prompts: Sequence[str]
     judges: Mapping[str, Judge]
 
+    @property
+    def prose(self) -> frozenset[str]:
+        """The prompts that cannot be graded. They are a user's messages, and belong in the chat template."""
+        return frozenset(self.prompts).difference(self.judges)
+
     def right(self, prompts: Sequence[str], texts: Sequence[str]) -> list[bool] | None:
         """Grade each text as the completion of its prompt. Return None unless every prompt has a grader."""
         if not self.judges.keys() >= set(prompts):
@@ -48,11 +53,24 @@ def read_eval_set(path: Path, limit: int | None = None) -> EvalSet:
     """Load an evaluation set from a JSON Lines file.
 
     GSM8K is graded by the final number. HumanEval is graded only by whether the code parses as Python, apart from its last
-    line.
+    line. Any other line is prose.
     """
     records = read_records(path, limit)
     judges = {prompt: judge for prompt, record in records if (judge := _judge(prompt, record)) is not None}
-    return EvalSet(path.stem, [prompt for prompt, _ in records], judges)
+    return EvalSet(path.stem, [prompt if prompt in judges else _message(prompt, record) for prompt, record in records], judges)
+
+
+def _message(prompt: str, record: Any) -> str:
+    """Return a question without the format that `_record` gives it, since the chat template supplies one."""
+    match record:
+        case {"question": str(question)} if prompt == _in_format(question):
+            return question
+        case _:
+            return prompt
+
+
+def _in_format(question: str) -> str:
+    return f"Question: {question}\nAnswer:"
 
 
 def _judge(prompt: str, record: Any) -> Judge | None:
@@ -84,8 +102,8 @@ def _parses(program: str) -> bool:
 def read_prompts(path: Path, limit: int | None = None) -> list[str]:
     """Load the first `limit` prompts of a JSON Lines file.
 
-    Each line is a string, or an object with `prompt` (HumanEval), `text` or `question` (GSM8K). A question is put in the format
-    that the embedded models were trained on. Raises UsageError for an unreadable, empty or malformed file.
+    Each line is a string, or an object with `prompt` (HumanEval), `text`, `turns` (MT-Bench) or `question` (GSM8K). A question
+    is put in the format that the embedded models were trained on. Raises UsageError for an unreadable, empty or malformed file.
     """
     return [prompt for prompt, _ in read_records(path, limit)]
 
@@ -111,9 +129,9 @@ def _record(line: str, where: str) -> tuple[str, Any]:
     except (ValueError, RecursionError):
         raise UsageError(f"{where} is not JSON", "write a string, or an object with prompt, text or question") from None
     match record:
-        case str(text) | {"prompt": str(text)} | {"text": str(text)} if text:
+        case str(text) | {"prompt": str(text)} | {"text": str(text)} | {"turns": [str(text), *_]} if text:
             return text, record
         case {"question": str(question)} if question:
-            return f"Question: {question}\nAnswer:", record
+            return _in_format(question), record
         case _:
             raise UsageError(f"{where} holds no prompt", "write a string, or an object with prompt, text or question")

@@ -2,7 +2,7 @@
 
 import json
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import cast
@@ -10,7 +10,19 @@ from typing import cast
 from rich.console import Console
 
 from dsd_client.bench.acceptance_report import AcceptanceReport
-from dsd_client.bench.comparison import HEAD_MODES, LINEAR, MODES, OFF, STREAMING, Comparison, Mode, Plan, compare, fitting
+from dsd_client.bench.comparison import (
+    HEAD_MODES,
+    LINEAR,
+    MODES,
+    OFF,
+    STREAMING,
+    ChatPrompt,
+    Comparison,
+    Mode,
+    Plan,
+    compare,
+    fitting,
+)
 from dsd_client.bench.questions import EvalSet, read_eval_set, read_prompts, synthetic_problems
 from dsd_client.bench.report import ComparisonReport, require_report_directory
 from dsd_client.client import Client
@@ -18,11 +30,13 @@ from dsd_client.commands.demo import PROMPTS
 from dsd_client.commands.options import GenerationOptions
 from dsd_client.conversation_options import AcceptanceMode, ConversationOptions
 from dsd_core import toy_model
+from dsd_core.chat.template import template_source
 from dsd_core.errors import UsageError
 
 BASELINE_MODES: tuple[AcceptanceMode, ...] = ("late", "fixed")
 MIN_TABLE_WIDTH = 120
 """Minimum width of a result table, in characters. Truncating it to a narrow terminal would make it unreadable."""
+EMPTY_ANSWERS = "warning: {} of {} prompts got an empty answer, which measures nothing; use other prompts, or check --stop"
 
 Report = Callable[[str, Comparison], ComparisonReport]
 """A function that builds a report from a description of the run and its measurements."""
@@ -43,15 +57,23 @@ class Bench:
             require_report_directory(self.out)
 
     async def measure(
-        self, options: GenerationOptions, prompts: Sequence[str], modes: Sequence[Mode], report: Report | None = None
+        self,
+        options: GenerationOptions,
+        prompts: Sequence[str],
+        modes: Sequence[Mode],
+        report: Report | None = None,
+        messages: Collection[str] = (),
     ) -> tuple[str, Comparison]:
         """Run every mode on the prompts, and return the target model's name and the measurements.
 
         If `report` is given, completed measurements are published even when the run is interrupted. Progress goes to stderr.
+        The prompts among `messages` go through the model's chat template, if it has one.
         """
         comparison = Comparison()
         async with Client(**{**options.client, "keep": False}) as client:  # No prefix cache: every mode must prefill.
-            fits = fitting(client.target, prompts, options.max_new_tokens, await client.context_length())
+            in_chat = messages if template_source(client.target.tokenizer) else ()
+            asked = [ChatPrompt(client.target, prompt) if prompt in in_chat else prompt for prompt in prompts]
+            fits = fitting(client.target, asked, options.max_new_tokens, await client.context_length())
             if len(fits) < len(prompts):
                 print(f"{len(prompts) - len(fits)} of {len(prompts)} prompts are too long, and left out", file=sys.stderr)
             if modes is MODES and await client.has_draft_head():
@@ -73,6 +95,8 @@ class Bench:
             finally:
                 if report and comparison.figures:
                     self.publish(report(f"{client.target.name}, prompts: {len(fits)}", comparison))
+            if empty := comparison.empty_answers:
+                print(EMPTY_ANSWERS.format(empty, len(comparison.prompts)), file=sys.stderr)
             return client.target.name, comparison
 
     def publish(self, report: ComparisonReport) -> None:
@@ -103,7 +127,7 @@ async def bench_adaptive(
         title = f"{about}, {questions.name}: right, lost and unchanged against the exact mode"
         return AcceptanceReport("adaptive", title, {"": found}, questions={"": questions})
 
-    await bench.measure(options, questions.prompts, (OFF, LINEAR, STREAMING, *relaxed), report)
+    await bench.measure(options, questions.prompts, (OFF, LINEAR, STREAMING, *relaxed), report, questions.prose)
 
 
 def _questions(options: GenerationOptions, bench: Bench) -> EvalSet:

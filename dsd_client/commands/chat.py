@@ -59,7 +59,7 @@ MIN_FREE_TOKENS = 2048
 KEYS = f"{NEW_LINE_KEY} inserts a line break, and so does Enter between {QUOTES} and {QUOTES}; Ctrl-C stops generation."
 REPEAT_NOTICE = "[At temperature 0, or with a seed, the answer repeats itself; /set changes both.]"
 SAVED_STATS = (
-    *("new_tokens", "prompt_tokens", "cached_tokens"),
+    *("new_tokens", "prompt_tokens", "cached_tokens", "relaxed_note"),
     *("tokens_per_second", "decode_tokens_per_second", "seconds_to_first_token"),
 )
 """The statistics that are stored with an answer, for the web page to show."""

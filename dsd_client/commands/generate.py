@@ -105,7 +105,8 @@ def summary(stats: Stats) -> str:
     """Format a completion's statistics as one line."""
     drafts = f", {stats.accepted} of {stats.verified} drafts accepted" if stats.verified else ""
     if stats.acceptance_mode != "exact":
-        drafts += f", {stats.relaxed} relaxed for {stats.drift_nats:.2f} nats"
+        drafts += f", {stats.relaxed_note}"
+        drafts += f", drift {stats.drift_nats:.2f} nats" if stats.relaxed else ""
         drafts += "" if stats.kl_bound_nats is None else f", KL bound {stats.kl_bound_nats:.1f} nats"
     if stats.acceptance_note:
         drafts += f", {stats.acceptance_mode} acceptance: {stats.acceptance_note}"

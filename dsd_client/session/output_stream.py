@@ -16,10 +16,12 @@ from dsd_client.session.driver import Conversation
 from dsd_client.session.output_zones import OutputZones
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.relaxation import Relaxation
+from dsd_client.session.relaxed_note import relaxed_note
 from dsd_client.session.tracing import Traced, begin
 from dsd_client.session.unclosed_reasoning import ReasoningCloser
 from dsd_client.target_model import TargetModel
 from dsd_core.caller_errors import as_usage_error
+from dsd_core.decoding.choice.saving import seconds_saved
 from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.decoding.counts import Counts
 from dsd_core.decoding.events import CommittedToken, DraftKind, FinishReason, Origin
@@ -28,6 +30,7 @@ from dsd_core.errors import DsdError, ProtocolError, UsageError
 from dsd_core.grammar.matcher import Matcher
 from dsd_core.grammar.schema import Schema
 
+NO_STATISTICS = "the last stage sends no statistics to judge by"
 NO_GUARANTEE = "a greedy request has no bound on its divergence; a temperature above 0 gives one"
 
 
@@ -166,6 +169,7 @@ class AnswerStream:
             self._flush(text)
             stats = clock.stats(self._rule, self._tokens, self._relaxed(relaxation))
             stats = replace(stats, reasoning_closed=closer is not None and closer.has_closed_at_limit)
+            stats = self._with_relaxed_note(stats, relaxation)
             stats = self._with_cache_miss(stats, prompt, clock.started, settings or {})
             self._result = Result(tuple(self._tokens), self._text, reason, stats, text.stop_string)
             self._conversation.trace = None
@@ -200,7 +204,7 @@ class AnswerStream:
         # After a failover, only a part of the completion may have come from such a stage.
         mode = "exact" if lacks_statistics and self._tokens_without_statistics == len(self._tokens) else asked.mode
         is_unbounded = mode != "exact" and self._rule.params.temperature == 0
-        note = "the last stage sends no statistics to judge by" if lacks_statistics else asked.note
+        note = NO_STATISTICS if lacks_statistics else asked.note
         return {
             "acceptance_mode": mode,
             "acceptance_note": "; ".join(filter(None, (note, NO_GUARANTEE if is_unbounded else ""))),
@@ -212,6 +216,11 @@ class AnswerStream:
             "tolerance": asked.tolerance,
             "latency_factor": asked.latency_factor,
         }
+
+    def _with_relaxed_note(self, stats: Stats, asked: Relaxation) -> Stats:
+        exact_because = NO_STATISTICS if asked.is_lossy else asked.note
+        is_suspended = self._conversation.session.is_relaxing_suspended
+        return replace(stats, relaxed_note=relaxed_note(stats, exact_because=exact_because, is_suspended=is_suspended))
 
     @property
     def _text(self) -> str:
@@ -286,12 +295,15 @@ class _RequestMeter:
         self._first_tokens = 0
         """The tokens that came together with the first: drafts that the prefill's last pass has verified."""
         self._last = self.started
+        self._committed_at = array("d")
+        """The time at which each token was committed."""
         self._counts_before = conversation.session.counts.snapshot()
         self._sent_before = conversation.bytes_sent
         self._received_before = conversation.bytes_received
 
     def commit(self, tokens: int) -> None:
         self._last = self._now()
+        self._committed_at.fromlist([self._last] * tokens)
         if self._first is None:
             self._first, self._first_tokens = self._last, tokens
 
@@ -332,6 +344,7 @@ class _RequestMeter:
             drafts=_by_kind(counts),
             activations=tuple(each.value for each in conversation.activations),
             seen_by=conversation.seen_by,
+            relaxed_seconds_saved=seconds_saved([token.origin for token in tokens], self._committed_at),
             **_schedule(counts),
             **relaxed,
         )

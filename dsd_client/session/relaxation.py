@@ -44,6 +44,8 @@ LOCAL_HOP_SECONDS = 0.002
 """The time of a local hop including processing, in seconds. Latency up to this does not justify inexact output."""
 MIN_STEP_SECONDS = 0.002
 """The assumed step time of a draft head and of lookups. Against a lookup's real microseconds, even Wi-Fi would count as far."""
+NEAR_SECONDS = 0.01
+"""From this network time per round trip on, users see latency, and are told why it is too little to relax for."""
 PROBE_TOKENS = 64
 """The KV capacity of the session in which a draft model is timed."""
 PROBES = 3
@@ -52,6 +54,7 @@ PROBES = 3
 
 NO_DRAFTER = f"no drafter was ready within {PROBE_WAIT_SECONDS:g} s, so the latency factor could not be measured"
 NO_CLASSES = "the tokenizer's tokens cannot be told apart"
+SLOW_DRAFTER = "the drafter is too slow: a draft takes {:.0f} ms, and the network only {:.0f} ms per round trip"
 NO_LATENCY, NO_TOLERANCE, NO_BUDGET = "there is no latency to hide", "the tolerance is 0", "the drift budget is 0"
 
 
@@ -170,7 +173,7 @@ class Relaxer:
             return EXACT
         if drafter is None and not has_head:
             return Relaxation(Exact(), note="nothing is drafted, so relaxed acceptance does not apply")
-        factor = asked.latency_factor
+        factor, no_latency = asked.latency_factor, NO_LATENCY
         if factor is None:
             if drafter is not None and not await _opens_soon(drafter):
                 return Relaxation(Exact(), note=NO_DRAFTER)
@@ -178,8 +181,11 @@ class Relaxer:
             if names_of(stages) != names_of(self._measured) or now - self._measured_at > MEASUREMENT_TTL_SECONDS:
                 self._measured, self._measured_at = await self._swarm.remeasure(stages, PROBES), now
             network = network_seconds(self._measured)
-            factor = latency_factor(network, max(MIN_STEP_SECONDS, await _step_seconds(drafts, drafter))) if network else 0.0
-        for left, why in ((factor, NO_LATENCY), (asked.tolerance, NO_TOLERANCE), (asked.drift_budget, NO_BUDGET)):
+            step = max(MIN_STEP_SECONDS, await _step_seconds(drafts, drafter)) if network else 0.0
+            factor = latency_factor(network, step)
+            if network >= NEAR_SECONDS:
+                no_latency = SLOW_DRAFTER.format(1000 * step, 1000 * network)
+        for left, why in ((factor, no_latency), (asked.tolerance, NO_TOLERANCE), (asked.drift_budget, NO_BUDGET)):
             if left == 0:
                 return Relaxation(Exact(), note=why)
         if self._vocabulary is None:

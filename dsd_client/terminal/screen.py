@@ -144,6 +144,8 @@ class TerminalScreen:
         judged = stats.accepted + stats.rejections
         known = stats.cached_tokens, stats.prompt_tokens
         self._console.print(_status(stats.new_tokens, stats.decode_tokens_per_second, stats.accepted, judged, peers, known))
+        if stats.relaxed_note:
+            self.note(stats.relaxed_note)
 
     def note(self, text: str) -> None:
         self._console.print(Text(colors.strip_controls(text), "dim"))

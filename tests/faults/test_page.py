@@ -174,6 +174,12 @@ async def test_a_first_answer_that_the_context_cuts_says_so(page, client, fills_
     assert ("the context is full" in status, "Reached the token limit" in status) == (fills_context, not fills_context)
 
 
+async def test_an_answer_says_what_relaxing_did(page):
+    stats = {"prompt_tokens": 900, "new_tokens": 2, "relaxed_note": "1 token relaxed, about 0.2 s saved"}
+    await exchange(page, "first", "half of", {"choices": [], "dsd": stats})
+    assert "1 token relaxed, about 0.2 s saved" in await page.texts(".stats span")
+
+
 async def test_an_answer_says_why_it_missed_the_prefix_cache(page):
     stats = {"prompt_tokens": 900, "new_tokens": 2, "cache_note": "the prompt changed at token 12"}
     await exchange(page, "first", "half of", {"choices": [], "dsd": stats})

@@ -14,7 +14,7 @@ MIN_RATE_SECONDS = 0.2
 """The time of decoding after which a running answer shows its speed, since accepted drafts arrive in bursts."""
 STATS = (
     "new_tokens", "prompt_tokens", "cached_tokens", "cache_note", "truncated", "reasoning_closed",
-    "tokens_per_second", "decode_tokens_per_second", "seconds_to_first_token", "acceptance",
+    "tokens_per_second", "decode_tokens_per_second", "seconds_to_first_token", "acceptance", "relaxed_note",
 )  # fmt: skip
 """The fields of a response's `dsd` object that an answer keeps."""
 PROGRESS = re.compile(r": (encode|prefill) (\d+)/(\d+)(?:\n: (.*))?")

@@ -46,6 +46,7 @@ def _acceptance(stats: Sequence[Stats]) -> Json:
         "acceptance_mode": lossy.acceptance_mode,
         "drafter_note": "; ".join(dict.fromkeys(one.drafter_note for one in stats if one.drafter_note)),
         "acceptance_note": "; ".join(dict.fromkeys(one.acceptance_note for one in stats if one.acceptance_note)),
+        "relaxed_note": "; ".join(dict.fromkeys(one.relaxed_note for one in stats if one.relaxed_note)),
         "drift_budget": lossy.drift_budget,
         "kl_bound_nats": None if None in bounds else sum(filter(None, bounds), 0.0),
     }

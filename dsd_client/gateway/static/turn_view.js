@@ -221,6 +221,7 @@ function statsLine(stats, ending) {
     speed(stats),
     stats.seconds_to_first_token && `TTFT ${duration(stats.seconds_to_first_token)}`,
     typeof stats.acceptance === "number" && `${Math.round(100 * stats.acceptance)}% of drafts accepted`,
+    stats.relaxed_note,
     stats.cached_tokens && count(stats.cached_tokens, "cached token"),
     stats.truncated?.reasoning && `without the reasoning of ${count(stats.truncated.reasoning, "earlier turn")}`,
     stats.cache_note && `cache miss: ${stats.cache_note}`,

@@ -58,3 +58,10 @@ def test_paired_loss_counts_lost_and_gained_answers() -> None:
 
 def test_the_upper_bound_is_positive_when_no_answer_was_lost() -> None:
     assert PairedLoss(count=300, lost=0, gained=0).upper_bound == pytest.approx(0.01)
+
+
+@pytest.mark.parametrize(
+    "record", ["Why?", {"text": "Why?"}, {"prompt": "Why?"}, {"question": "Why?"}, {"turns": ["Why?", "So?"]}]
+)
+def test_a_prompt_that_cannot_be_graded_is_prose(tmp_path: Path, record: object) -> None:
+    assert read_eval_set(written(tmp_path, GSM8K, record, HUMAN_EVAL)).prose == {"Why?"}

@@ -1,6 +1,8 @@
 """Adaptive acceptance, from its options to its statistics."""
 
+import asyncio
 import math
+import re
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import Any
@@ -404,3 +406,21 @@ def lies_from_now_on(node: InProcessNode, lie: Callable[[Verdict], Verdict], mon
         return computed and replace(computed, verdicts=tuple(map(lie, computed.verdicts)))  # None: a frame of dead nodes
 
     monkeypatch.setattr(node.engine, "compute", lying)
+
+
+@pytest.mark.faults("sessions")
+async def test_an_answer_says_what_relaxing_did(client: Client, prompt: list[int]) -> None:
+    stats = (await ask(client, LONG, WARM, **DRAFTING)).stats
+    assert re.fullmatch(rf"{stats.relaxed} tokens? relaxed, .* s saved", stats.relaxed_note)
+    assert stats.relaxed_seconds_saved > 0
+    local = (await ask(client, prompt, **LAX | {"latency_factor": 0.0})).stats
+    assert (local.relaxed_note, local.relaxed_seconds_saved) == ("none relaxed: there is no latency to hide", 0)
+    assert (await ask(client, prompt)).stats.relaxed_note == ""
+
+
+@pytest.mark.faults("sessions")
+async def test_a_slow_drafter_is_named_as_the_reason_despite_latency(client: Client, prompt: list[int], monkeypatch) -> None:
+    monkeypatch.setattr(relaxation_module, "network_seconds", lambda _: 0.2)
+    monkeypatch.setattr(relaxation_module, "_step_seconds", lambda *_: asyncio.sleep(0, 0.12))
+    note = (await ask(client, prompt, acceptance="adaptive")).stats.relaxed_note
+    assert note == "none relaxed: the drafter is too slow: a draft takes 120 ms, and the network only 200 ms per round trip"

@@ -36,6 +36,7 @@ from statistics import fmean
 from benchmarks.option_types import list_of, not_negative, positive
 from benchmarks.real_models.divergence import quantised_divergence
 from benchmarks.real_models.intervals import ratio_of_means, ratio_of_rates
+from benchmarks.real_models.lengths import print_lengths
 from benchmarks.real_models.live_answers import LIVE_SEED, RULES, DraftsAlong, LiveAnswers, LiveSettings
 from benchmarks.real_models.measured_answers import INTERVAL, MeasuredAnswer, divergence_text, print_speeds, print_text
 from benchmarks.real_models.model_files import PAIRS, PUBLISHER, Pair, model_file
@@ -70,7 +71,8 @@ async def main(arguments: Sequence[str]) -> None:
     given = _parser().parse_args(arguments)
     read_texts(given.data, given.dataset)  # Fail before gigabytes are downloaded.
     _make_missing_models(given)
-    with closing(Recording(given.out / f"positions{'_bf16' * given.bf16}.sqlite")) as recording:
+    name = f"positions_{given.precision}" if given.precision else "positions"
+    with closing(Recording(given.out / f"{name}.sqlite")) as recording:
         run = _Run(given, recording)
         await (run.live() if given.live else run.replayed())
 
@@ -85,7 +87,10 @@ class _Run:
         self._target = TargetModel.load(given.target)
         first_untuned = 0 if given.dataset == PROSE else TUNING_PROMPTS
         first = given.first - 1 if given.first else first_untuned
-        self._prompts = load_prompts(given.data, [given.dataset], range(first, first + given.prompts), self._target)
+        self._prompts = load_prompts(
+            given.data, [given.dataset], range(first, first + given.prompts), self._target, two_shot=True
+        )
+        self._texts = token_texts(self._target.tokenizer, self._target.shape.vocab_size)
         self._translators = {name: translator_of(name, self._target) for name in given.drafters}
         self._candidates = 1 if given.chains else CANDIDATES
 
@@ -98,9 +103,11 @@ class _Run:
         for (drafter, tolerance), answers in arms.items():
             pairs = list(zip(arms[drafter, 0.0], answers, strict=True))[:finished]
             print_text(f"{given.dataset}, {Pair(given.target, drafter)}, tolerance {tolerance:g}", pairs)
+            if tolerance:
+                print_lengths(pairs, self._texts.tolist())
             if given.dataset == "gsm8k":
                 print_accuracy(read_records(given.data, "gsm8k"), pairs)
-            for mode in ("blocking", "chains" if given.chains else "default"):
+            for mode in () if given.only_accuracy else ("blocking", "chains" if given.chains else "default"):
                 print_speeds(pairs, mode)
         if given.unquantised:
             answers = arms[given.drafters[0], given.tolerances[0]][: min(finished, given.quantised_prompts)]
@@ -151,12 +158,13 @@ class _Run:
         """Return an unwritten answer to each prompt, for each drafter and tolerance."""
         given, target = self._given, self._target
         classes = key_tokens(target.tokenizer, target.shape.vocab_size) or CLASSES_UNKNOWN
-        texts = token_texts(target.tokenizer, target.shape.vocab_size)
 
         def answer(prompt: Prompt, name: str, tolerance: float) -> MeasuredAnswer:
-            rule, zones = AcceptanceOptions("adaptive", tolerance).rule(1.0, classes), Zones(texts, prompt.tokens)
+            rule, zones = AcceptanceOptions("adaptive", tolerance).rule(1.0, classes), Zones(self._texts, prompt.tokens)
             drafter = self._drafter(prompt, name)
-            return MeasuredAnswer(prompt, rule, Pair(given.target, name), zones, target, given.tokens, drafter)
+            measured = MeasuredAnswer(prompt, rule, Pair(given.target, name), zones, target, given.tokens, drafter)
+            measured.estimates_divergence &= not given.only_accuracy
+            return measured
 
         arms = product(given.drafters, (0.0, *given.tolerances))
         return {arm: [answer(prompt, *arm) for prompt in self._prompts] for arm in arms}
@@ -202,7 +210,8 @@ class _Run:
         return len(groups)
 
     def _load(self, name: str) -> Span:
-        return load_batched(name, "bf16") if self._given.bf16 and not name.endswith(".gguf") else load_whole(name)
+        precision = self._given.precision
+        return load_batched(name, precision) if precision and not name.endswith(".gguf") else load_whole(name)
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -223,7 +232,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--tokens", type=positive, default=512, metavar="N", help="of each answer, at most (%(default)s)")
     add("--quantised-prompts", type=int, default=12, metavar="N", help="that the unquantised model scores (%(default)s)")
     add("--minutes", type=not_negative, default=math.inf, metavar="N", help="stop computing then, and report what is finished")
-    add("--bf16", action="store_true", help="compute Llamas from the hub in bfloat16, which is fast on a CPU with AMX")
+    add("--precision", choices=("int8", "bf16"), help="of Llamas from the hub; int8 is fast on any CPU, and bf16 with AMX")
+    add("--only-accuracy", action="store_true", help="of gsm8k: skip the divergences and the replays, which saves a fifth")
     add("--live", action="store_true", help="only check the replay on emulated homes, with the first drafter and tolerance")
     add("--slowdown", type=positive, default=12, metavar="N", help="the factor on all times of --live (%(default)s)")
     add("--models", type=Path, default=Path("build/models"), metavar="DIR", help="GGUF files, reused or made (%(default)s)")
@@ -236,7 +246,7 @@ def _make_missing_models(given: argparse.Namespace) -> None:
     publisher, name = FAMILIES[given.family]
     if not given.target:
         given.target = str(model_file(given.models, f"{name}-Q4_K_M", publisher))
-        if given.quantised_prompts and not given.live:
+        if given.quantised_prompts and not (given.live or given.only_accuracy):
             given.unquantised = str(model_file(given.models, f"{name}-F16", publisher))
     if not given.drafters:
         given.drafters = [str(model_file(given.models, PAIRS["main"].drafter))]

@@ -47,6 +47,7 @@ class MeasuredAnswer(Answer):
     ) -> None:
         super().__init__(prompt, rule, SAMPLED_TEMPERATURE, pair, zones, target, max_tokens, drafter)
         self.tolerance = rule.most
+        self.estimates_divergence = rule.most > 0
         self.kl_bound = 0.0
         self.choices: Prefix = ()
         """The target's own choice at each position of this text."""
@@ -57,7 +58,7 @@ class MeasuredAnswer(Answer):
         self.divergences: list[float] = []
 
     def _append(self, target: Position, candidates: Candidates) -> None:
-        if self.tolerance and (len(self.tokens) + self.prompt.index) % DIVERGENCE_STRIDE == 0:
+        if self.estimates_divergence and (len(self.tokens) + self.prompt.index) % DIVERGENCE_STRIDE == 0:
             drafter, chance = self._drafter.log_probs, np.random.default_rng([self.prompt.index, len(self.tokens)])
             self.divergences.append(relaxed_divergence(target, drafter, self.temperature, self.tolerance, self._commit, chance))
             self.sampled[self.tokens] = target

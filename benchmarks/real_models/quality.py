@@ -39,7 +39,7 @@ from dsd_core.errors import UsageError
 from dsd_core.model.interface import Span
 from dsd_core.model.token_classes import key_tokens, token_texts
 
-RULES = ("adaptive", "sampled")
+RULES = ("exact", "adaptive", "sampled")
 
 Pairs = Sequence[tuple[Answer, Answer]]
 """Each prompt's exact answer, and its answer under another rule."""
@@ -60,7 +60,7 @@ async def main(arguments: Sequence[str]) -> None:
     # Plain sampling is a yardstick for how much log-probability users already give up.
     known: dict[str, tuple[Acceptance, float]]
     known = {"exact": (Exact(), 0.0), "adaptive": (adaptive, 0.0), "sampled": (Exact(), SAMPLED_TEMPERATURE)}
-    rules = ("exact", *given.rules)
+    rules = list(dict.fromkeys(("exact", *given.rules)))
     texts = token_texts(target.tokenizer, target.shape.vocab_size)
     groups = [
         [Answer(each, *known[rule], pair, Zones(texts, each.tokens), target, given.tokens) for rule in rules]

@@ -30,8 +30,8 @@ from dsd_core.wire.codec import JUDGED_TOP_COUNT
 
 LIKELY_TOKENS = SHORTLIST_TOKENS
 """The tokens whose probabilities are kept: those that a translation reads. The others hardly matter to a KL divergence."""
-PARALLEL_PROMPTS = 32
-"""Prompts in progress at once: enough rows to fill a pass, in about 6 GB of KV cache for a 1.7B target."""
+PARALLEL_PROMPTS = 16
+"""Prompts in progress at once: enough rows for the fast kernels. With more, each row reads a longer attention mask."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +127,7 @@ def finish_all(
         while waiting or running:
             while waiting and len(running) < PARALLEL_PROMPTS:
                 readers = groups[waiting[-1]]
-                capacity = len(readers[0].prompt.tokens) + sum(each.max_tokens for each in readers)
+                capacity = len(readers[0].prompt.tokens) + sum(each.max_tokens for each in readers if not each.is_finished)
                 running[waiting.pop()] = {model: batcher.open(models[model] * capacity) for model, batcher in batchers.items()}
             for model, batcher in batchers.items():
                 _compute(model, batcher, [(trees[model], groups[number]) for number, trees in running.items()], recording)

@@ -29,7 +29,7 @@ from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_core.decoding.prefix_tree import HashedPrefixTree
 from dsd_core.errors import StorageFull
 from dsd_core.model.block_files import BlockFile, write_error
-from dsd_core.model.prefix_archive import BLOCK_TOKENS, Block, SavedPrefix
+from dsd_core.model.prefix_archive import BLOCK_TOKENS, COMMON_KINDS, Block, SavedPrefix
 from dsd_core.network import private_file
 from dsd_core.prefix_cache.eviction import EvictionOrder, Reuse
 from dsd_core.retention.deletion import Kind, delete
@@ -448,14 +448,13 @@ def _read_entry(path: Path) -> bytes:
 def _may_have_more(locked: list[Header], best: Entry, length: int) -> list[Header]:
     """Return the entries that may have more of a prompt than the `length` tokens that `best` has.
 
-    A block's name depends on all tokens up to its end, so they share the last whole block of those tokens. A block that starts
-    at 0 may be a recurrent state, which a longer entry lacks.
+    A block's name depends on all tokens up to its end, so they share a block for the last whole range of those tokens.
     """
     files = zip(best.saved.blocks, best.files, strict=True)
-    whole = {block.stop: file.name for block, file in files if 0 < block.start == block.stop - BLOCK_TOKENS}
-    shared = whole.get(length // BLOCK_TOKENS * BLOCK_TOKENS)
+    stop = length // BLOCK_TOKENS * BLOCK_TOKENS
+    shared = {file.name for block, file in files if block.stop == stop and block.kind in COMMON_KINDS}
     longer = [header for header in locked if header.length > length]
-    return [header for header in longer if shared is None or any(file.name == shared for file in header.files)]
+    return [header for header in longer if not shared or any(file.name in shared for file in header.files)]
 
 
 def _summary(entry: Header) -> tuple[object, ...]:

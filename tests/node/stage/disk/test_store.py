@@ -31,9 +31,9 @@ def text(length, first=1):
     return [first, *range(2, length + 1)]
 
 
-def save(store, tokens, key=b"a", *, commits=True):
+def save(store, tokens, key=b"a", *, commits=True, kind="kv"):
     """Save a prefix whose every byte is its block's number, and return the number of blocks written."""
-    blocks = tuple(Block("kv", start, stop, TOKEN_BYTES * (stop - start)) for start, stop in block_ranges(len(tokens)))
+    blocks = tuple(Block(kind, start, stop, TOKEN_BYTES * (stop - start)) for start, stop in block_ranges(len(tokens)))
     pending = store.begin(key, HashedTokens(np.array(tokens)), SavedPrefix(len(tokens), blocks))
     if pending is None:
         return 0
@@ -227,6 +227,16 @@ def test_the_first_request_after_a_start_decrypts_from_the_newest_entry_to_its_o
 
 def test_a_newer_entry_that_a_prompt_seems_to_continue_does_not_hide_a_longer_one(tmp_path):
     store = restarted(tmp_path, [conversation(0), conversation(1, 410)])
+    store.unlock(b"a", prompt := PrefixHashes.of(conversation(0, 900)))
+    assert store.match(b"a", prompt)[1] == 640
+
+
+def test_a_newer_entry_whose_sliding_window_stood_elsewhere_does_not_hide_a_longer_one(tmp_path):
+    save(PrefixStore(tmp_path, 1 << 30, "span"), conversation(0), kind="kv from 384")
+    [older] = (tmp_path / DIRECTORY).glob("*.prefix")
+    os.utime(older, (time.time() - 60,) * 2)
+    save(PrefixStore(tmp_path, 1 << 30, "span"), conversation(1, 410), kind="kv from 256")
+    store = PrefixStore(tmp_path, 1 << 30, "span")
     store.unlock(b"a", prompt := PrefixHashes.of(conversation(0, 900)))
     assert store.match(b"a", prompt)[1] == 640
 

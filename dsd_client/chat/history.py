@@ -236,9 +236,10 @@ class ChatHistory:
 
     def _refuse_oversized(self, context: int) -> None:
         """Raise PromptTooLong if a part of the messages far exceeds `context`. Some templates take quadratic time."""
-        messages, suspect = self._prompt_messages, max(PIECE_CHARACTERS, SUSPECT_CHARACTERS_PER_TOKEN * context)
+        turns = Turns(self._prompt_messages)
+        suspect = turns.suspect_characters(context, PromptEncoder(self.target, self.token_cache).encode)
         # Only the template knows what it keeps of the assistant's texts, and what a message's tags take.
-        for kept in Turns(messages).tails(suspect):
+        for kept in turns.tails(max(PIECE_CHARACTERS, suspect)):
             tail = ChatHistory(self.target, None, kept, self.tools, self.variables, token_cache=self.token_cache)
             tail.ending = self.ending
             try:

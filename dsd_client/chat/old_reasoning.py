@@ -13,11 +13,12 @@ from dsd_client.chat.history import REASONING, ChatHistory
 from dsd_client.chat.prompt_encoder import PromptEncoder
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.truncation import fits, truncate
+from dsd_client.chat.turns import MESSAGE_TOKENS
 from dsd_core.chat.reasoning_formats import PROBE_ANSWER, PROBE_QUESTION
 from dsd_core.errors import UsageError
 
-MESSAGE_TOKENS, IMAGE_TOKENS = 5, 512
-"""About how many tokens a message's tags and an image take."""
+IMAGE_TOKENS = 512
+"""About how many tokens an image takes."""
 
 
 @dataclass(frozen=True, slots=True)

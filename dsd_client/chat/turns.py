@@ -2,15 +2,21 @@
 
 import json
 from bisect import bisect_right
-from collections.abc import Iterator, Mapping, Sequence
-from itertools import accumulate
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import accumulate, islice
 from typing import Any
 
-MESSAGE_CHARACTERS = 16
-"""The characters of text that take about as many tokens as a message's tags."""
+MESSAGE_TOKENS, MESSAGE_CHARACTERS = 5, 16
+"""About how many tokens a message's tags take, and the characters of text that take as many."""
 SUSPECT_CHARACTERS_PER_TOKEN = 8
 """Messages with more characters than this per token of context are unlikely to fit. Prose has about four."""
-TAIL_GROWTH = 4
+MANY_MESSAGES = 512
+"""From this many on, a template that takes quadratic time makes a closer estimate than that worth a call to the tokenizer."""
+SAMPLE_MESSAGES, SAMPLE_CHARACTERS = 64, 256
+SUSPECT_CONTEXTS = 1.4
+"""The closer estimate aims at so many context lengths: a little more than those from which a prompt is refused early."""
+TAIL_GROWTH, TAIL_STEPS = 4, 8
+"""Each end of a chat is so many times the last, and its length is rounded up by at most one part in so many."""
 
 Message = dict[str, Any]
 
@@ -36,15 +42,25 @@ class Turns:
                 calls.update(call.get("id") for call in message.get("tool_calls") or ())
         return kept
 
+    def suspect_characters(self, context: int, encode: Callable[[str], Sequence[int]]) -> int:
+        """Return how many characters of the chat are likely to exceed `context` by far. Later turns do not change it."""
+        if len(self._messages) < MANY_MESSAGES:
+            return SUSPECT_CHARACTERS_PER_TOKEN * context
+        spoken = (message["content"][:SAMPLE_CHARACTERS] for message in self._messages if message["role"] != "system")
+        sample = "".join(islice(spoken, SAMPLE_MESSAGES))
+        characters = len(sample) + SAMPLE_MESSAGES * MESSAGE_CHARACTERS
+        tokens = len(encode(sample)) + SAMPLE_MESSAGES * MESSAGE_TOKENS
+        return int(SUSPECT_CONTEXTS * context * characters / tokens)
+
     def tails(self, characters: int) -> Iterator[list[Message]]:
-        """Yield ever longer ends of the chat, from one of at least `characters` up to half of it.
+        """Yield ever longer ends of the chat, from one of at least `characters` on, but not the whole.
 
         They start at round offsets, and so stay the same for some turns, which keeps their tokens in the cache.
         """
         offsets = list(accumulate(map(text_size, self._messages), initial=0))
         places = [offsets[start] for start in self.starts]
-        while 2 * characters <= offsets[-1]:
-            grid = max(1, characters // TAIL_GROWTH)
+        while characters < offsets[-1]:
+            grid = max(1, characters // TAIL_STEPS)
             if (turn := bisect_right(places, (offsets[-1] - characters) // grid * grid) - 1) <= 0:
                 return
             yield self.kept_from(self.starts[turn])

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from dsd_client.chat import history as history_module
-from dsd_client.chat import rendering, truncation
+from dsd_client.chat import rendering, truncation, turns
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.truncation import truncate
 from dsd_core.errors import PromptTooLong
@@ -45,6 +45,21 @@ def test_a_long_history_is_refused_after_rendering_its_end(rendered, texts):
     assert max(rendered) < 400
 
 
+@pytest.mark.parametrize("contexts", [2, 4])
+def test_a_chat_of_many_messages_and_a_few_context_lengths_is_not_rendered_whole(rendered, contexts):
+    context = len(chat(400).whole_prompt())
+    with pytest.raises(PromptTooLong):
+        chat(400 * contexts).whole_prompt(context)
+    assert max(rendered) < 2 * 400
+
+
+def test_a_chat_of_many_messages_that_fits_is_rendered_once(rendered):
+    context = len(chat(600).whole_prompt())
+    rendered.clear()
+    assert len(chat(600).whole_prompt(context)) == context
+    assert [count for count in rendered if count > 100] == [601]
+
+
 def test_text_that_the_template_drops_does_not_count():
     history = chat(12, answer=f"<think>{'hmm ' * 1000}</think>Yes.", template=DROPS_THOUGHTS)
     assert len(history.whole_prompt(CONTEXT)) < CONTEXT
@@ -59,6 +74,6 @@ def test_the_cut_is_that_of_a_search_without_estimates(seed, monkeypatch):
     for message in history.messages[1::2]:
         message["content"] = f"<think>{'hmm ' * draw.choice([0, seed % 2 * 400])}</think>{'fox ' * draw.randrange(1, 30)}"
     kept = truncate(history, 500, CONTEXT, fills_context=seed > 3).messages
-    for module in truncation, history_module:
+    for module in truncation, turns, history_module:
         monkeypatch.setattr(module, "SUSPECT_CHARACTERS_PER_TOKEN", 10**6)
     assert kept == truncate(history, 500, CONTEXT, fills_context=seed > 3).messages

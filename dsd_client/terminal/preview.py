@@ -8,9 +8,9 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
+from rich.console import COLOR_SYSTEMS, Console, ConsoleOptions, RenderableType, RenderResult
 from rich.padding import Padding
-from rich.segment import Segment
+from rich.segment import ControlType, Segment
 from rich.syntax import Syntax
 from rich.text import Text
 
@@ -45,7 +45,7 @@ class Line:
             rows = console.render_lines(self._renderable(), options.reset_height(), pad=False)
             if self._is_markdown:  # rich puts blank rows around a list or a quote.
                 rows = [row for row in rows if any(segment.text.strip() for segment in row)]
-            self._rows = [list(Segment.simplify(row)) for row in rows]
+            self._rows = [_ready_to_write(list(Segment.simplify(row)), console) for row in rows]
             self._width = options.max_width
         return self._rows
 
@@ -60,6 +60,16 @@ class Line:
             return Syntax(self.text, self.language, word_wrap=True, padding=(0, 1))
         item = self.text.lstrip(" ")  # By itself, an indented line would be code.
         return Padding.indent(AnswerMarkdown(item), min(len(self.text) - len(item), MAX_INDENT))
+
+
+def _ready_to_write(row: list[Segment], console: Console) -> list[Segment]:
+    """Turn a row into the terminal's codes once. rich would measure and style each of its segments in every redraw."""
+    if not console.is_interactive or console.legacy_windows:
+        return row
+    system = COLOR_SYSTEMS.get(console.color_system or "")
+    shown = Segment.remove_color(row) if console.no_color else row
+    codes = "".join(style.render(text, color_system=system) if style else text for text, style, _ in shown)
+    return [Segment(codes, control=[(ControlType.CURSOR_FORWARD, 0)])]  # rich writes any control segment as it is.
 
 
 class Preview:

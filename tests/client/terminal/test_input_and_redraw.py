@@ -10,6 +10,7 @@ from prompt_toolkit.application import create_app_session
 from prompt_toolkit.input import create_pipe_input
 from prompt_toolkit.output import DummyOutput
 from rich.console import Console
+from rich.text import Text
 
 from dsd_client.chat.output_parts import ReasoningDelta
 from dsd_client.results import Chunk
@@ -126,6 +127,19 @@ def test_a_further_chunk_of_a_long_block_renders_only_its_own_line(kind, monkeyp
         assert (rows[-1].endswith(last_row), status) == (True, "0 tokens · 0 peers")
         assert len(rows) < console.height
         monkeypatch.setattr("dsd_client.terminal.screen.AnswerMarkdown", lambda text: "")  # It would take most of the time.
+
+
+@pytest.mark.parametrize("options", [{}, {"no_color": True}, {"color_system": "truecolor"}, {"color_system": None}])
+def test_a_row_that_is_kept_as_codes_is_written_as_rich_would_write_it(options):
+    def written(is_interactive):
+        given = {"force_terminal": True, "force_interactive": is_interactive, "legacy_windows": False, "_environ": {}}
+        console = Console(file=io.StringIO(), width=20, height=12, **given, **options)
+        lines = [preview.Line("**Tide** at `dawn`, 潮 " * 3, False, None), preview.Line("x = 'a'  # b", False, "python")]
+        console.print(preview.LastRows(lines, Text("status")))
+        return console.file.getvalue(), max(map(len, lines[1].rows(console, console.options)))
+
+    (kept, segments), (plain, _) = written(True), written(False)
+    assert (kept, segments) == (plain, 1)
 
 
 def test_a_finished_table_replaces_its_preview_with_aligned_columns():

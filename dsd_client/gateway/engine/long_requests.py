@@ -13,6 +13,8 @@ MAX_SHORT_CHARACTERS = 32 << 10
 """The longest request that is prepared at once, in characters. That takes some tens of milliseconds."""
 ITEM_CHARACTERS = 100
 """The characters of text that cost as much to prepare as one more message, tool, prompt or file."""
+OVERSIZED_BYTES_PER_TOKEN = 5
+"""Text with more bytes than this per token of context is likely to exceed it by far. A token has about four."""
 MAX_WAITING = MAX_ADMITTED
 """The most requests in a queue: as many as a gateway with the default limits admits."""
 RETRY_SECONDS = 2.0
@@ -40,6 +42,16 @@ def is_long(request: InferenceRequest) -> bool:
             lengths = (len(prefix) + shared for prefix in infill.prefixes)
     budget = MAX_SHORT_CHARACTERS - items * ITEM_CHARACTERS
     return budget < 0 or sum(lengths) > budget
+
+
+def is_likely_oversized(chat: Chat, context: int) -> bool:
+    """Guess from its size whether a chat far exceeds `context`. The work is bounded by `context`."""
+    budget = OVERSIZED_BYTES_PER_TOKEN * context
+    for message in chat.messages:
+        budget -= len(message.text[: budget + 1].encode(errors="surrogatepass"))
+        if budget < 0:
+            return True
+    return False
 
 
 class SerialQueue:

@@ -5,7 +5,7 @@ import logging
 import secrets
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -21,7 +21,7 @@ from dsd_client.gateway.config import GatewayConfig
 from dsd_client.gateway.engine.fim import detect_fim_tokens
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.engine.line_stops import LineStops
-from dsd_client.gateway.engine.long_requests import MAX_SHORT_CHARACTERS, Queues, has_images
+from dsd_client.gateway.engine.long_requests import MAX_SHORT_CHARACTERS, Queues, has_images, is_likely_oversized
 from dsd_client.gateway.engine.prompt_cuts import after_preceding, cut_around_cursor, cut_infill, cut_preceding
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.protocol.inference import MAX_BATCH, Chat, InferenceRequest, Infill, RawPrompts
@@ -82,11 +82,10 @@ class Preprocessor:
         unconstrained = replace(chat, tools=ToolChoice(told=chat.tools.told))
         render = partial(self._render, replace(request, schema=None), unconstrained, caller, context)
         with _in_api_terms(request), self._awaiting_images(request):
-            try:
-                rendered = await self._queues.run(request, render)
-            except PromptTooLong:
-                rendered = await self._queues.oversized.run(partial(render, allow_oversized=True))
-        return rendered.prompt
+            if not is_likely_oversized(chat, self._max_positions):  # Finding out would tokenize its beginning twice.
+                with suppress(PromptTooLong):
+                    return (await self._queues.run(request, render)).prompt
+            return (await self._queues.oversized.run(partial(render, allow_oversized=True))).prompt
 
     async def tokenize_text(self, text: str, encode: Encode) -> Sequence[int]:
         """Return `encode(text)`, for a text of any length."""

@@ -82,6 +82,14 @@ async def test_tokens_beyond_the_context_are_still_counted_exactly(served_gatewa
 
 
 @pytest.mark.faults("sessions")
+async def test_a_chat_far_beyond_the_context_is_tokenized_once_for_its_count(served_gateway, encoded):
+    text = "once " * MAX_SHORT_CHARACTERS
+    async with httpx.AsyncClient(base_url=served_gateway.url, timeout=60) as http:
+        assert (await http.post("/v1/messages/count_tokens", json={"messages": user(text)})).status_code == 200
+    assert sum(each.count("once") for each in encoded) == MAX_SHORT_CHARACTERS
+
+
+@pytest.mark.faults("sessions")
 async def test_a_short_request_overtakes_queued_long_ones_and_shutdown_refuses_them(client, encoded):
     async with served(client) as gateway, httpx.AsyncClient(base_url=gateway.url, timeout=60) as http:
         waiting = [asyncio.create_task(http.post("/v1/completions", json={"prompt": LONG})) for _ in range(40)]

@@ -20,7 +20,6 @@ from random import Random
 
 from benchmarks.features.rig import Rig, Run, WrongResult
 from benchmarks.features.rows import ROWS, Row
-from dsd_core.errors import DsdError
 
 GROWTH = 10
 MAX_RUNS = 3
@@ -93,8 +92,8 @@ async def _run(rig: Rig, row: Row, size: int, *, is_rival: bool = False) -> Run:
     run = Run(rig, size, Random(next(_seeds)), is_rival)
     try:
         await row.job(run)
-    except (WrongResult, DsdError) as error:
-        raise WrongResult(f"at {size} {row.unit}{' of llama-server' * is_rival}: {error}") from None
+    except Exception as error:  # A timeout or an answer of another shape must not lose the later rows.
+        raise WrongResult(f"at {size} {row.unit}{' of llama-server' * is_rival}: {error!r}") from None
     return run
 
 

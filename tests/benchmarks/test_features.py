@@ -31,6 +31,13 @@ async def test_a_row_has_both_sizes_and_their_ratio(capsys):
     assert float(ratio) == pytest.approx(float(large) / float(usual), rel=0.2)
 
 
+async def test_a_job_that_crashes_does_not_lose_the_later_rows(capsys, monkeypatch):
+    monkeypatch.setattr(local_jobs.ChatStore, "save_answer", lambda *given: 1 / 0)
+    with pytest.raises(SystemExit, match=r"wrong results: chat_save/terminal$"):
+        await command.main(["--check", "chat_save/*", "chat_list/*"])
+    assert list(table(capsys.readouterr().out)) == ["chat_list/terminal"]
+
+
 async def test_a_job_with_a_wrong_result_has_no_figures_and_fails_the_command(capsys, monkeypatch):
     monkeypatch.setattr(local_jobs.ChatList, "show", lambda self, query: "")
     with pytest.raises(SystemExit, match="wrong results: chat_list/terminal"):

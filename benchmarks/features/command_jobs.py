@@ -1,5 +1,6 @@
 """The jobs that run a command, from its start to its exit."""
 
+import os
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -39,5 +40,5 @@ async def plan(run: Run) -> None:
 
 @cache
 def _environment(rig: Rig) -> Mapping[str, str]:
-    inherited = {name: value for name, value in rig.environment.items() if not name.startswith(("XDG_", "HF_", "DSD_JOIN"))}
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("XDG_", "HF_", "DSD_JOIN"))}
     return inherited | rig.enter_context(hollow_hub()).environment | {"HOME": str(rig.folder)}

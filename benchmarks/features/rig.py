@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import httpx
 
@@ -47,7 +48,7 @@ class Rig(AsyncExitStack):
     def __init__(self, llama_server: str | None) -> None:
         super().__init__()
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="dsd-features-")))
-        self.environment = os.environ | {THREADS_VARIABLE: "1"}
+        self.enter_context(patch.dict(os.environ, {THREADS_VARIABLE: "1"}))  # Further threads would count their spinning.
         self.server_pids: list[int] = []
         self._program = llama_server
         self._servers: dict[tuple[int, bool], Server] = {}
@@ -88,7 +89,7 @@ class Rig(AsyncExitStack):
         """Return the id of a new process, and the line with which it is ready."""
         line = sys.executable, "-m", *command, "--json", "--log-format=json", f"--data-dir={tempfile.mkdtemp(dir=self.folder)}"
         log = self.folder / f"{len(self.server_pids)}.log"
-        starting = spawn_async(*line, env=self.environment, stdout=subprocess.PIPE, stderr=self.enter_context(log.open("w")))
+        starting = spawn_async(*line, stdout=subprocess.PIPE, stderr=self.enter_context(log.open("w")))
         process = await self.enter_async_context(starting)
         self.server_pids.append(process.pid)
         assert process.stdout

@@ -11,6 +11,8 @@ from benchmarks.features.dialects import ANTHROPIC, APIS, OLLAMA, OPENAI, RESPON
 from benchmarks.features.rig import Run
 
 STREAMED = 100, "tokens"
+TEXTS = 20, "texts"
+"""Enough for the warm-up to include an encoder's one speed test, which its first large pass starts."""
 ONCE = 0, ""
 """The size of a job that has none."""
 
@@ -75,10 +77,10 @@ ROWS = (
     row("text_file/page", (200, "kB"), api_jobs.text_file),
     row("pdf/page", (4, "pages"), api_jobs.pdf),
     row("images/openai", (1, "images"), api_jobs.images, True),
-    row("embed/openai", (10, "texts"), api_jobs.embed, path="/v1/embeddings"),
-    row("embed/ollama", (10, "texts"), api_jobs.embed, path="/api/embed"),
-    row("embed/sdk", (10, "texts"), sdk_jobs.embed),
-    row("rerank/cohere", (10, "texts"), api_jobs.rerank),
+    row("embed/openai", TEXTS, api_jobs.embed, path="/v1/embeddings"),
+    row("embed/ollama", TEXTS, api_jobs.embed, path="/api/embed"),
+    row("embed/sdk", TEXTS, sdk_jobs.embed),
+    row("rerank/cohere", TEXTS, api_jobs.rerank),
     *(row(f"draw_{kind}/terminal", (400, "tokens"), local_jobs.terminal, kind=kind) for kind in local_jobs.BLOCKS),
     *_actions("chat_{}/terminal", (6000, "tokens"), local_jobs.chat_store, "save", "resume", "list"),
     *_actions("chat_{}/page", (20, "turns"), page_jobs.long_chat, "import", "open", "export", "continue"),

@@ -32,6 +32,8 @@ class StagePlanner:
         self._with_head = [MemoryPlanner(head_parts, hardware, each) for each in workloads] if head_parts else []
         self._headless = MemoryPlanner(parts, hardware, replace(workload, has_head=False))
         """For a last span without the head. Earlier stages expect the head until they see the last one's claim."""
+        self._given_context = workload.given_context if workload.request_share == 1 else 0
+        """The split's target, or 0. In a public swarm, one owner's choice must not shorten everybody's context."""
         self._num_layers = len(parts.layers)
         self._plans: dict[range, StagePlan | None] = {}
 
@@ -67,9 +69,7 @@ class StagePlanner:
     def profile_with(self, *, has_middle: bool) -> Profile:
         """Return `profile`, or without `has_middle` only what a pipeline of two stages needs."""
         profile = profile_of(self._estimate, self.reach, has_middle=has_middle)
-        # In a public swarm, one owner's choice must not shorten everybody's context.
-        is_private = self.workload.request_share == 1
-        profile = replace(profile, given_context=self.workload.given_context * is_private)
+        profile = replace(profile, given_context=self._given_context)
         if not self._with_head:
             return profile
         count = self._num_layers
@@ -85,5 +85,6 @@ class StagePlanner:
         surcharge = planner.search.surcharge_units(layout, self.hardware) if layout.gpus else 0.0
         # What a spilled layer, a snapshot or q8_0 leaves over jumps up and down, which no short curve can follow.
         if layout.spills or (surcharge and context < self.workload.max_context):
-            context = max(min(context, self.workload.context_length), context_level(context) or context)
+            level = context_level(context) or self._given_context or context
+            context = max(min(context, self.workload.context_length), min(context, level))
         return SpanEstimate(layout.layer_units, context, layout.spills, surcharge)

@@ -108,3 +108,8 @@ def test_little_ram_costs_a_large_card_neither_context_nor_speed():
     short, ample = planned(MODEL, "23.6/8"), planned(MODEL, "23.6")
     assert short.context_length == ample.context_length >= AGENT_CONTEXT
     assert short.tokens_per_second == ample.tokens_per_second
+
+
+def test_a_shorter_context_is_no_slower_on_unequal_cards_that_spill():
+    rates = [planned(MODEL, "11.6+7.6", asked).tokens_per_second for asked in (4096, 8192, 16_384)]
+    assert rates == sorted(rates, reverse=True)

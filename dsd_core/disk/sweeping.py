@@ -12,8 +12,8 @@ from dsd_core.gguf import span_files
 from dsd_core.retention import in_use
 from dsd_core.retention.deletion import Kind, delete, delete_if_empty
 
-SMALL_CACHES = ("commits", "hashes", "shared", "verified", "vocabularies")
-"""The folders of headers, hash lists and checksums. All of it can be fetched or computed again."""
+SMALL_CACHES = ("checks", "commits", "hashes", "shared", "verified", "vocabularies")
+"""The folders of headers, hash lists, checksums and checks of models. All of it can be fetched or computed again."""
 MAX_AGE_SECONDS = 90 * 24 * 3600.0
 MAX_BYTES = 2 << 30
 """Enough for about fifty models with the largest vocabularies."""

@@ -29,7 +29,7 @@ class Kind(Enum):
     SPAN_FOLDER = _SPAN_FOLDER
     LAST_SERVED = r"last-served/[0-9a-f]{32}\.json"
     SMALL_CACHE = (
-        rf"(hashes|shared|verified|vocabularies)/({_HASH}|{_DRAFT})|vocabularies/{_HASH}\.gguf"
+        rf"(checks|hashes|shared|verified|vocabularies)/({_HASH}|{_DRAFT})|vocabularies/{_HASH}\.gguf"
         rf"|commits/([0-9a-f]{{40}}|[^/]+@[^/]+)/(.+/)?([^/]+\.(json|beginning)|{_DRAFT})"
     )
     EARLIER_PROJECTOR = rf"shared/({_HASH}\.gguf|{_DRAFT})|projectors/edge\d+-[0-9a-f]{{32}}/{_SPAN_FILE}"

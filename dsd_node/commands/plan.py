@@ -7,21 +7,19 @@ from typing import Any
 
 from dsd_core.backends.capabilities import gguf_architecture, with_draft_head
 from dsd_core.backends.find import find_pinned, find_wanted, left_out
-from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
 from dsd_core.backends.llama_cpp.projector.source import image_support
-from dsd_core.chat.generation_settings import sampling_defaults
-from dsd_core.chat.support import FormatSupport, chat_support, tool_support
-from dsd_core.chat.template import template_source
+from dsd_core.chat.support import FormatSupport
 from dsd_core.errors import DsdError
 from dsd_core.model.interface import Model
 from dsd_core.sizes import format_bytes
+from dsd_node.commands.model_checks import ModelChecks, check_model
 from dsd_node.commands.plan_options import PlanningHome
 from dsd_node.draft_head import AUTO, OFF
 from dsd_node.forecast.expert_cache import expected_cache
-from dsd_node.forecast.faster_context import plan_with_faster_setting
+from dsd_node.forecast.faster_context import plan_with_faster_setting, with_faster_setting
 from dsd_node.forecast.machines import SwarmMachine, parse_machines, this_machine
 from dsd_node.forecast.outline import Outline
-from dsd_node.forecast.swarm_plan import SwarmPlan
+from dsd_node.forecast.swarm_plan import SwarmPlan, outline_for
 from dsd_node.forecast.wording import LABEL_WIDTH, plan_lines, projector_place
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 from dsd_node.sizing import Sizing
@@ -56,7 +54,9 @@ class Estimate:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class Summary:
+    """The part of the report that does not concern this machine's memory."""
+
     model: str
     quantisation: str
     support: str
@@ -68,6 +68,14 @@ class Report:
     left_out: list[str]
     num_layers: int
     max_context_length: int
+    swarm: SwarmPlan
+    """The plan for the machines of `--machines`, or else of the running swarm, or else for this one alone."""
+
+
+@dataclass(frozen=True, slots=True)
+class MachineReport:
+    """How this machine would hold the model. The JSON has these fields beside those of `Summary`."""
+
     device: str
     memory_bytes: int
     host_memory_bytes: int
@@ -79,8 +87,6 @@ class Report:
     draft_head_bytes: int
     """A draft head's memory on the last stage at `context_length`. The estimates leave it out, since it is optional."""
     estimates: list[Estimate]
-    swarm: SwarmPlan
-    """The plan for the machines of `--machines`, or else of the running swarm, or else for this one alone."""
 
 
 def print_plan(
@@ -99,22 +105,38 @@ def print_plan(
     home = home or PlanningHome()
     under_dsd_up = replace(sizing, drafter=AUTO if home.wants_drafter else None)
     imagined = [] if machines is None else parse_machines(machines, under_dsd_up)
+    if imagined and not as_json:
+        print(_text_for_imagined(_find(model), imagined, sizing, draft_head), flush=True)
+        return
     running = [] if imagined or home.typed_flags & DEVICE_FLAGS else home.running_machines()
     plan = _plan_beside_own_node(model, running, sizing) or plan_serving(model, device, dtype, memory, [], sizing=sizing)
-    require_loadable(plan.source, sizing.options, even_if_small=True)
+    checks = check_model(plan.source, plan.runtime, sizing.options)
     running = [_with_flags(machine, sizing, home.typed_flags) for machine in running]
     planned = imagined or running or [this_machine(device, memory, under_dsd_up)]
-    swarm = plan_with_faster_setting(plan.source, planned, draft_head)
-    report = _report(plan, sizing, draft_head, swarm)
-    text = json.dumps(asdict(report)) if as_json else _format(report, is_imagined=bool(imagined), is_running=bool(running))
-    print(text, flush=True)
+    summary = _summary(plan, checks, plan_with_faster_setting(plan.source, planned, draft_head))
+    here = _machine_report(plan, sizing, draft_head)
+    print(json.dumps(asdict(summary) | asdict(here)) if as_json else _text(summary, here, is_running=bool(running)), flush=True)
+
+
+def _find(model: str | None) -> Model:
+    return find_pinned(model, []) if model else find_wanted(None)
+
+
+def _text_for_imagined(source: Model, machines: Sequence[SwarmMachine], sizing: Sizing, draft_head: str) -> str:
+    """Return the report for `--machines`. It says nothing of this machine, whose devices are therefore not timed."""
+    outline = outline_for(source, machines, draft_head, is_patient=True)
+    plan = outline.plan_on(machines[0].resources)
+    checks = check_model(source, plan.runtime, sizing.options)
+    summary = _summary(plan, checks, with_faster_setting(outline, machines))
+    heading = f"With `dsd up` on {' and '.join(summary.swarm.machines)}:"
+    return "\n".join([*_model_lines(summary), "", heading, *_swarm_lines(summary)])
 
 
 def _plan_beside_own_node(model: str | None, running: Sequence[SwarmMachine], sizing: Sizing) -> ServingPlan | None:
     """Plan for the memory that this machine's running node has had, and would free. Return None if there is no such node."""
     if (own := next((machine for machine in running if machine.is_own), None)) is None:
         return None
-    source = find_pinned(model, []) if model else find_wanted(None)
+    source = _find(model)
     if gguf_architecture(source) is None:
         return None
     own = _with_flags(own, sizing, SIZING_FLAGS)
@@ -136,22 +158,28 @@ def _with_flags(machine: SwarmMachine, sizing: Sizing, flags: Set[str]) -> Swarm
     return machine
 
 
-def _report(plan: ServingPlan, sizing: Sizing, draft_head: str, swarm: SwarmPlan) -> Report:
-    shape, hardware = plan.source.shape, plan.planner.hardware
-    lengths = {min(length, shape.max_positions) for length in (*CONTEXT_LENGTHS, sizing.least_context, shape.max_positions)}
-    chosen = min(sizing.least_context, shape.max_positions)
-    chat, tools, sampling = _generation(plan.source)
-    return Report(
+def _summary(plan: ServingPlan, checks: ModelChecks, swarm: SwarmPlan) -> Summary:
+    shape = plan.source.shape
+    return Summary(
         model=plan.source.name,
         quantisation=shape.quantisation or plan.runtime.dtype.value,
         support=_support(plan),
-        chat=chat,
-        tools=tools,
+        chat=checks.chat,
+        tools=checks.tools,
         images=image_support(plan.source),
-        sampling=sampling,
+        sampling=checks.sampling,
         left_out=left_out(plan.source),
         num_layers=shape.num_layers,
         max_context_length=shape.max_positions,
+        swarm=swarm,
+    )
+
+
+def _machine_report(plan: ServingPlan, sizing: Sizing, draft_head: str) -> MachineReport:
+    shape, hardware = plan.source.shape, plan.planner.hardware
+    lengths = {min(length, shape.max_positions) for length in (*CONTEXT_LENGTHS, sizing.least_context, shape.max_positions)}
+    chosen = min(sizing.least_context, shape.max_positions)
+    return MachineReport(
         device=plan.runtime.device,
         memory_bytes=plan.memory,
         host_memory_bytes=(hardware.total_bytes or 0) - (hardware.fast_bytes or 0) if hardware.total_bytes else 0,
@@ -160,7 +188,6 @@ def _report(plan: ServingPlan, sizing: Sizing, draft_head: str, swarm: SwarmPlan
         context_length=chosen,
         draft_head_bytes=_draft_head_bytes(plan, draft_head, chosen, sizing.sessions),
         estimates=[_estimate(plan, length, sizing.sessions) for length in sorted(lengths)],
-        swarm=swarm,
     )
 
 
@@ -174,16 +201,6 @@ def _support(plan: ServingPlan) -> str:
     if not architecture.is_listed:
         return f"untested: {architecture.name} is served unsplit, if it passes a self-test with its weights"
     return f"yes, {architecture.name} on llama.cpp; it {splits}"
-
-
-def _generation(model: Model) -> tuple[FormatSupport, FormatSupport, str]:
-    """Return what clients will make of a model's chat and tool formats, and its default sampling."""
-    try:
-        tokenizer = model.tokenizer()
-        defaults = sampling_defaults(model.generation_settings(), model.architecture, template_source(tokenizer))
-        return chat_support(tokenizer), tool_support(tokenizer), str(defaults)
-    except DsdError as error:  # Its layers can still be planned.
-        return FormatSupport(False, str(error)), FormatSupport(False, "they need a chat format"), "unknown"
 
 
 def _estimate(plan: ServingPlan, length: int, sessions: int) -> Estimate:
@@ -227,26 +244,22 @@ def _draft_head_bytes(plan: ServingPlan, name: str, length: int, sessions: int) 
     return with_head.span_bytes(plan.all_layers) - without.span_bytes(plan.all_layers)
 
 
-def _format(report: Report, *, is_imagined: bool, is_running: bool) -> str:
-    """Return the report as text. For imagined machines, it leaves out what concerns only this one."""
-    lines = _model_lines(report)
-    if is_imagined:
-        return "\n".join([*lines, "", f"With `dsd up` on {' and '.join(report.swarm.machines)}:", *_swarm_lines(report)])
-    lines += [*_memory_lines(report), "", *_table(report), ""]
+def _text(summary: Summary, here: MachineReport, *, is_running: bool) -> str:
+    lines = [*_model_lines(summary), *_memory_lines(here), "", *_table(here), ""]
     if is_running:
-        return "\n".join([*lines, "On the running swarm:", *_swarm_lines(report)])
+        return "\n".join([*lines, "On the running swarm:", *_swarm_lines(summary)])
     alone = "With `dsd up` on this machine alone (--machines 16+12 plans for two PCs):"
-    return "\n".join([*lines, alone, *_swarm_lines(report), "", _layers_advice(report)])
+    return "\n".join([*lines, alone, *_swarm_lines(summary), "", _layers_advice(here)])
 
 
-def _swarm_lines(report: Report) -> list[str]:
+def _swarm_lines(report: Summary) -> list[str]:
     lines = plan_lines(report.swarm)
     if report.images.understood and report.swarm.stages:
         lines.append(f"{'projector':{LABEL_WIDTH}}{projector_place(report.swarm)}")
     return lines
 
 
-def _model_lines(report: Report) -> list[str]:
+def _model_lines(report: Summary) -> list[str]:
     return [
         f"model       {report.model} ({report.quantisation}), {report.num_layers} layers",
         f"supported   {report.support}",
@@ -258,7 +271,7 @@ def _model_lines(report: Report) -> list[str]:
     ]
 
 
-def _memory_lines(report: Report) -> list[str]:
+def _memory_lines(report: MachineReport) -> list[str]:
     sessions = f"{report.sessions} sessions" if report.sessions > 1 else "1 session"
     fewer = "; layers that fit need only one" if report.min_sessions < report.sessions else ""
     spill = f", and {format_bytes(report.host_memory_bytes)} of host memory" if report.host_memory_bytes else ""
@@ -271,7 +284,7 @@ def _memory_lines(report: Report) -> list[str]:
     return lines
 
 
-def _table(report: Report) -> list[str]:
+def _table(report: MachineReport) -> list[str]:
     rows = [["context", "KV cache", "in all", "host besides", "layers that fit", "such machines"]]
     for each in report.estimates:
         layers = f"{len(range(*each.layers))} ({each.layers[0]}:{each.layers[1]})" if each.layers else "none"
@@ -283,7 +296,7 @@ def _table(report: Report) -> list[str]:
     return ["   ".join(map(str.rjust, row, widths)) for row in rows]
 
 
-def _layers_advice(report: Report) -> str:
+def _layers_advice(report: MachineReport) -> str:
     """Name the spans of the fewest machines like this one that hold the model."""
     chosen = next(each for each in report.estimates if each.context_length == report.context_length)
     advice = f"--layers {', '.join(f'{start}:{stop}' for start, stop in chosen.spans)}"

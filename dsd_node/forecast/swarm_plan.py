@@ -135,9 +135,7 @@ def plan_outline(outline: Outline, machines: Sequence[SwarmMachine]) -> SwarmPla
     if not (pipeline := pipeline or _new_pipeline(outline, plans)):
         return replace(unplanned, problem=f"it needs more than {MAX_SEARCHED} machines, whose split cannot be foreseen")
 
-    has_head = pipeline[-1].plan.has_head
-    if not has_head:
-        pipeline = [*(_without_head(outline, stage) for stage in pipeline[:-1]), pipeline[-1]]
+    pipeline, has_head = _settled(outline, pipeline), pipeline[-1].plan.has_head
     stages = tuple(_report(outline, stage) for stage in pipeline)
     context_length = min(stage.plan.context for stage in pipeline)
     planned = replace(
@@ -154,6 +152,24 @@ def plan_outline(outline: Outline, machines: Sequence[SwarmMachine]) -> SwarmPla
         kv_conversion_seconds=sum(stage.conversion_seconds(context_length) for stage in pipeline),
     )
     return _with_best_single_machine(planned, pipeline, outline, plans)
+
+
+def plan_same_split(outline: Outline, machines: Sequence[SwarmMachine], planned: SwarmPlan) -> list[PlannedStage]:
+    """Plan the stages of `planned` for its machines with other settings. Return none if one of them no longer fits."""
+    spans = {stage.machine: range(*stage.layers) for stage in planned.stages}
+    pipeline = []
+    for machine, serving in _plans_of(outline, [each for each in machines if each.name in spans]).items():
+        if (plan := serving.stage_planner.plan(spans[machine.name])) is None:
+            return []
+        pipeline.append(_stage(outline, machine, serving, plan))
+    return _settled(outline, sorted(pipeline, key=lambda stage: stage.layout.span.start))
+
+
+def _settled(outline: Outline, pipeline: list[PlannedStage]) -> list[PlannedStage]:
+    """Return the stages once all know whether the last one loads a head."""
+    if pipeline[-1].plan.has_head:
+        return pipeline
+    return [*(_without_head(outline, stage) for stage in pipeline[:-1]), pipeline[-1]]
 
 
 def _taking_part(outline: Outline, machines: Sequence[SwarmMachine]) -> list[SwarmMachine]:

@@ -178,7 +178,8 @@ def test_an_earlier_stage_gets_its_draft_model_if_the_last_one_loads_no_head():
     assert [(plan.draft_head, plan.stages[0].has_drafter) for plan in plans] == [("mtp", False), ("", True)]
 
 
-def test_imagined_machines_ask_no_swarm_and_the_projector_has_a_stated_place(capsys):
+def test_imagined_machines_ask_no_swarm_and_the_projector_has_a_stated_place(capsys, monkeypatch):
+    monkeypatch.setattr("dsd_node.commands.plan.plan_serving", Mock(side_effect=AssertionError("this machine is timed")))
     home = PlanningHome(running_machines=Mock(side_effect=AssertionError("the swarm is asked")))
     print_plan("qwen3.6-35b", "auto", "auto", None, Sizing(), "auto", as_json=False, machines="16+12", home=home)
     assert "\nprojector   in the GPU memory that the KV cache leaves, or else on the CPU" in capsys.readouterr().out

@@ -15,13 +15,16 @@ SMALL_MODEL_BYTES = 1 << 30
 """Up to this size, little is lost if a model fails only when it is loaded."""
 
 
-def require_loadable(model: Model, options: MemoryOptions = DEFAULT_MEMORY_OPTIONS, *, even_if_small: bool = False) -> None:
-    """Load all layers of a GGUF model without weights, a few at a time. Raises UnsupportedModel or InvalidWeights."""
+def require_loadable(model: Model, options: MemoryOptions = DEFAULT_MEMORY_OPTIONS, *, even_if_small: bool = False) -> bool:
+    """Load all layers of a GGUF model without weights, a few at a time. Raises UnsupportedModel or InvalidWeights.
+
+    Return False if that was skipped, as on a full disk.
+    """
     if not isinstance(model, GgufModel):
-        return
+        return False
     is_small = sum(file.size for file in model.weights.files) <= SMALL_MODEL_BYTES
     if is_small and model.cutter.family.is_listed and not even_if_small:
-        return
+        return False
     with hollow_loads(model.name, options) as run:
         cutter = model.cutter.with_quirks(run.worker.quirks)
         for layers in _shortest_spans(cutter):
@@ -33,6 +36,8 @@ def require_loadable(model: Model, options: MemoryOptions = DEFAULT_MEMORY_OPTIO
         if model.weights.header.value("tokenizer.ggml.pre") is not None:
             with suppress(InvalidWeights):
                 run.load_file(model.vocabulary_file(), f"the tokenizer of {model.name}", only="vocabulary")
+        return True
+    return False
 
 
 def require_loadable_head(runtime: Runtime) -> None:

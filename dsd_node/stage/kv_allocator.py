@@ -380,10 +380,12 @@ class KvAllocator:
             span.grow(kv_cache, nodes)
             return kv_cache
 
+        # Another session may end between the backend's refusal and its arrival here, as when both outgrow the cache at once.
+        had_others = self._quotas.sessions > 1
         try:
             await self._allocate(Allocation(nodes, kv_cache, kv_cache.capacity, replaces_source=True), grow)
         except OutOfCapacity as full:
-            if len(self._sessions) > 1:  # Its client resumes it once another has ended.
+            if had_others or self._quotas.sessions > 1:  # Its client resumes it once another has ended.
                 full.retry_after = RETRY_SECONDS
             raise
 

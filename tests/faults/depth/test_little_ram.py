@@ -1,6 +1,8 @@
 """A card keeps its planned context, and every request gets its answer, although the host could not copy the KV cache."""
 
+import asyncio
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 
@@ -54,6 +56,18 @@ async def test_a_conversation_that_outgrows_a_cache_which_cannot_be_copied_is_pr
             result = await client.generate(text(cells - 600, 2), max_new_tokens=700)
             assert len(result.tokens) == 700
         assert span._cells >= min(span.layout.tokens, MAX_PREALLOCATED_CELLS) > cells
+
+
+async def test_two_answers_that_outgrow_it_together_both_arrive(rig, monkeypatch):
+    async with serving(rig, DENSE) as (machine, node, client):
+        with machine.card.filled(leaving=96 * MIB):
+            await Agent(client, 1).turn(100)
+        span = node.engine.span
+        monkeypatch.setattr(span, "_refusal", refusal := Mock(wraps=span._refusal))
+        machine.set_ram(machine.card.host_bytes + MIB)
+        requests = (client.generate(text(span._cells // 2 - 600, seed), max_new_tokens=700) for seed in (2, 3))
+        assert [len(result.tokens) for result in await asyncio.gather(*requests)] == [700, 700]
+        assert refusal.called
 
 
 async def test_the_context_is_rebuilt_after_a_failed_pass_without_a_copy_that_would_not_fit(rig):

@@ -1,6 +1,7 @@
 """Finds the nodes that `dsd-node start` runs on this machine, and reads the state that they publish."""
 
 import os
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -72,3 +73,8 @@ def join_token_of(data_dir: Path, state: NodeState) -> str:
     saved, node = LastSwarm(data_dir).seeds(()), (Address.parse(state.listen), PeerId(state.peer_id))
     invitation = saved.invitation or founders_invitation(data_dir, saved.secret)
     return JoinToken((node,), saved.swarm, saved.secret, invitation).encode()
+
+
+def are_of_one_swarm(directories: Iterable[Path]) -> bool:
+    """Return whether the nodes are all of one private swarm, or all of public ones, which have no id. Raises UsageError."""
+    return len({LastSwarm(directory).seeds(()).swarm for directory in directories}) <= 1

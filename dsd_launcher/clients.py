@@ -9,8 +9,7 @@ from dsd_client.__main__ import NOT_IN_REPORT
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.errors import NoPeers, Refused
 from dsd_core.home_files import Phase, State
-from dsd_core.network.joining.last_swarm import LastSwarm
-from dsd_core.node_files import NodeState, join_token_of, running_nodes
+from dsd_core.node_files import NodeState, are_of_one_swarm, join_token_of, running_nodes
 from dsd_core.totals import describe_saved_totals
 from dsd_launcher.expulsion import expulsion
 from dsd_launcher.home import START_POLL_SECONDS, Home
@@ -87,7 +86,7 @@ def _volunteers_node(home: Home) -> tuple[Path, NodeState] | None:
     """
     nodes = {} if home.setup_file.exists() else running_nodes(None if home.directory == Home().directory else home.directory)
     if len(nodes) > 1:
-        if len({LastSwarm(directory).seeds(()).swarm for directory in nodes}) > 1:
+        if not are_of_one_swarm(nodes):
             raise ambiguous([PlainNode(directory) for directory in nodes])
         note_choice(PlainNode(next(iter(nodes))))
     return next(iter(nodes.items()), None)

@@ -1,6 +1,7 @@
 """What a volunteer's terminal, `dsd-node status` and the doctors say about a node."""
 
 import json
+from contextlib import ExitStack
 from dataclasses import asdict, replace
 
 import pytest
@@ -9,10 +10,13 @@ from click.testing import CliRunner
 from dsd_client.commands.home_swarm import with_home_swarm
 from dsd_core import data_dirs
 from dsd_core.address import Address
-from dsd_core.errors import NoPeers
+from dsd_core.errors import NoPeers, UsageError
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import MachineInfo, PlacementInfo, State
 from dsd_core.network.identity import Identity
+from dsd_core.network.joining.join_code import JoinCode
+from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.private_json import write_json
 from dsd_core.network.seeds import Seeds
 from dsd_core.node_files import STATE_FILE, NodeState
@@ -138,3 +142,20 @@ def test_commands_find_a_running_node_but_not_a_killed_one(tmp_path, monkeypatch
     assert with_home_swarm(nothing) == nothing
     with pytest.raises(NoPeers, match="no node is running on this machine; run `dsd-node start`"):
         CliRunner().invoke(cli, ["status"], catch_exceptions=False)
+
+
+def test_a_client_names_the_node_that_it_uses_and_never_chooses_between_swarms(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    first, second = data_dirs.of_node(4100), data_dirs.of_node(4101)
+    nothing = {"join": (), "data_dir": None, "insecure_loopback": False}
+    with ExitStack() as running:
+        for directory in first, second:
+            write_json(directory / STATE_FILE, asdict(WHOLE))
+            running.enter_context(DirectoryLock(directory)).take()
+        assert with_home_swarm(nothing)["join"]
+        assert capsys.readouterr().err == f"note: this uses the swarm of the node in {first}; --join names another\n"
+
+        private = Seeds.parse([JoinCode.generate().encode()])
+        LastSwarm(second).keep(JoinToken(((Address("127.0.0.1", 4101), WHOLE.peer_id),), private.swarm, private.secret))
+        with pytest.raises(UsageError, match="nodes are in different swarms; name one with --join"):
+            with_home_swarm(nothing)

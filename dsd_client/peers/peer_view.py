@@ -20,7 +20,7 @@ from dsd_core.errors import DsdError, NoPeers, NotCovered, PeerLost, Refused, Ti
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.links import Link, link_in_use
-from dsd_core.membership.names import distinct_names
+from dsd_core.membership.names import distinct_names, with_id
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.membership.releases import needed_but_set_aside
 from dsd_core.model.shape import ModelShape
@@ -119,6 +119,11 @@ class PeerView:
     """Whether the model is served, but by no pipeline that could use the peer's layers."""
     release: str | None = None
     """The release of DSD that the peer runs, such as "0.13.0"."""
+
+    @property
+    def label(self) -> str:
+        """Its name, or else its address. Relayed nodes in two homes may have the same address, so theirs gets an id."""
+        return self.name or (with_id(self.address, self.peer_id) if self.relays and self.peer_id else self.address)
 
     @classmethod
     def advertised(cls, record: PeerRecord) -> "PeerView":
@@ -311,7 +316,7 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     context = min([model.max_positions, *limits]) if route else None
     peers = listing(peers)
     stages = {stage.contact: stage for stage in answers.values() if isinstance(stage, Stage)}
-    names = {PeerId(peer.peer_id): peer.name or peer.address for peer in peers if peer.peer_id}
+    names = {PeerId(peer.peer_id): peer.label for peer in peers if peer.peer_id}
     late_inputs = describe_late_inputs([stages[contact] for contact in route], names)
     saturated = saturated_relays(relays, swarm.dialler.records)
     return Survey(peers, problem, relays, missing, departed, context, saturated, late_inputs, swarm.roster.set_aside)

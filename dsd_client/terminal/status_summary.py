@@ -25,7 +25,7 @@ def failed_verdict(problem: DsdError) -> Text:
 def render(model: str, found: Survey, records: Sequence[PeerRecord], others: Sequence[OtherModel] = ()) -> list[Text]:
     """Return the summary's lines. `records` are those of the live members, including relays and paused machines."""
     if found.problem is None:
-        pipeline = " -> ".join(peer.name or peer.address for peer in found.peers if peer.in_route)
+        pipeline = " -> ".join(peer.label for peer in found.peers if peer.in_route)
         context = f", with a context of {found.context_length:,} tokens" if found.context_length else ""
         verdict = Text(strip_controls(f"ready: {model} runs on {pipeline}{context}"), "bold green")
     else:
@@ -57,7 +57,7 @@ def _rows(found: Survey, records: Sequence[PeerRecord]) -> list[tuple[str, ...]]
     for peer in found.peers:
         layers = f"{peer.layers[0]}:{peer.layers[1]}" if peer.layers else "-"
         hardware = f"{peer.gpu or 'CPU'}, {format_bytes(peer.memory_bytes)}" if peer.memory_bytes else "-"
-        rows[peer.peer_id or peer.address] = peer.name or peer.address, peer.release or "?", layers, hardware, _state(peer)
+        rows[peer.peer_id or peer.address] = peer.label, peer.release or "?", layers, hardware, _state(peer)
     without_layers = [(each.record, describe_leaving(each)) for each in found.departed]
     without_layers += [(each, _state_without_layers(each)) for each in records if each.role is Role.RELAY]
     for record, state in without_layers:
@@ -86,7 +86,7 @@ def _notes(found: Survey, records: Sequence[PeerRecord]) -> Iterator[str]:
     departed = {each.record.peer for each in found.departed}
     for peer in found.peers:
         if peer.problem and peer.peer_id not in departed and (peer.problem_code or peer.state != State.JOINING.value):
-            yield f"{peer.name or peer.address}: {peer.problem}"
+            yield f"{peer.label}: {peer.problem}"
     yield from (f"{machine_name(record)}: {record.machine.link_problem}" for record in records if record.machine.link_problem)
     is_cut_off = any(lost_relays(each, records, found.departed) for each in found.departed)
     if found.missing_memory_bytes and not is_cut_off:

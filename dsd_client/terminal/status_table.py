@@ -48,7 +48,7 @@ def render(model: str, num_layers: int, found: Survey, drafters: Sequence[PeerRe
         notes += describe_weak_points(found.peers)
         notes += [f"context length: {found.context_length:,} tokens"] if found.context_length else []
         notes.append(f"all {num_layers} layers of {model} are covered")
-        notes.append(f"pipeline: {' -> '.join(peer.name or peer.address for peer in found.peers if peer.in_route)}")
+        notes.append(f"pipeline: {' -> '.join(peer.label for peer in found.peers if peer.in_route)}")
     elif found.missing_memory_bytes:
         notes.append(f"{_size(found.missing_memory_bytes)} of memory is missing; add a machine that can spare that much")
     if lines and notes:
@@ -129,7 +129,7 @@ def _work(peer: PeerView) -> str:
 def describe_weak_points(peers: Sequence[PeerView]) -> Iterator[str]:
     def named(peer: PeerView, *more: str) -> str:
         first, end = peer.layers or (0, 0)
-        return f"{peer.name or peer.address} ({', '.join([f'layers {first}:{end}', *more])})"
+        return f"{peer.label} ({', '.join([f'layers {first}:{end}', *more])})"
 
     slowest = [named(peer, peer.bottleneck) for peer in peers if peer.bottleneck]
     alone = [named(peer) for peer in peers if peer.lacks_replica and len(peers) > 1]
@@ -147,7 +147,7 @@ def _links(peer: PeerView, peers: Sequence[PeerView]) -> list[str]:
     """Describe a peer's local links and its paths to nodes behind NAT, first those to the machines of the pipeline."""
     links = {**peer.nat_paths, **{other: link.describe() for other, link in peer.links.items()}}
     linked = sorted((other for other in peers if other.peer_id in links), key=lambda other: not other.in_route)
-    return [f"to {other.name or other.address}: {links[other.peer_id or '']}" for other in linked[:MAX_LINKS]]
+    return [f"to {other.label}: {links[other.peer_id or '']}" for other in linked[:MAX_LINKS]]
 
 
 def _firewall_hint(peer: PeerView) -> str:

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 
 from dsd_core.errors import ErrorText
 from dsd_core.membership.departures import Departure
+from dsd_core.membership.names import with_id
 from dsd_core.membership.record import ModelIdentity, PeerRecord, Role, State, is_same_model
 from dsd_core.membership.relays import lost_relays, sole_relay
 from dsd_core.membership.releases import describe_mismatch, needed_but_set_aside, set_aside_with_missing_layers
@@ -14,7 +15,9 @@ MAX_NAMED_MACHINES = 3
 
 
 def machine_name(record: PeerRecord) -> str:
-    return record.machine.name or f"the node at {record.addresses[0]}"
+    """Return its name, or else its address. Relayed nodes in two homes may have the same address, so theirs gets an id."""
+    place = f"the node at {record.addresses[0]}"
+    return record.machine.name or (with_id(place, record.peer) if record.relays else place)
 
 
 def describe_machine(record: PeerRecord) -> str:

@@ -3,6 +3,8 @@
 import { create } from "./dom.js";
 import { count, isLoopback, size, sizeOf } from "./format.js";
 
+const ID_CHARACTERS = 6; // as in dsd_core/membership/names.py
+
 /** Return `peers` with this machine marked. While its node is paused or starting, a failed probe of it is no fault. */
 export function markOwn(peers, machine) {
   if (!machine) return peers;
@@ -16,7 +18,9 @@ export function markOwn(peers, machine) {
 
 /** Return a peer's name, or else its address. A name is the peer's text: <bdi> keeps its direction from spreading. */
 export function label(peer) {
-  const element = peer.name ? create("bdi", "machine-name", peer.name) : create("span", "address", peer.address);
+  // Relayed nodes in two homes may have the same private address.
+  const id = peer.relays?.length && peer.peer_id ? ` #${peer.peer_id.slice(0, ID_CHARACTERS)}` : "";
+  const element = peer.name ? create("bdi", "machine-name", peer.name) : create("span", "address", peer.address + id);
   return Object.assign(element, { title: peer.peer_id ?? "" });
 }
 

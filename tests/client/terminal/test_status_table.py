@@ -6,6 +6,7 @@ import pytest
 
 from dsd_client.commands.status import MAX_TABLE_WIDTH
 from dsd_client.peers.peer_view import PeerView, Survey
+from dsd_client.terminal import status_summary
 from dsd_client.terminal.status_table import render
 from dsd_core.errors import NoPeers
 from dsd_core.membership.links import Link, LinkKind
@@ -149,3 +150,10 @@ def test_a_hostile_name_stays_text_within_the_table(name):
 
 def test_a_loopback_node_is_not_called_untested():
     assert table(replace(FIRST, address="127.0.0.1:4100", reachability="untested"))[2].strip() == "Q8_0 weights"
+
+
+def test_unnamed_nodes_with_one_private_address_are_told_apart():
+    homes = [replace(peer, address="192.168.1.2:4100", relays=LAST.relays) for peer in (FIRST, LAST)]
+    verdict, _, _, *rows = (line.plain for line in status_summary.render("smollm2", Survey(homes, None), []))
+    assert verdict == "ready: smollm2 runs on 192.168.1.2:4100 #aaaaaa -> 192.168.1.2:4100 #bbbbbb"
+    assert [row.split("  ")[0] for row in rows] == ["192.168.1.2:4100 #aaaaaa", "192.168.1.2:4100 #bbbbbb"]

@@ -17,7 +17,7 @@ from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.http.keys import read_keys
 from dsd_client.gateway.models.drafter_choice import follow_drafter
-from dsd_client.gateway.models.waiting import ClientOpener, follow_models, follows_swarm, open_default
+from dsd_client.gateway.models.waiting import ClientOpener, follow_models, follows_swarm, is_public, open_default
 from dsd_client.gateway.monitoring.home_report import HomeReport
 from dsd_client.gateway.server import require_key_beyond_loopback, require_origins
 from dsd_client.gateway.server import serve as serve_gateway
@@ -79,6 +79,7 @@ async def serve(
         admission=admission,
         controls=controls,
         owner_key=controls.owner_key if controls else partial(owner_key, options.client["data_dir"]),
+        is_public=is_public(options.client),
         data_dir=options.client["data_dir"],
         embedding_models=embedding_models,
         reasoning=lambda: (controls.reasoning() if controls else None) or options.reasoning,

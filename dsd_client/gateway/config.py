@@ -36,6 +36,8 @@ class GatewayConfig:
     """The owner's controls of this machine, which `dsd up` supplies. With None, their routes do not exist."""
     owner_key: OwnerKey = field(default_factory=lambda: lambda: None)
     """Returns the key of this machine's owner, for `bears_owner_key`. By default no request is the owner's."""
+    is_public: bool = False
+    """Whether anyone may add a node to the swarm."""
     data_dir: Path | None = None
     """The client's data directory, which has the chats of the web page. With None, they last as long as the gateway."""
     embedding_models: Sequence[str] = ()

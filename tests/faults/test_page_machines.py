@@ -164,6 +164,15 @@ async def test_the_page_shows_work_the_bottleneck_and_a_missing_replica(browser,
         assert expected <= set(await plain_texts(page, "#peers .facts > span"))
 
 
+@pytest.mark.parametrize("is_public", [True, False])
+async def test_the_chat_says_that_a_public_swarms_volunteers_can_read_it(browser, client, monkeypatch, is_public):
+    peers = [replace(PeerView.advertised(each), name=None, relays=("198.51.100.1:4100",)) for each in (DESK, LAPTOP)]
+    monkeypatch.setattr(client, "survey", AsyncMock(return_value=Survey(peers, None)))
+    async with served(client, is_public=is_public) as gateway, ready_page(browser, gateway) as page:
+        await until_text(page, "#peers .address", f"192.168.1.10:4100 #{DESK.peer[:6]}")
+        assert await is_visible(page, "#volunteers") == is_public
+
+
 async def test_hostile_machine_names_stay_text_and_do_not_overflow(browser, client, monkeypatch):
     markup = "<img src=x onerror='window.ran=1'>"
     names = [markup, "\u202eksed\x1b[2J", "\ufdfd" * 2000, "z" + "\u0301" * 500, "מחשב 1", "d\u0435sk", "desk", "Desk"]

@@ -159,6 +159,11 @@ def _with_default(options: Mapping[str, Any], listing: SwarmListing) -> Mapping[
     return {**options, "model": listing.default()} if follows_swarm(options) and len(listing.served) > 1 else options
 
 
+def is_public(options: Mapping[str, Any]) -> bool:
+    """Return whether anyone may add a node to the swarm of these client options. Raises UsageError for invalid seeds."""
+    return not options["insecure_loopback"] and _seeds(options).anchor is None
+
+
 def _seeds(options: Mapping[str, Any]) -> Seeds:
     return LastSwarm(options["data_dir"]).seeds(options["join"])
 

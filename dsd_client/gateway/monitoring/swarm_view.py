@@ -15,6 +15,7 @@ from dsd_client.gateway.monitoring.drafts import Drafts, drafts_of
 from dsd_client.peers.peer_list import MAX_PROBED_PEERS
 from dsd_client.peers.peer_view import REFUSED, PeerView, Survey, coverage, listing
 from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_core.address import Address
 from dsd_core.errors import DsdError, NotCovered, cause_of
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
@@ -92,6 +93,7 @@ class SwarmView(TypedDict):
     load: Load
     missing_memory_bytes: int | None
     waiting: Waiting | None
+    has_volunteers: bool
     has_controls: bool
     is_paired: bool
     outage: str | None
@@ -151,6 +153,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
         "load": load_of(gateway),
         "missing_memory_bytes": missing,
         "waiting": {"reason": wait.reason, "message": wait.message} if wait else None,
+        "has_volunteers": gateway.config.is_public and not all(map(_is_on_this_machine, peers)),
         "has_controls": gateway.config.controls is not None,
         "is_paired": False,
         "outage": outage,
@@ -167,6 +170,10 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
         "set_aside": [text for record in set_aside if (text := describe_set_aside([record]))],
         "drafts": drafts,
     }
+
+
+def _is_on_this_machine(peer: PeerView) -> bool:
+    return Address.parse(peer.address).is_loopback and not peer.relays
 
 
 def _reasoning_of(gateway: Gateway, client: Client) -> Reasoning | None:

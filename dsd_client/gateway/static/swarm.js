@@ -23,6 +23,7 @@ export function drawSwarm(swarm, machine) {
   update(byId("departed"), unused.map((message) => create("li", "hint", create("bdi", "", message))));
   byId("drafts").textContent = draftsText(swarm.drafts, machine?.drafter);
   update(byId("relays"), relayItems(swarm.peers));
+  byId("volunteers").hidden = !swarm.has_volunteers;
   drawProjector(swarm.projector_download);
 }
 

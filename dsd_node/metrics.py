@@ -134,7 +134,8 @@ class Metrics:
         if len(self._pending.timings) >= MAX_PENDING_TIMINGS:
             self.collect()
 
-    def on_session(self) -> None:
+    def on_request(self) -> None:
+        """Count a new session, or a further request in an open one."""
         self.served_requests += 1
 
     def on_drafted(self, seconds: float, tokens: int) -> None:

@@ -52,7 +52,7 @@ class RemoteDrafter:
         self.peer = peer
         self._vocab_size = vocab_size
         self._trunk = TrunkSender()
-        self._has_prefilled = False
+        self._has_prefilled = self._is_follow_up = False
         self._using = ExitStack()
         self._stub = draft_stub(self._using.enter_context(peer.channel))
         self._call = self._stub.StreamDrafts()
@@ -85,10 +85,16 @@ class RemoteDrafter:
             for tokens in (message.trunk, message.tail_tokens):
                 tokens[:] = [token if token < self.peer.vocab_size else 0 for token in tokens]
         seconds = ANSWER_SECONDS + PER_TOKEN_SECONDS * (len(message.trunk) + steps)
-        answer = await self._exchange(drafter_pb2.StreamDraftsRequest(contexts=message), seconds)
+        request = drafter_pb2.StreamDraftsRequest(contexts=message, is_follow_up=self._is_follow_up)
+        self._is_follow_up = False
+        answer = await self._exchange(request, seconds)
         return proposals_from_wire(
             answer, contexts=len(contexts.tails), steps=steps, candidates=candidates, vocab_size=self._vocab_size
         )
+
+    def note_request(self) -> None:
+        """Let the peer count a request that begins now. Opening the session has counted the first."""
+        self._is_follow_up = self._has_prefilled
 
     @property
     def has_ended(self) -> bool:
@@ -181,6 +187,10 @@ class SwarmDrafter:
                     self._give_up(failure)
         return await self._fallback.propose(contexts, steps=steps, candidates=candidates, least=least)
 
+    def note_request(self) -> None:
+        if self._remote is not None:
+            self._remote.note_request()
+
     async def close(self) -> None:
         self._opening.cancel()
         await asyncio.wait([self._opening])
@@ -211,11 +221,17 @@ class SwarmDrafter:
         self._remote = None
 
 
-def peers_behind(drafter: SessionDrafter | None) -> list[DrafterPeer]:
-    """Return the peers that a drafter has used. One that wraps another, such as the draft cache, has it as `drafter`."""
+def swarm_drafter_in(drafter: SessionDrafter | None) -> SwarmDrafter | None:
+    """Return the part of a drafter that uses peers. One that wraps another, such as the draft cache, has it as `drafter`."""
     while drafter is not None and not isinstance(drafter, SwarmDrafter):
         drafter = getattr(drafter, "drafter", None)
-    return list(drafter.used.values()) if drafter else []
+    return drafter
+
+
+def peers_behind(drafter: SessionDrafter | None) -> list[DrafterPeer]:
+    """Return the peers that a drafter has used."""
+    remote = swarm_drafter_in(drafter)
+    return list(remote.used.values()) if remote else []
 
 
 class SwarmSource:

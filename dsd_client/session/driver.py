@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, TypeVarTuple
 
 from dsd_client.drafters.local import SessionDrafter
-from dsd_client.drafters.remote import peers_behind
+from dsd_client.drafters.remote import peers_behind, swarm_drafter_in
 from dsd_client.peers.draft_head import with_head_costs
 from dsd_client.peers.pipeline_costs import leads_on_own_cores, pipeline_costs
 from dsd_client.peers.stage import Stage, are_near
@@ -192,6 +192,7 @@ class Conversation:
         self.finish_reason = None
         if not is_resumed:
             self.heard.clear()
+            self._note_request()
         self._note_progress()
         tokens = packed(prompt)
         self._act(Ask(tokens, max_new_tokens, end_tokens, zones, is_exact))
@@ -212,6 +213,12 @@ class Conversation:
             if self._asked is asked:  # An abandoned iterator may be finalized during a later request.
                 self._act(Stop(FinishReason.CANCELLED))
                 self._committed.clear()
+
+    def _note_request(self) -> None:
+        for link in self._links.values():
+            link.note_request()
+        if remote := swarm_drafter_in(self._drafter):
+            remote.note_request()
 
     def _on_event(self, event: Event) -> None:
         """Handle an event, and forward any exception to the consumer of the completion."""

@@ -97,10 +97,12 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
             raise ProtocolError("the first message of a draft stream must open its session")
         idle_seconds = min(first.open.idle_seconds or MAX_IDLE_SECONDS, MAX_IDLE_SECONDS)
         async with self._session(owner, first.open) as drafter:
-            self._metrics.on_session()
+            self._metrics.on_request()
             yield drafter_pb2.StreamDraftsResponse()
             trunk = TrunkReceiver(first.open.capacity, self._scheduler.span.vocab_size)
             while request := await _next(request_iterator, idle_seconds):
+                if request.is_follow_up:
+                    self._metrics.on_request()
                 yield await self._draft(drafter, trunk, request.contexts)
                 self._quotas.mark_known(owner)
 

@@ -93,7 +93,7 @@ class Admission(grpc.aio.ServerInterceptor):
             async with self._metered(context), self._admitted(context, right, streams=streams):
                 response = await inner(parsed(request), context)
                 if opens_session:
-                    self._metrics.on_session()
+                    self._metrics.on_request()
                     if self.on_session:
                         self.on_session(origin_of(context.peer()))
                 return response

@@ -32,6 +32,8 @@ class Outgoing:
     draining: bool
     later_rows: int
     """The rows of the prompt that this stage has still to compute, as far as it knows."""
+    follow_ups: int
+    """The requests that have followed the session's first."""
 
 
 class Outbox:
@@ -133,6 +135,7 @@ class Outbox:
         self._metrics.on_sent(nbytes)
         spent = outgoing.spent.plus_transfer(self._downstream.transfer_seconds(nbytes))
         message = frame_to_wire(frame, spent, hidden, draining=outgoing.draining)
+        message.follow_ups = outgoing.follow_ups
         if taps is not None:
             message.taps.CopyFrom(taps)
         if not frame.nodes[-1].wants_verdict:

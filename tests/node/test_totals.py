@@ -30,7 +30,7 @@ def new_node():
 
 
 def serve_a_request(metrics):
-    metrics.on_session()
+    metrics.on_request()
     metrics.on_scheduled(nodes=12, alive=10)
     metrics.on_sent(300)
     metrics.on_relayed(700)

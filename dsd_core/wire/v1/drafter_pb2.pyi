@@ -73,6 +73,9 @@ class StreamDraftsRequest(google.protobuf.message.Message):
 
     OPEN_FIELD_NUMBER: builtins.int
     CONTEXTS_FIELD_NUMBER: builtins.int
+    IS_FOLLOW_UP_FIELD_NUMBER: builtins.int
+    is_follow_up: builtins.bool
+    """These are the first contexts of a further request, such as a chat's next turn. It only serves a node's totals."""
     @property
     def open(self) -> global___OpenDrafts:
         """Set only in the first message of a stream."""
@@ -86,9 +89,10 @@ class StreamDraftsRequest(google.protobuf.message.Message):
         *,
         open: global___OpenDrafts | None = ...,
         contexts: global___DraftContexts | None = ...,
+        is_follow_up: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["contexts", b"contexts", "open", b"open"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["contexts", b"contexts", "open", b"open"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["contexts", b"contexts", "is_follow_up", b"is_follow_up", "open", b"open"]) -> None: ...
 
 global___StreamDraftsRequest = StreamDraftsRequest
 

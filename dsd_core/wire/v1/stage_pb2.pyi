@@ -1313,6 +1313,7 @@ class Frame(google.protobuf.message.Message):
     FEEDS_NEXT_FIELD_NUMBER: builtins.int
     FOLLOWING_FIELD_NUMBER: builtins.int
     LATENESS_FIELD_NUMBER: builtins.int
+    FOLLOW_UPS_FIELD_NUMBER: builtins.int
     keep: builtins.int
     """The deepest committed tree token, which may be in this frame."""
     compute_micros: builtins.int
@@ -1365,6 +1366,8 @@ class Frame(google.protobuf.message.Message):
     """The last stage's worker should send its last choice and its head's first candidates to the first stage's."""
     lateness: global___Lateness.ValueType
     """The lowest value of the upstream stages."""
+    follow_ups: builtins.int
+    """The requests that have followed the session's first, such as a chat's further turns. It only serves a node's totals."""
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """Tree token ids, increasing within and across frames. 0 is the root, the empty prefix."""
@@ -1432,9 +1435,10 @@ class Frame(google.protobuf.message.Message):
         feeds_next: builtins.bool = ...,
         following: global___FrameAhead | None = ...,
         lateness: global___Lateness.ValueType = ...,
+        follow_ups: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "following", b"following", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "ready_rows", b"ready_rows", "replayed_from", b"replayed_from", "taps", b"taps"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "defers_drafts", b"defers_drafts", "draining", b"draining", "feeds_next", b"feeds_next", "following", b"following", "groups", b"groups", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "keep", b"keep", "lateness", b"lateness", "later_rows", b"later_rows", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "parents", b"parents", "pass_sessions", b"pass_sessions", "ready_rows", b"ready_rows", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "skips_refuted", b"skips_refuted", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "taps", b"taps", "tokens", b"tokens", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wanted_rows", b"wanted_rows", "wants_chains", b"wants_chains", "wants_verdict", b"wants_verdict"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "defers_drafts", b"defers_drafts", "draining", b"draining", "feeds_next", b"feeds_next", "follow_ups", b"follow_ups", "following", b"following", "groups", b"groups", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "keep", b"keep", "lateness", b"lateness", "later_rows", b"later_rows", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "parents", b"parents", "pass_sessions", b"pass_sessions", "ready_rows", b"ready_rows", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "skips_refuted", b"skips_refuted", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "taps", b"taps", "tokens", b"tokens", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wanted_rows", b"wanted_rows", "wants_chains", b"wants_chains", "wants_verdict", b"wants_verdict"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_head_depth", b"_head_depth"]) -> typing.Literal["head_depth"] | None: ...
     @typing.overload

@@ -88,6 +88,22 @@ async def test_the_remote_kv_cache_grows_with_the_text(
     await eventually(lambda: node.sessions == 0)
 
 
+@pytest.mark.faults("sessions")
+async def test_every_stage_and_the_drafter_count_each_request_of_a_conversation(
+    start_drafter: Start, two_stages: InProcessSwarm, target: TinyModel, drafter: TinyModel
+) -> None:
+    node, text = await start_drafter(drafter), [5, 6, 7]
+    metrics = [*(stage.metrics for stage in two_stages.nodes), node.service._metrics]
+    before = [each.served_requests for each in metrics]
+    async with (
+        Client([*two_stages.addresses, node.address], str(target), "swarm") as client,
+        client.conversation(positions=100, **BLOCKING) as conversation,
+    ):
+        for _ in range(3):
+            text += [token async for chunk in conversation.ask([*text], max_new_tokens=8) for token in chunk.token_ids] + [9]
+    assert [each.served_requests - earlier for each, earlier in zip(metrics, before, strict=True)] == [3, 3, 3]
+
+
 async def test_drafting_falls_back_to_ngram_lookup_without_a_peer(
     two_stages: InProcessSwarm, target: TinyModel, reference: Any
 ) -> None:

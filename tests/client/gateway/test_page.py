@@ -8,6 +8,8 @@ from urllib.parse import urljoin
 import httpx
 import pytest
 
+from dsd_client.gateway.models.waiting import is_public
+from dsd_core.network.joining.join_code import JoinCode
 from tests.client.gateway.chat_page import ask, browser, change_setting, exchange, page, script_answers, send, stream
 
 __all__ = ["browser", "page"]
@@ -153,6 +155,12 @@ async def test_every_font_of_the_formulas_is_served(served_gateway):
     async with httpx.AsyncClient(base_url=f"{served_gateway.url}/page/vendor/") as http:
         fonts = re.findall(r"url\((\S+?\.woff2)\)", (await http.get("katex.min.css")).text)
         assert {(await http.get(font)).content[:4] for font in fonts} == {b"wOF2"}
+
+
+def test_a_swarm_is_public_unless_it_has_a_code_or_no_tls(tmp_path):
+    options = {"join": ("server.example.org",), "data_dir": tmp_path, "insecure_loopback": False}
+    changes = {}, {"join": (JoinCode.generate().encode(),)}, {"insecure_loopback": True}
+    assert [is_public(options | change) for change in changes] == [True, False, False]
 
 
 async def test_the_swarm_route_lists_peers_and_coverage(served_gateway, two_stages):

@@ -424,7 +424,7 @@ async def test_the_pipeline_shows_each_hop_and_stage(homes, page):
     await script_answers(page)
     await send(page, "first")
     await stream(page, {"choices": [{"delta": {"content": "one"}}], "dsd": {"route": route}}, end=False)
-    assert await page.texts("#pipeline-use, #pipeline .address") == ["in use", *route]
+    assert await page.texts("#pipeline-use, #pipeline .address") == ["in use", route[0], f"{route[1]} #c"]
     assert await plain_texts(page, ".hop .time") == ["45.0 ms", "not measured yet", "30.0 ms"]
     assert "hidden states (relayed)" in await page.texts(".hop span")
     assert await page.texts("#round span") == []

@@ -91,6 +91,7 @@ def test_the_table_lists_peers_relays_coverage_and_the_pipeline():
         "relay 198.51.100.1:4100: forwards to 1 node",
         "all 30 layers of smollm2 are covered",
         f"pipeline: 203.0.113.7:4100 -> {IPV6}",
+        "#bbbbbb",
     ]
 
 

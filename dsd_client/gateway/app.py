@@ -25,7 +25,6 @@ from dsd_client.gateway.http.large_bodies import LargeBodies
 from dsd_client.gateway.http.owner import OwnerKey, account_caller
 from dsd_client.gateway.llama_cpp.routes import llama_cpp_routes
 from dsd_client.gateway.llama_cpp.tokenization import tokenization_routes
-from dsd_client.gateway.models.switch_consent import Consent, switch_consent
 from dsd_client.gateway.monitoring.readiness import Readiness
 from dsd_client.gateway.monitoring.swarm_view import SwarmView, swarm_view
 from dsd_client.gateway.ollama.routes import ollama_routes
@@ -52,7 +51,7 @@ ALTERNATIVES = {
 def create_app(gateway: Gateway, paired_key: str | None = None) -> FastAPI:
     """Create the ASGI application. The gateway's client must stay open, on the same event loop, while it serves.
 
-    With `paired_key` it is the one for paired devices, which takes only that key, has no controls and switches no model.
+    With `paired_key` it is the one for paired devices, which takes only that key, and lacks the owner's controls.
     """
     # The server's URL is relative to the schema's, so that it holds under a proxy's sub-path.
     app = FastAPI(title="DSD gateway", servers=[{"url": "."}], docs_url=None, redoc_url=None, responses=ERRORS)
@@ -61,7 +60,7 @@ def create_app(gateway: Gateway, paired_key: str | None = None) -> FastAPI:
     app.include_router(page.routes())
     keys, large_bodies = Keys([paired_key]) if paired_key else gateway.config.keys, Depends(LargeBodies(gateway))
     authentication = _key_required(keys) if keys else _account_identified(gateway.config.owner_key)
-    authentication.append(_standing(gateway, is_paired=bool(paired_key)))
+    authentication.append(_admitted(gateway))
     backlog = RequestBacklog(gateway.admission, gateway.remembered)
     apis = (openai_routes, responses_routes, anthropic_routes, ollama_routes, llama_cpp_routes, tokenization_routes)
     for routes in (*apis, embedding_routes, document_routes, partial(_monitoring_routes, is_owner=not paired_key)):
@@ -137,14 +136,13 @@ def _account_identified(owner_key: OwnerKey) -> list[Any]:
     return [Depends(identify)]
 
 
-def _standing(gateway: Gateway, *, is_paired: bool) -> Any:
-    """Return the dependency that applies what this machine, and the device behind a request, may do in the swarm."""
+def _admitted(gateway: Gateway) -> Any:
+    """Return the dependency that refuses all requests once the swarm has excluded this machine."""
 
-    async def apply() -> None:
+    async def check() -> None:
         require_admitted(gateway)
-        switch_consent.set(Consent.NEVER if is_paired else Consent.GIVEN)
 
-    return Depends(apply)
+    return Depends(check)
 
 
 def _key_required(keys: Keys) -> list[Any]:

@@ -1,8 +1,8 @@
 """Runs the page's answers as streamed chat completions, through the same translation, admission and backlog as the API's."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Hashable, Iterator, Mapping, Sequence
-from contextlib import aclosing, contextmanager
+from collections.abc import AsyncGenerator, Hashable, Mapping, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -16,7 +16,7 @@ from dsd_client.gateway.gateway import Gateway, stream_failure
 from dsd_client.gateway.http.backlog import RequestBacklog
 from dsd_client.gateway.http.endpoint import stream_events
 from dsd_client.gateway.http.sse import encode_event
-from dsd_client.gateway.models.switch_consent import Consent, switch_consent
+from dsd_client.gateway.models.switch_consent import consent_to_switch
 from dsd_client.gateway.openai.requests import ChatRequest
 from dsd_client.gateway.openai.routes import translate_chat
 from dsd_client.gateway.protocol.errors import Failure
@@ -60,7 +60,7 @@ class Completions:
             writers: list[_RecordingWriter] = []
 
             async def translate() -> tuple[GenerationRequest, ResponseWriter]:
-                with self._within_consent():
+                with consent_to_switch(self.may_switch):
                     generation, writer = await translate_chat(self.gateway, request, self.caller)
                 writers.append(_RecordingWriter(generation, writer))
                 return generation, writers[-1]
@@ -75,21 +75,11 @@ class Completions:
         """Return the tokens of the last prompt from `first_turn` on, without earlier reasoning, and the context length."""
         header = replace(chat.header, first_turn=first_turn, first_reasoning=len(chat.path))
         messages = await asyncio.to_thread(request_messages, replace(chat, header=header), partial(store.attachment, header.id))
-        with self.backlog.holding(_characters(messages)), self._within_consent():
+        with self.backlog.holding(_characters(messages)), consent_to_switch(self.may_switch):
             request = await asyncio.to_thread(ChatRequest.model_validate, {"messages": messages, **self.options})
             tokens = await self.gateway.tokenize(request.as_inference(), self.caller)
             async with self.gateway.reading(request.model) as model:
                 return len(tokens), await model.client.context_length()
-
-    @contextmanager
-    def _within_consent(self) -> Iterator[None]:
-        """Forbid a switch that the user has not agreed to. Agreeing allows nothing that the device may not do."""
-        consent = switch_consent.get()
-        token = switch_consent.set(Consent.MISSING if consent is Consent.GIVEN and not self.may_switch else consent)
-        try:
-            yield
-        finally:
-            switch_consent.reset(token)
 
 
 class _RecordingWriter:

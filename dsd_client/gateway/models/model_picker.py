@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 from dsd_client.gateway.models.model_router import ABSENCE_SECONDS, MAX_WAITING, ModelRouter
 from dsd_client.gateway.models.served_model import ServedModel, advertised_name, is_name_of
-from dsd_client.gateway.models.switch_consent import Consent, switch_consent
+from dsd_client.gateway.models.switch_consent import has_consent
 from dsd_client.gateway.protocol.errors import NotReady
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.swarm_listing import SwarmListing
@@ -94,8 +94,8 @@ class ModelPicker:
         if router.listing.is_kept(stored.model):
             cause = f"{name!r} is kept loaded under another name, so no request switches to it"
             raise ModelNotFound(cause, "use the name that /v1/models lists")
-        if refusal := _refusal(inventory):
-            raise ModelNotFound(f"{name!r} is stored but not served, and {refusal}")
+        if inventory.refusal:
+            raise ModelNotFound(f"{name!r} is stored but not served, and {inventory.refusal}")
         if stored.missing_layers:
             missing = f"{stored.missing_layers} of its {stored.description.num_layers} layers"
             cause = f"{name!r} is only partly stored: the machines that are on lack {missing}"
@@ -115,7 +115,7 @@ class ModelPicker:
             is_default = default is not None and is_same_model(default.client.target.shape, model)
             return listing.is_ready(model) or is_default or is_second
 
-        named = {} if _refusal(inventory) else self._named(inventory)
+        named = {} if inventory.refusal else self._named(inventory)
         return {name: each for name, each in named.items() if not each.missing_layers and not is_served(each.model)}
 
     def _named(self, inventory: Inventory) -> dict[str, StoredModel]:
@@ -145,7 +145,7 @@ class ModelPicker:
     async def get(self, name: str | None) -> ServedModel:
         """Return the model that `name` means, after a switch if it needs one. Raises DsdError, like the router too."""
         if stored := await self._find_patiently(name):
-            if switch_consent.get() is Consent.MISSING and not self._is_ordered(stored.model):
+            if not has_consent.get() and not self._is_ordered(stored.model):
                 raise ModelNotFound(f"{name!r} is no longer served", "choose another model, or try again to confirm a switch")
             return await self._switch_to(stored.model)
         try:
@@ -254,12 +254,6 @@ class ModelPicker:
             for (model, wait), refusal in zip(waits.items(), refusals, strict=False):
                 if refusal:
                     wait.error = Refused(f"the swarm cannot switch to {advertised_name(model.name)!r}: {refusal}")
-
-
-def _refusal(inventory: Inventory) -> str | None:
-    """Return why the running request cannot switch to any stored model, if it cannot."""
-    is_paired = switch_consent.get() is Consent.NEVER
-    return "a paired device cannot switch the swarm's model; choose one that is served" if is_paired else inventory.refusal
 
 
 def _full_name(stored: StoredModel) -> str:

@@ -1,17 +1,20 @@
-"""Whether the running request may switch the swarm to a stored model, which takes the present one away from everybody else."""
+"""Whether the running request may switch the swarm to a stored model, which takes the present one away from everybody else.
 
+An app consents by naming the model. The page asks its user first.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
-from enum import Enum, auto
+
+has_consent = ContextVar("has_consent", default=True)
 
 
-class Consent(Enum):
-    GIVEN = auto()
-    """An app names the model, or the page's user has confirmed the switch."""
-    MISSING = auto()
-    """The page has not asked its user, since the model was still served when it last looked."""
-    NEVER = auto()
-    """A paired device has none of the controls, so it only uses the models that are served."""
-
-
-switch_consent = ContextVar("switch_consent", default=Consent.GIVEN)
-"""The tasks that a request starts inherit it, such as the page's answers, which pass through no route of the APIs."""
+@contextmanager
+def consent_to_switch(is_given: bool) -> Iterator[None]:
+    """Allow or forbid a switch within the block, and in the tasks that it starts."""
+    token = has_consent.set(is_given)
+    try:
+        yield
+    finally:
+        has_consent.reset(token)

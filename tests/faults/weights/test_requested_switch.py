@@ -123,7 +123,7 @@ async def test_a_stream_that_is_queued_when_the_swarm_switches_gets_its_model_ba
         assert swarm.loads("desktop")[-2:] == [OTHER, SMALL]
 
 
-async def test_a_paired_device_never_switches_and_the_page_only_after_asking(started):
+async def test_the_page_switches_only_after_asking_and_a_paired_app_by_naming_the_model(started):
     async def page_answer(url, **options):
         async with visitor(url, **key) as page:
             chat = await page.send("Hello", options={"model": OTHER, "max_tokens": 2, **options})
@@ -140,17 +140,15 @@ async def test_a_paired_device_never_switches_and_the_page_only_after_asking(sta
             ):
                 url = str(http.base_url).rstrip("/")
                 await until_listed(http, {SMALL: "loaded", OTHER: "unloaded"})
-                await until_listed(phone, {SMALL: "loaded"})
+                await until_listed(phone, {SMALL: "loaded", OTHER: "unloaded"})
                 views = [(await each.get("/v1/dsd/swarm")).json() for each in (http, phone)]
-                assert [(view["stored_models"], view["is_paired"]) for view in views] == [([OTHER], False), ([], True)]
-                for path in APIS:
-                    status, error = await answering(phone, OTHER, path)
-                    assert (status, "a paired device cannot switch" in str(error)) == (404, True)
-                assert "a paired device cannot switch" in str((await page_answer(phones_url, may_switch=True))["error"])
-                assert "confirm a switch" in str((await page_answer(url))["error"])
+                assert [(view["stored_models"], view["is_paired"]) for view in views] == [([OTHER], False), ([OTHER], True)]
+                for each in url, phones_url:
+                    assert "confirm a switch" in str((await page_answer(each))["error"])
                 assert (await answering(phone, SMALL), swarm.loads("desktop")) == (SMALL, [OTHER, SMALL])
-                assert not (await page_answer(url, may_switch=True))["error"]
-                assert await answering(phone, OTHER) == OTHER
+                assert not (await page_answer(phones_url, may_switch=True))["error"]
+                assert await answering(phone, SMALL) == SMALL
+                assert swarm.loads("desktop") == [OTHER, SMALL, OTHER, SMALL]
 
 
 async def test_without_the_founder_no_stored_model_is_listed_and_a_request_for_one_says_why(started, monkeypatch):

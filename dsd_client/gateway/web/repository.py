@@ -12,10 +12,9 @@ import urllib.request
 from contextlib import suppress
 from dataclasses import dataclass
 from http import HTTPStatus
-from http.client import HTTPException
 from importlib.metadata import PackageNotFoundError, distribution
 from pathlib import Path
-from urllib.error import HTTPError
+from typing import Any
 from urllib.parse import urlsplit
 
 from dsd_core.release import RELEASE
@@ -23,6 +22,7 @@ from dsd_core.release import RELEASE
 STEP_SECONDS = 5.0
 """The deadline of each call to git and to the repository's host."""
 
+_GIT_MEDIA_TYPE = "application/x-git-upload-pack-advertisement"
 _HTTPS_ADDRESS = re.compile(r"https://(?:[^/]*@)?([a-zA-Z0-9.-]+(?::[0-9]{1,4})?(?:/[\w.~-]+)+)/?", re.ASCII)
 """Its group leaves out the credentials. It admits no query, which may hold a token, and nothing that a shell interprets."""
 
@@ -62,21 +62,27 @@ def recorded_repository(record: str) -> Repository | None:
 
 
 def is_public(url: str) -> bool:
-    """Return whether the host has only public addresses, and lets anyone clone `url`. Raises OSError if it cannot be asked."""
+    """Return whether anyone may clone `url`. Raises OSError if its host cannot be asked."""
+    from dsd_core.hub import http  # Slow to import, and most gateways have no status page.
+
+    # This is the first request of `git clone`. A private repository refuses it, or leads to a page for signing in.
+    refs = f"{url}/info/refs?service=git-upload-pack"
     try:
-        found = socket.getaddrinfo(urlsplit(url).hostname, None)
-        if not all(ipaddress.ip_address(address[0]).is_global for *_, address in found):
-            return False
-        # This is the first request of `git clone`. A private repository refuses it, or leads to a page for signing in.
-        with urllib.request.urlopen(f"{url}/info/refs?service=git-upload-pack", timeout=STEP_SECONDS) as response:
-            return bool(response.headers.get_content_type() == "application/x-git-upload-pack-advertisement")
-    except HTTPError as error:
-        error.close()
-        if error.code >= HTTPStatus.TOO_MANY_REQUESTS:
-            raise
+        with http.client(_require_public) as client, client.stream("GET", refs, timeout=STEP_SECONDS) as response:
+            if response.status_code >= HTTPStatus.TOO_MANY_REQUESTS:
+                response.raise_for_status()
+            return bool(response.is_success and response.headers.get("Content-Type", "").startswith(_GIT_MEDIA_TYPE))
+    except (ValueError, http.httpx.InvalidURL, http.httpx.TooManyRedirects):
         return False
-    except (ValueError, HTTPException):
-        return False
+    except http.NetworkError as error:
+        raise OSError(str(error)) from None
+
+
+def _require_public(request: Any) -> None:
+    """Raise ValueError unless a request, which may follow a redirect, goes by https to a host with only public addresses."""
+    addresses = [ipaddress.ip_address(address[0]) for *_, address in socket.getaddrinfo(request.url.host, None)]
+    if request.url.scheme != "https" or not all(address.is_global for address in addresses):
+        raise ValueError("the address is not public")
 
 
 def _origin_of(checkout: Path) -> tuple[str, str]:

@@ -72,7 +72,8 @@ class StatusPage:
             for listener in listeners:
                 server = await loop.create_server(lambda: _Visit(self, self._visits), sock=listener, backlog=MAX_VISITORS)
                 cleanup.callback(server.close)
-            await cleanup.enter_async_context(in_background(self._learn_repository()))
+            if self._join_address:  # Otherwise the page invites nobody, so the repository's host need not hear of this machine.
+                await cleanup.enter_async_context(in_background(self._learn_repository()))
             await cleanup.enter_async_context(in_background(self._follow_drafters()))
             while True:
                 listing = await self._listing()

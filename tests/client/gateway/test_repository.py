@@ -1,22 +1,18 @@
 """Which repository the status page links, and that its commands install that release. No test reaches a network."""
 
-import io
 import json
+import os
 import random
 import re
 import socket
 import subprocess
-import urllib.request
-from email.message import Message
-from unittest.mock import Mock
-from urllib.error import HTTPError
-from urllib.response import addinfourl
 
 import pytest
 
 from dsd_client.gateway.web.public_status import public_status
 from dsd_client.gateway.web.repository import Repository, is_public, recorded_repository
 from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_core.hub.http import httpx
 from dsd_core.release import RELEASE
 
 URL = "https://code.example.org/ann/dsd.git"
@@ -105,25 +101,52 @@ def test_the_commands_for_a_checkout_install_its_published_commit_after_the_repo
     assert of_checkout(tmp_path / f"dsd-{RELEASE}") == Repository(URL, None)
 
 
-def host(monkeypatch, addresses, status=200, media_type=GIT_TYPE):
-    """Stand in for the name server and the repository's host. Return the mock that gets the requests."""
-    headers = Message()
-    headers["Content-Type"] = media_type
+def host(monkeypatch, addresses, status=200, media_type=GIT_TYPE, moved_to=None):
+    """Stand in for the name server and the repository's host. Return the list that gets each request, with its proxy."""
+    requests = []
 
-    def respond(url, timeout):
-        if status != 200:
-            raise HTTPError(url, status, "", headers, io.BytesIO())
-        return addinfourl(io.BytesIO(), headers, url)
+    def transport(verify, proxy):
+        def respond(request):
+            requests.append((request, proxy))
+            if moved_to and len(requests) == 1:
+                return httpx.Response(301, headers={"Location": moved_to})
+            return httpx.Response(status, headers={"Content-Type": media_type})
 
-    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: [(0, 0, 0, "", (address, 0)) for address in addresses])
-    monkeypatch.setattr(urllib.request, "urlopen", Mock(side_effect=respond))
-    return urllib.request.urlopen
+        return httpx.MockTransport(respond)
+
+    def resolve(name, port):
+        return [(0, 0, 0, "", (address, 0)) for address in (["10.0.0.5"] if name.startswith("intranet.") else addresses)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    monkeypatch.setattr(httpx, "HTTPTransport", transport)
+    return requests
+
+
+@pytest.mark.parametrize(
+    ("moved_to", "is_followed"),
+    [("https://new.example.org/dsd", True), ("http://new.example.org/dsd", False), ("https://intranet.example.org/dsd", False)],
+)
+def test_a_redirect_is_followed_only_to_a_public_https_address(monkeypatch, moved_to, is_followed):
+    requests = host(monkeypatch, ["1.2.3.4"], moved_to=moved_to)
+    assert (is_public(URL), len(requests)) == (is_followed, 1 + is_followed)
+
+
+def test_the_request_goes_through_the_users_proxy_and_names_nobody(monkeypatch):
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("ALL_PROXY", "socks5://proxy.example.org:1080")
+    monkeypatch.setenv("HF_TOKEN", "secret")
+    requests = host(monkeypatch, ["1.2.3.4"])
+    assert is_public(URL)
+    [(request, proxy)] = requests
+    assert (request.url, proxy) == (f"{URL}/info/refs?service=git-upload-pack", "socks5://proxy.example.org:1080")
+    assert set(request.headers) == {"host", "accept", "accept-encoding", "connection", "user-agent"}
 
 
 @pytest.mark.parametrize("addresses", [["10.0.0.5"], ["127.0.0.1"], ["100.64.0.5"], ["fd00::5"], ["1.2.3.4", "192.168.1.5"]])
 def test_a_private_host_is_neither_asked_nor_public(monkeypatch, addresses):
     requests = host(monkeypatch, addresses)
-    assert (is_public(URL), requests.call_count) == (False, 0)
+    assert (is_public(URL), requests) == (False, [])
 
 
 @pytest.mark.parametrize(("status", "media_type"), [(200, GIT_TYPE), (200, "text/html"), (401, ""), (404, "")])

@@ -62,11 +62,11 @@ def show_with_drafters(gateway, records, drafters):
 
 
 @asynccontextmanager
-async def page_of(*records, find_repository=lambda: None):
+async def page_of(*records, find_repository=lambda: None, address=SERVER):
     """Yield a gateway that waits for a swarm of these nodes, and the URL of its status page."""
     gateway = Gateway(None, GatewayConfig(api_key="secret-key"))
     show(gateway, *records)
-    page = StatusPage(gateway, SERVER, find_repository)
+    page = StatusPage(gateway, address, find_repository)
     with listen("127.0.0.1", 0) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         async with in_background(page.serve([listener])):
@@ -109,6 +109,13 @@ async def test_drafters_are_listed_without_their_paths_and_cover_no_layer(monkey
     hardware = {"gpu": None, "memory_bytes": 8 * GIB}
     assert status["drafters"] == [{"name": "shed", "state": "serving", "model": "small.gguf", **hardware, **TOTALS}]
     assert (status["coverage"], status["drafter_command"]) == ([1] * 64, f"dsd-node start --role drafter --join {SERVER}")
+
+
+async def test_a_page_that_invites_nobody_does_not_ask_the_repositorys_host():
+    find = Mock(return_value=REPOSITORY)
+    async with page_of(machine("", 0, 64), find_repository=find, address=None) as (_, url), httpx.AsyncClient() as http:
+        status = (await http.get(f"{url}/status.json")).json()
+    assert (status["repository"], find.call_count) == (None, 0)
 
 
 def test_a_swarm_without_machines_offers_no_address():

@@ -127,6 +127,17 @@ def test_a_second_run_upgrades_and_a_failed_setup_does_not_fail_it(upgrading):
     assert {path.name for path in upgrading.root.iterdir()} <= {"env", "lock"}
 
 
+def test_the_installer_has_its_source_recorded_even_if_that_was_a_relative_path(user, monkeypatch):
+    (user.checkout / "dsd_launcher/upgrade").mkdir(parents=True)
+    record = "import os, sys; open(os.environ['RECORD'], 'w').write(os.path.realpath(sys.argv[1]))"
+    (user.checkout / "dsd_launcher/upgrade/source.py").write_text(record)
+    (user.checkout / "pyproject.toml").write_text(PROJECT.replace('"dsd_client"]', '"dsd_client", "dsd_launcher.upgrade"]'))
+    monkeypatch.chdir(user.checkout.parent)
+    ended = user.install(source=user.checkout.name, RECORD=str(user.home / "record"))
+    assert (ended.returncode, ended.stderr) == (0, "")
+    assert (user.home / "record").read_text() == str(user.checkout.resolve())
+
+
 def test_a_git_url_installs_and_a_new_terminal_finds_the_commands(user):
     for words in (["init"], ["add", "."], ["-c", "user.name=DSD", "-c", "user.email=dsd@example.org", "commit", "-m", "First"]):
         subprocess.run(["git", *words], cwd=user.checkout, check=True, capture_output=True)

@@ -20,6 +20,7 @@ from dsd_launcher.model_names import model_name
 from dsd_launcher.pairing import forget_pairing, open_pairing, read_pairing
 from dsd_launcher.programs import client_drafter
 from dsd_launcher.switching import request_switch, why_no_switch
+from dsd_node.sharing.drafter_cancellation import cancel_drafter_download
 from dsd_node.switching.requests import CANCELLED_EXIT_CODE, Report, Step, cancel, read_report
 
 if TYPE_CHECKING:
@@ -103,6 +104,9 @@ class HomeControls(HomeMembers):
 
     def cancel_switch(self) -> None:
         cancel(self._home.node_dir)
+
+    def cancel_drafter(self) -> None:
+        cancel_drafter_download(self._home.node_dir)
 
     def expulsion(self) -> str:
         with suppress(UsageError):  # The next `dsd up` reports a damaged file.

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from pathlib import PureWindowsPath
+from pathlib import Path, PureWindowsPath
 
 from dsd_core.backends.draft_vocabulary import can_draft
 from dsd_core.backends.drafter_cache import MAX_DRAFTER_BYTES, cached_drafter
@@ -32,6 +32,7 @@ from dsd_core.sharing.fetcher import result_of
 from dsd_core.sharing.peer_files import cache_path
 from dsd_core.sizes import format_bytes
 from dsd_core.tasks import first_of
+from dsd_node.sharing.drafter_cancellation import last_cancellation
 from dsd_node.sharing.offers import Offers
 
 POLL_SECONDS = 1.0
@@ -45,6 +46,10 @@ PROGRESS_SECONDS = 1.0
 
 class _NotStored(DsdError):
     """The drafter needs a download, which has to wait."""
+
+
+class _Cancelled(DsdError):
+    """The owner has cancelled the download. No drafter is fetched until the next model or start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,12 +109,14 @@ class GatewayDrafter:
         founder: Callable[[], PeerId | None],
         events: Events,
         may_download: Callable[[], bool] = lambda: True,
+        data_dir: Path | None = None,
     ) -> None:
         """`offers` is None if the node shares no weights. `founder` returns the founder's id, unless it is this node's.
 
         `may_download` is false while the swarm serves a model because a request has named it.
         """
         self._may_download = may_download
+        self._data_dir = data_dir
         self._models = models
         self._offers = offers
         self._records = records
@@ -185,6 +192,8 @@ class GatewayDrafter:
             if candidate and time.monotonic() >= retry_at.get(candidate, 0.0):
                 if (error := await self._try(request, candidate, is_quiet=candidate in retry_at)) is None:
                     held = candidate
+                elif isinstance(error, _Cancelled):
+                    return
                 else:
                     retry_at[candidate] = time.monotonic() + RETRY_SECONDS
                 if isinstance(error, OutOfCapacity) and candidate == Candidate(own):  # The node has planned for its own.
@@ -197,6 +206,8 @@ class GatewayDrafter:
         while error := await self._try(request, Candidate(request.choice), is_quiet=is_quiet):
             if isinstance(error, VocabularyMismatch):
                 return False
+            if isinstance(error, _Cancelled):
+                break
             is_quiet = True
             await asyncio.sleep(RETRY_SECONDS)
         return True
@@ -222,7 +233,7 @@ class GatewayDrafter:
             model, fetched, claim = await asyncio.to_thread(fetch)
         except (DsdError, OSError, ImportError) as error:
             self._shared = shared if shared and shared.root else None
-            if not is_quiet:
+            if not is_quiet or isinstance(error, _Cancelled):
                 cause = cause_of(error)
                 self._events.emit("drafter", state="failed", message=f"cannot use {candidate.title}: {cause}")
             return error
@@ -255,12 +266,15 @@ class GatewayDrafter:
         if not (may_download or runtime.is_stored(layers)):
             raise _NotStored("it is not on the disk, and a switch on request downloads nothing until the next `dsd use`")
         reported_at = -math.inf
+        earlier_cancellation = last_cancellation(self._data_dir)
 
         def on_progress(loaded: int, total: int) -> None:
             nonlocal reported_at
             if cancelled.is_set():
                 raise PeerLost("the drafter is no longer needed")
             if loaded < total and time.monotonic() >= reported_at + PROGRESS_SECONDS:
+                if last_cancellation(self._data_dir) != earlier_cancellation:
+                    raise _Cancelled("its download was cancelled until the next start")
                 reported_at = time.monotonic()
                 fields = {"name": candidate.title, "loaded_bytes": loaded, "total_bytes": total}
                 self._events.emit("drafter", state="downloading", from_peers=bool(root), **fields)

@@ -81,7 +81,7 @@ class WeightSharing:
 
         events = Events(as_json=config.json and config.wait)
         offers = self._offers if self._is_on else None
-        self.drafter = GatewayDrafter(self._models, offers, records, founder, events, may_download)
+        self.drafter = GatewayDrafter(self._models, offers, records, founder, events, may_download, config.data_dir)
 
     @property
     def is_transferring(self) -> bool:

@@ -24,6 +24,7 @@ from tests.faults.test_page_machines import (
     is_visible,
     report,
     until_text,
+    waiting_page,
 )
 
 pytestmark = pytest.mark.faults("web")
@@ -329,3 +330,18 @@ async def test_a_message_to_a_stored_model_asks_before_it_switches_the_swarm(bro
             await agree(page, False)
             await page.click(".regenerate")
             assert (len(await completions(page)), await page.evaluate("questions.length")) == (1, 1)
+
+
+async def test_the_first_download_and_the_drafters_can_be_cancelled(browser):
+    controls = Controls("loading", "layers 0:40, 10% of 10.0 GiB")
+    controls.cancel_drafter = lambda: controls.status.update(drafter="its download was cancelled")
+    async with waiting_page(browser, controls=controls) as (_, page):
+        await page.until("document.querySelector('#waiting .stop-download').checkVisibility()")
+        await assert_fits(page, "first-download")
+        await page.click("#waiting .stop-download")
+        await until_text(page, "#waiting-title", "This machine is paused")
+        assert [await is_visible(page, each) for each in ("#waiting .stop-download", "#swarm .stop-download")] == [False, False]
+        controls.status["drafter"] = "fetching small.gguf, 40% of 610 MiB"
+        await page.until("document.querySelector('#swarm .stop-download').checkVisibility()")
+        await page.click("#swarm .stop-download")
+        await page.until("document.querySelector('#swarm .stop-download').hidden")

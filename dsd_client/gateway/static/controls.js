@@ -1,11 +1,12 @@
 // The owner's controls: this machine's state, Pause and Resume, and "Add a machine". `dsd up` provides their routes.
 
-import { byId, command, create } from "./dom.js";
+import { button, byId, command, create } from "./dom.js";
 import { get, post } from "./gateway.js";
 import { openMembers } from "./members.js";
 
 const ROUTE = "v1/dsd/machine";
 const HANDING_OVER = "it serves until";
+const FETCHING = "fetching ";
 const PAUSE_NOW = "Pause without waiting? The model stops for everyone until the other machines have loaded this one's layers.";
 const PLAIN_COMMAND = "dsd-node start --listen 0.0.0.0:4100 --join TOKEN";
 
@@ -17,6 +18,12 @@ let isPaired = false; // this is a paired device, which has no controls
 let isChanging = false; // the gateway has yet to answer a pause or a resume
 let clicks = 0;
 let listener = () => {};
+
+const cancelLayers = button("stop-download", null, "Cancel and pause", (click) => changePause(click, "pause"));
+const cancelDrafter = button("stop-download", null, "Cancel the download", stopDrafterDownload);
+cancelLayers.hidden = cancelDrafter.hidden = true;
+byId("waiting-resume").after(cancelLayers);
+byId("drafts").after(cancelDrafter);
 
 export const onMachineChange = (onChange) => (listener = onChange);
 
@@ -44,6 +51,8 @@ function show(found) {
   byId("this-machine").hidden = byId("pair-phone").hidden = !machine;
   byId("no-controls").hidden = !isRefused;
   byId("open-members").hidden = !machine?.is_founder;
+  cancelLayers.hidden = machine?.state !== "loading";
+  cancelDrafter.hidden = !machine?.drafter?.startsWith(FETCHING);
   if (machine) {
     byId("machine-state").textContent = machine.state;
     byId("machine-detail").textContent = machine.detail;
@@ -69,6 +78,10 @@ async function changePause(click, action, question) {
   }
   clicks += 1;
   isChanging = false;
+}
+
+async function stopDrafterDownload() {
+  byId("machine-error").textContent = await post(`${ROUTE}/drafter/cancel`).then(() => "", (error) => error.message);
 }
 
 // -- adding a machine --------------------------------------------------------------------------------------------------------

@@ -144,6 +144,8 @@ class Controls(MemberControls, Protocol):
 
     def cancel_switch(self) -> None: ...
 
+    def cancel_drafter(self) -> None: ...
+
     def expulsion(self) -> str:
         """Return why the swarm no longer admits this machine's node, or ""."""
 
@@ -227,5 +229,10 @@ def routes(
         """Cancel that switch and its downloads. This is refused once the machines are loading their layers."""
         controls.cancel_switch()
         return controls.switch()
+
+    @router.post("/drafter/cancel")
+    def cancel_drafter() -> None:
+        """Stop the download of this machine's draft model, until its next start or model."""
+        controls.cancel_drafter()
 
     return router

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 COMMAND = "dsd up --join SECRET-CODE"
 ROUTES = [("GET", ""), ("POST", "/pause"), ("POST", "/resume"), ("POST", "/invite")]
 ROUTES += [("GET", "/models"), ("POST", "/use"), ("GET", "/switch"), ("POST", "/pair"), ("POST", "/unpair")]
-ROUTES += [("POST", "/plan"), ("POST", "/switch/cancel")]
+ROUTES += [("POST", "/plan"), ("POST", "/switch/cancel"), ("POST", "/drafter/cancel")]
 MEMBER_ROUTES = [("GET", "/members"), ("POST", "/members/invite"), ("POST", "/members/revoke")]
 OWNER = {"X-DSD-Owner-Key": "owner"}
 BODY = {"model": "next", "name": "east"}
@@ -51,6 +51,9 @@ class RecordingControls:
 
     def switch(self):
         return None
+
+    def cancel_drafter(self):
+        self.wishes.append("no drafter")
 
     def cancel_switch(self):
         self.wishes.append("cancel")
@@ -99,10 +102,10 @@ async def call_all(client, headers, *, caller="127.0.0.1", api_key=None, routes=
 )
 async def test_the_controls_answer_to_the_owners_key_and_to_the_api_key(client, headers, options):
     responses, wishes = await call_all(client, headers, **options)
-    machine, paused, resumed, invited, models, used, switch, paired, _, planned, _ = responses
+    machine, paused, resumed, invited, models, used, switch, paired, _, planned, *_ = responses
     assert planned.json() == {"model": "next", "fits": True, "spills": False, "rows": {"split": ["SECRET"]}}
     assert [each.json()["is_paused"] for each in (machine, paused, resumed)] == [False, True, False]
-    assert wishes == [True, False, "next", "unpair", "cancel"]
+    assert wishes == [True, False, "next", "unpair", "cancel", "no drafter"]
     assert (models.json()["choices"], used.json()["state"], switch.json()) == ([], "checking", None)
     assert (invited.json()["command"], invited.headers["Cache-Control"]) == (COMMAND, "no-store")
     assert (paired.json()["link"], paired.headers["Cache-Control"]) == ("SECRET", "no-store")

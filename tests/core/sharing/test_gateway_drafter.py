@@ -18,6 +18,7 @@ from dsd_core.membership.record import SharingInfo, State
 from dsd_core.network.access.founder import sign_order, verified_order
 from dsd_core.network.identity import Identity
 from dsd_node.sharing import gateway_drafter
+from dsd_node.sharing.drafter_cancellation import cancel_drafter_download
 from dsd_node.sharing.gateway_drafter import Candidate, Request, next_candidate
 from tests.conftest import eventually
 from tests.core.gguf.hub import REPOSITORY, serving
@@ -135,6 +136,22 @@ async def test_after_a_switch_on_request_only_a_stored_drafter_is_used(hub, swar
     swarm.order = on_request
     founder.sharing.drafter.follow(None)
     assert (await outcome(capsys, founder, name))[-1]["state"] == "ready"
+
+
+@pytest.mark.parametrize("choice", ["auto", f"{REPOSITORY}:Q8_0"])
+async def test_a_cancelled_download_is_not_retried_until_the_next_start(hub, swarm, tmp_path, capsys, monkeypatch, choice):
+    founder, pieces = swarm.machines[0], Weights.pieces
+    monkeypatch.setattr(gateway_drafter, "_own_pick", lambda *_: f"{REPOSITORY}:Q8_0")
+    monkeypatch.setattr(gateway_drafter, "PROGRESS_SECONDS", 0)
+    monkeypatch.setattr(gateway_drafter, "RETRY_SECONDS", 0)
+    monkeypatch.setattr(founder.sharing.drafter, "_data_dir", tmp_path)
+    monkeypatch.setattr(Weights, "pieces", lambda *arguments: cancel_drafter_download(tmp_path) or pieces(*arguments))
+    assert "its download was cancelled" in (await outcome(capsys, founder, choice))[-1]["message"]
+    monkeypatch.setattr(Weights, "pieces", pieces)
+    await asyncio.sleep(0.1)
+    assert (capsys.readouterr().out, founder.record().sharing.drafter) == ("", "")
+    founder.sharing.drafter.follow(None)
+    assert (await outcome(capsys, founder, choice))[-1]["state"] == "ready"
 
 
 @pytest.mark.faults("gguf")

@@ -34,6 +34,9 @@ CONTEXT_PER_USER = 2048
 CABLE_MBIT = 1000
 MIN_DRAFT_PROBABILITY = 0.6
 """llama-server's drafter stops before a less likely token."""
+NO_SAVED_PROMPTS = "--cache-ram", 0
+"""By default, llama-server fetches the previous request's KV cache from the RPC servers before it starts on another subject.
+Between two homes, that took twice as long as the prefill, and no request here continues an earlier one."""
 
 _ports = count(5000)
 
@@ -209,7 +212,7 @@ async def llama_server(
                 started.append(await stack.enter_async_context(host.run("ggml-rpc-server", *remote, variables=HUGE_PAGES)))
             await asyncio.sleep(RPC_START_SECONDS)
             options += ["--rpc", ",".join(f"{host.ip}:{rpc_port}" for host in hosts)]
-        command = programs / "llama-server", *options, *rival.split_options(), *rival.draft_options(drafter)
+        command = programs / "llama-server", *options, *NO_SAVED_PROMPTS, *rival.split_options(), *rival.draft_options(drafter)
         started.append(await stack.enter_async_context(pair[0].run("llama-server", *command, variables=HUGE_PAGES)))
         await _wait_for("llama-server", started, server := Server(pair[0].namespace, port), "/health")
         yield server

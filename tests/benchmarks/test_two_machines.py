@@ -124,6 +124,16 @@ async def test_a_server_that_dies_at_its_start_is_reported_at_once_with_its_exit
             pass
 
 
+@pytest.mark.skipif(bool(unavailable()), reason=str(unavailable()))
+@pytest.mark.faults("benchmarks")
+async def test_the_rivals_first_token_does_not_wait_for_a_copy_of_the_previous_kv_cache(tmp_path):
+    (tmp_path / "llama-server").write_text('#!/bin/sh\necho "$@" >&2; exit 1')
+    (tmp_path / "llama-server").chmod(0o755)
+    with servers.machines(tmp_path, None) as pair, pytest.raises(DsdError, match="--cache-ram 0"):
+        async with asyncio.timeout(60), servers.llama_server(pair, tmp_path, tmp_path / "model", None, Rival.parse("0"), 1):
+            pass
+
+
 def test_timing_waits_until_the_draft_model_has_loaded():
     sources = None, "the draft cache", "SmolLM2-135M-Instruct-Q8_0.gguf"
     assert [has_draft_model({"drafts": {"source": source}}) for source in sources] == [False, False, True]

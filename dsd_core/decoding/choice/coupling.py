@@ -255,7 +255,12 @@ def noise(seed: int, choice_index: int, position: int) -> Callable[[TokenId], fl
 
 @lru_cache(maxsize=CACHED_POSITIONS)
 def _key(seed: int, choice_index: int, position: int) -> int:
-    return _mix(_mix(_mix(seed) + choice_index) + position)
+    return _mix(_completion_key(seed, choice_index) + position)
+
+
+@lru_cache(maxsize=CACHED_POSITIONS)
+def _completion_key(seed: int, choice_index: int) -> int:
+    return _mix(_mix(seed) + choice_index)
 
 
 def _mix(value: int) -> int:

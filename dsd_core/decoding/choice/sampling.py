@@ -6,6 +6,7 @@ and presence penalties count only completion tokens, unless there is a window, a
 
 import math
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,7 +23,7 @@ MAX_PENALTY, MAX_LOGIT_BIAS = 100.0, 1000.0
 """The maximum absolute frequency or presence penalty, and the maximum absolute logit bias, in nats."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class SamplingParams:
     """The sampling parameters of a request.
 
@@ -67,12 +68,12 @@ class SamplingParams:
             _require(token >= 0, "a token of logit-bias", token, "at least 0")
             _require(abs(bias) <= MAX_LOGIT_BIAS, "a logit-bias", bias, f"between -{MAX_LOGIT_BIAS:g} and {MAX_LOGIT_BIAS:g}")
 
-    @property
+    @cached_property
     def counts_tokens(self) -> bool:
         """Whether a penalty is active, so that sampling depends on the token history."""
         return self.repetition_penalty != 1.0 or self.frequency_penalty != 0.0 or self.presence_penalty != 0.0
 
-    @property
+    @cached_property
     def samples_all_tokens(self) -> bool:
         """Whether every token of the vocabulary has a chance, and so needs noise."""
         return self.temperature > 0 and not self.top_k and self.top_p == 1.0 and not self.min_p

@@ -16,6 +16,7 @@ from dsd_node import control
 from dsd_node.limits.hours import Hours, minute_of_day
 from dsd_node.node import WAKE_HOLD_SECONDS
 from dsd_node.node_status import NodeStatus
+from dsd_node.phase import NodePhase
 from dsd_node.stage.disk.store import DIRECTORY, MAX_AGE_SECONDS, PrefixStore
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import GIB, MIB, SMALL, FakeModel
@@ -27,7 +28,7 @@ HOUR = 3600.0
 
 @simulated
 async def test_a_node_passes_through_its_phases_in_order(world, monkeypatch):
-    seen = []
+    seen = [NodePhase.STARTING]
     recorder = property(lambda _: seen[-1], lambda _, phase: seen.append(phase))
     monkeypatch.setattr(NodeStatus, "phase", recorder, raising=False)
     desk, other = world.add("desk"), FakeModel("sim/other")

@@ -144,7 +144,6 @@ class Client:
         self._swarm: Swarm | None = None
         self._opened: SessionOpener | None = None
         self._drafter: DrafterSource | None = None
-        self._is_cancelled = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._cleanup: AsyncExitStack | None = None
 
@@ -164,9 +163,12 @@ class Client:
         if asyncio.get_running_loop() is not self._loop:
             raise UsageError(OTHER_LOOP)
         cleanup, self._cleanup = self._cleanup, None
-        self._is_cancelled = kind is asyncio.CancelledError
         self._token_cache = TokenCache()  # The next `async with` may find another model.
-        await run_shielded(cleanup.aclose())
+        try:
+            if self._opened and self._opened.auditor and kind is not asyncio.CancelledError:
+                await self._opened.auditor.finish()  # It is not shielded, so that Ctrl-C ends the wait.
+        finally:
+            await run_shielded(cleanup.aclose())
 
     async def _open(self, cleanup: AsyncExitStack) -> None:
         opened(self)
@@ -210,12 +212,7 @@ class Client:
             floor=self._audit_rate, arithmetic=target.arithmetic, exclusion_of=swarm.exclusion_of, audited=audited,
         )  # fmt: skip
         cleanup.push_async_callback(cancel_all, [asyncio.create_task(auditor.run())])
-        cleanup.push_async_callback(self._finish_audits, auditor)
         return auditor
-
-    async def _finish_audits(self, auditor: Auditor) -> None:
-        if not self._is_cancelled:
-            await auditor.finish()
 
     async def _unload_draft_model(self) -> None:
         if (loaded := draft_model_in(self._drafter)) and self._drafter is not self._drafts:  # The caller's own stays open.

@@ -153,8 +153,8 @@ class Client:
             raise
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
+    async def __aexit__(self, kind: type[BaseException] | None = None, *_: object) -> None:
+        await self._close(at_once=kind is asyncio.CancelledError)
 
     async def connect(self) -> None:
         """Load the tokenizer and the drafter and contact the peers now, rather than at the first call."""
@@ -162,6 +162,10 @@ class Client:
 
     async def close(self) -> None:
         """Close the connections and unload the models. Later calls raise UsageError, until `async with` reopens the client."""
+        await self._close(at_once=False)
+
+    async def _close(self, *, at_once: bool) -> None:
+        """Close the client. Unless `at_once`, its audits first get some seconds to finish."""
         self._swarm.require_own_loop()
         self._is_closed = True
         if swarm := self._swarm.current:
@@ -169,7 +173,7 @@ class Client:
         try:
             await self._embedder.close()
         finally:
-            await self._swarm.close()
+            await self._swarm.close(at_once=at_once)
 
     # -- chats ---------------------------------------------------------------------------------------------------------
 

@@ -81,7 +81,11 @@ class _Holder(Generic[Resource]):
         self._closing.set()
         if at_once or not self.opened.done():
             self.task.cancel()
-        await run_shielded(self._ended())
+        try:
+            await asyncio.wait([self.task])
+        finally:
+            self.task.cancel()  # If the caller is cancelled, as by Ctrl-C, the resource need not finish its work.
+            await run_shielded(self._ended())
 
     async def _ended(self) -> None:
         await asyncio.wait([self.task])

@@ -66,6 +66,8 @@ MAX_POSTPONED_SECONDS = 6 * 3600.0
 """The time after which an audit runs like any other request. Otherwise a client that is never idle would never audit."""
 GRACE_SECONDS = 2.0
 """Seconds that a closing client waits for pending audits. It is short so that commands exit promptly."""
+FIRST_GRACE_SECONDS = 15.0
+"""The same for the audit of a new stage. If it were cut short too, each command of a script would begin it again, in vain."""
 
 _RANDOM = random.SystemRandom()
 """The random source that selects what to audit. Peers must not be able to predict it."""
@@ -112,7 +114,7 @@ class Claim:
         return TokenId(self.choices[offset])
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class _Audit:
     claims: deque[Claim]
     """The unchecked answers of one pipeline in one conversation, oldest first."""
@@ -158,6 +160,8 @@ class Auditor:
         self._backlogs: Backlogs[Claim] = Backlogs(PREFIX_TTL_SECONDS)
         self._claims: asyncio.Queue[_Audit] = asyncio.Queue(MAX_QUEUED_AUDITS)
         self._postponed: deque[_Audit] = deque(maxlen=MAX_QUEUED_AUDITS)
+        self._first_audits: dict[_Audit, Pipeline] = {}
+        """The queued or running audits of new stages, each with the pipeline that it checks."""
 
     def submit_claim(self, claim: Claim) -> None:
         """Record a finished answer, and queue an audit if one is drawn. This never blocks."""
@@ -172,22 +176,31 @@ class Auditor:
         rechecks = len(near_cuts(claim.rule.params) or ())
         recheck_rows = rechecks * (len(claim.tokens) if _caches(claim.pipeline, claim) else claim.length)
         backlog.add(replace(claim, prompt=()), prompt, claim.tokens, recheck_rows)
+        is_first = False
+        if self._has_budget and self._audited and self._audited.is_due(claim.pipeline, now):
+            is_first = True
+            self._audited.note_attempt(claim.pipeline, now)
         is_certain = not self._has_budget or self.book.suspects(claim.peers)
         if is_certain or _RANDOM.random() < backlog.probability(claim.cached_tokens):
             claims = deque(replace(each, prompt=tokens) for each, tokens in backlog.take())
-            self._enqueue(_Audit(claims, now + MAX_POSTPONED_SECONDS if self._has_budget else now))
+            self._enqueue(_Audit(claims, now + MAX_POSTPONED_SECONDS if self._has_budget else now), is_first=is_first)
             return
         if claim.images:
             backlog.take()  # Their embeddings are too large to hold for a later draw.
-        if self._audited and self._audited.is_due(claim.pipeline, now):
-            self._audited.note_attempt(claim.pipeline, now)
-            self._enqueue(_Audit(deque([replace(claim, prompt=prompt)]), now + MAX_POSTPONED_SECONDS, is_for_new_stage=True))
+        if is_first:
+            audit = _Audit(deque([replace(claim, prompt=prompt)]), now + MAX_POSTPONED_SECONDS, is_for_new_stage=True)
+            self._enqueue(audit, is_first=True)
 
-    def _enqueue(self, audit: _Audit) -> None:
+    def _enqueue(self, audit: _Audit, *, is_first: bool) -> None:
         if self._claims.full():
-            self._claims.get_nowait()
-            self._claims.task_done()
+            self._end(self._claims.get_nowait())
         self._claims.put_nowait(audit)
+        if is_first:
+            self._first_audits[audit] = audit.claims[-1].pipeline
+
+    def _end(self, audit: _Audit) -> None:
+        self._first_audits.pop(audit, None)
+        self._claims.task_done()
 
     def report_invalid_verdict(self, peer: PeerId, at: str) -> None:
         """Record a strike against a peer that sent an impossible verdict, and ban it if the audit policy says so."""
@@ -219,7 +232,7 @@ class Auditor:
                 else:
                     log.debug("an audit was abandoned: %s", str(error) or "it took too long")
             finally:
-                self._claims.task_done()
+                self._end(audit)
 
     async def _retry_postponed(self) -> None:
         while True:
@@ -229,12 +242,23 @@ class Auditor:
                 self._claims.put_nowait(self._postponed.popleft())
 
     async def finish(self) -> None:
-        """Wait up to `GRACE_SECONDS` for the queued audits to finish."""
+        """Wait up to `GRACE_SECONDS` for the queued audits, or `FIRST_GRACE_SECONDS` if one is for a new stage."""
+        if await self._are_done_within(GRACE_SECONDS):
+            return
+        if self._audited and self._first_audits:
+            log.info("auditing the first answer from a new node, for up to %.0f s", FIRST_GRACE_SECONDS)
+            if await self._are_done_within(FIRST_GRACE_SECONDS - GRACE_SECONDS):
+                return
+            await self._audited.put_off([stage for pipeline in self._first_audits.values() for stage in pipeline])
+        log.info("closed before an audit finished")
+
+    async def _are_done_within(self, seconds: float) -> bool:
         try:
-            async with asyncio.timeout(GRACE_SECONDS):
+            async with asyncio.timeout(seconds):
                 await self._claims.join()
         except TimeoutError:
-            log.info("closed before an audit finished")
+            return False
+        return True
 
     async def _audit_sample(self, claim: Claim) -> None:
         """Check the blocks of one answer that an explicit rate selects."""

@@ -1,11 +1,13 @@
 """In a public swarm, a client audits its first answer from each stage that another node can check."""
 
 import asyncio
+import time
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
+import dsd_client
 from dsd_client.client import Client
 from dsd_client.session import audited_stages, auditing
 from dsd_client.session.audited_stages import FILE, MAX_STAGES, AuditedStages
@@ -70,6 +72,60 @@ async def test_a_public_stage_is_audited_once_a_replica_has_joined(world, privat
                 world.add("second", replace(world.founder.computer, layer_seconds=0.1)).start()
             await asyncio.sleep(audited_stages.RETRY_SECONDS)
     assert checked == audits
+
+
+async def slow_replica(world, audit_seconds):
+    """Start a node, and a replica whose pass takes `audit_seconds`. Clients choose the first, and audit on the second."""
+    world.add("first").start(SMALL, private=False)
+    await world.until_served()
+    replica = world.add("second", replace(world.founder.computer, layer_seconds=0.1, row_share=0.0))
+    replica.start()
+    await world.until(lambda: len(world.pipelines()) == 2)
+    await asyncio.sleep(10.0)
+    replica.computer = replace(replica.computer, layer_seconds=audit_seconds / SMALL.num_layers)
+
+
+async def one_command(world, data_dir):
+    """Return the seconds that a client takes to close after one answer, and whether it has audited that."""
+    async with world.client(data_dir=data_dir) as client:
+        await client.generate(list(b"abc"), max_new_tokens=4)
+        auditor, answered_at = client._shared.auditor, time.monotonic()
+    return round(time.monotonic() - answered_at), auditor.blocks_passed > 0
+
+
+@pytest.mark.faults("simulation")
+@pytest.mark.parametrize(("audit_seconds", "first"), [(6.0, (6, True)), (40.0, (16, False))], ids=["slow", "too slow"])
+@pytest.mark.parametrize("draw", [1.0, 0.0], ids=["not drawn", "drawn too"])
+@simulated
+async def test_only_the_first_of_several_commands_waits_for_an_audit(world, tmp_path, monkeypatch, audit_seconds, first, draw):
+    monkeypatch.setattr(auditing, "_RANDOM", SimpleNamespace(random=iter([draw, 1.0, 1.0]).__next__))
+    await slow_replica(world, audit_seconds)
+    assert [await one_command(world, tmp_path) for _ in range(3)] == [first, (0, False), (0, False)]
+
+
+@pytest.mark.faults("simulation")
+@pytest.mark.parametrize("kind", [Client, dsd_client.Client], ids=["commands", "SDK"])
+@pytest.mark.parametrize("seconds_open", [0.0, 5.0], ids=["while closing", "before"])
+@simulated
+async def test_ctrl_c_ends_the_wait_for_an_audit(world, kind, seconds_open):
+    await slow_replica(world, 40.0)
+    client = kind([await world.join_token()], drafter="none")
+    with pytest.raises(TimeoutError):  # noqa: PT012 - the interruption may come at any point
+        async with asyncio.timeout(None) as ctrl_c, client:
+            await client.generate(list(b"abc"), max_new_tokens=4)
+            ctrl_c.reschedule(time.monotonic() + 1.0)
+            await asyncio.sleep(seconds_open)
+    assert time.monotonic() - ctrl_c.when() < 1.5, "closing the lane to a busy stage takes only a second"
+
+
+async def test_a_stage_that_is_put_off_is_due_again_on_the_next_day(tmp_path, monkeypatch):
+    clock = SimpleNamespace(time=lambda: 0.0)
+    monkeypatch.setattr(audited_stages, "time", clock)
+    await AuditedStages(tmp_path, "model").put_off([stage("a")])
+    later = AuditedStages(tmp_path, "model")
+    assert (later.has_new([stage("a")]), later.is_due([stage("a")], 0.0)) == (True, False)
+    clock.time = lambda: audited_stages.DAY_SECONDS
+    assert later.is_due([stage("a")], 0.0)
 
 
 def stage(peer, span=range(4)):

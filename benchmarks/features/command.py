@@ -69,9 +69,10 @@ async def _measure(rig: Rig, row: Row, *, has_rival: bool, is_check: bool) -> li
         await _run(rig, row, row.size, is_rival=True)
     if is_check:
         return [size, _milliseconds(warm_up.cost.seconds)]
-    usual = min(run.cost.seconds for run in await _repeated(rig, row, row.size))
+    runs = await _repeated(rig, row, row.size)
+    usual = min(run.cost.seconds for run in runs)
     if not row.size:
-        return [size, _milliseconds(usual), "", "", str(warm_up.cost.added_bytes >> 20)]
+        return [size, _milliseconds(usual), "", "", str(runs[-1].cost.added_bytes >> 20)]
     runs = await _repeated(rig, row, GROWTH * row.size)
     large = min(run.cost.seconds for run in runs)
     added_bytes = max(run.cost.added_bytes for run in runs)
@@ -93,7 +94,8 @@ async def _run(rig: Rig, row: Row, size: int, *, is_rival: bool = False) -> Run:
     try:
         await row.job(run)
     except Exception as error:  # A timeout or an answer of another shape must not lose the later rows.
-        raise WrongResult(f"at {size} {row.unit}{' of llama-server' * is_rival}: {error!r}") from None
+        cause = error if isinstance(error, WrongResult) else repr(error)
+        raise WrongResult(f"at {size} {row.unit}{' of llama-server' * is_rival}: {cause}") from None
     return run
 
 

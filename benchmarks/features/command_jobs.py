@@ -33,9 +33,9 @@ async def chat(run: Run) -> None:
     require_output(await with_swarm(run, arguments, ""), run.size)
 
 
-async def plan(run: Run) -> None:
+async def plan(run: Run, machines: int) -> None:
     """Plan a 70B for so many PCs with 24 GB on the card and 64 GB of RAM. The warm-up has stored its header."""
-    await python(run, [*DSD, "plan", "--model=llama3.3-70b", f"--machines={'+'.join(['24/64'] * run.size)}"], "tokens/s")
+    await python(run, [*DSD, "plan", "--model=llama3.3-70b", f"--machines={'+'.join(['24/64'] * machines)}"], "tokens/s")
 
 
 @cache

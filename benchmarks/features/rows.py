@@ -91,5 +91,5 @@ ROWS = (
     row("help/command", ONCE, command_jobs.python, arguments=[*DSD, "--help"], expected="Usage"),
     row("models/command", ONCE, command_jobs.python, arguments=[*DSD, "models"], expected="smollm2"),
     row("status/command", ONCE, command_jobs.with_swarm, arguments=["status", "--json"], expected="peer_id"),
-    row("plan/command", (1, "machines"), command_jobs.plan),
+    *(row(f"plan_{count}_machines/command", ONCE, command_jobs.plan, machines=count) for count in (2, 8)),  # It takes no more.
 )

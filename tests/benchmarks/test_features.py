@@ -5,11 +5,13 @@ import sys
 import pytest
 
 from benchmarks.features import command, local_jobs
+from benchmarks.features.dialects import APIS
 from benchmarks.features.rows import ROWS
 
 pytestmark = [pytest.mark.faults("benchmarks"), pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")]
 
-DOWNLOADING = "embed", "rerank"
+SLOW = "embed", "rerank", "plan"
+"""These download a model, or the header of one."""
 
 
 def table(printed):
@@ -18,9 +20,12 @@ def table(printed):
 
 
 async def test_every_job_gives_its_result(capsys):
-    await command.main(["--check", "--skip", *(f"{name}/*" for name in DOWNLOADING)])
+    """Run one row of each job, and each API once. `--check` without patterns runs all rows."""
+    first_rows = {row.job.func: row.name for row in reversed(ROWS)}
+    names = {name for name in first_rows.values() if not name.startswith(SLOW)} | {f"text/{api.name}" for api in APIS}
+    await command.main(["--check", *names])
     rows = table(capsys.readouterr().out)
-    assert list(rows) == [row.name for row in ROWS if not row.name.startswith(DOWNLOADING)]
+    assert set(rows) == names
     assert all(float(cells[1].replace(",", "")) > 0 for cells in rows.values())
 
 

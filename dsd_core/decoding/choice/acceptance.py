@@ -32,7 +32,7 @@ if TYPE_CHECKING:  # `--help` imports this module, and should not wait for numpy
 
 TOLERANCE_NATS = 2.0
 """The default tolerance of relaxed acceptance, in nats.
-Less leaves few drafts to accept, and more admits words that the target finds unlikely."""
+Less leaves few drafts to accept. 3 is faster, but adds more than half of Q4_K_M's KL divergence to SmolLM2 (BENCHMARKS.md)."""
 LATE_WINDOW = 3
 """The number of following positions that must match before the late rule accepts a draft. A larger window accepts fewer."""
 STRICT_BELOW = 2.0

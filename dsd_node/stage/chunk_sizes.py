@@ -83,6 +83,7 @@ class PassDemands:
     depth: int = 0
     """The tokens that the session has in the KV cache."""
     one_row_seconds: float = 0.0
+    uses_cpu: bool = False
 
 
 def prefill_budget(costs: PrefillCosts, load: PassDemands, min_rows: int = MIN_BUDGET_ROWS) -> int:
@@ -159,7 +160,8 @@ def _without_decoding(costs: PrefillCosts, load: PassDemands) -> int:
     if load.route.later_stages and load.prompt_rows:
         fewest = KERNEL_ROWS if load.prompt_rows <= MAX_UNTILED_ROWS and load.depth <= MAX_UNTILED_DEPTH else TILE_ROWS
         least = min(MIN_PIPELINED_ROWS, max(fewest, CHUNK_SECONDS / costs.mean_row_seconds))
-        rows = min(rows, max(_rounded_up(least), _rounded(_pipelined_rows(costs, load))))
+        rounded = _rounded if load.uses_cpu else _rounded_up  # On a GPU, a pass for a few remaining rows costs too much.
+        rows = min(rows, max(_rounded_up(least), rounded(_pipelined_rows(costs, load))))
     trial_share = MAX_TRIAL_SHARE if costs.is_fitted else MAX_FIRST_TRIAL_SHARE
     if not load.is_shared and load.route.later_stages * costs.trial_rows < trial_share * load.prompt_rows:
         rows = max(rows, costs.trial_rows)

@@ -3,11 +3,13 @@
 import random
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from dsd_node.stage.calibration import PREFILL_PROBES
 from dsd_node.stage.chunk_sizes import MAX_CHUNK_SECONDS, PassDemands, Route, in_whole_kernels, prefill_budget, turn_rows
 from dsd_node.stage.prefill_costs import MIN_UPLOAD_ROWS, PrefillCosts
+from testbed.emulation.gpu_profiles import PROFILES
 
 pytestmark = pytest.mark.quick
 
@@ -179,7 +181,7 @@ def slow_cpu(rows):
 
 @pytest.mark.parametrize(("prompt", "depth", "rows"), [(40, 0, 16), (100, 0, 16), (250, 0, 32), (1000, 0, 64), (100, 2000, 64)])
 def test_a_slow_first_stage_pipelines_even_a_short_prompt(prompt, depth, rows):
-    load = PassDemands(512, prompt_rows=prompt, route=Route(1, 2), depth=depth, one_row_seconds=slow_cpu(1))
+    load = PassDemands(512, prompt_rows=prompt, route=Route(1, 2), depth=depth, one_row_seconds=slow_cpu(1), uses_cpu=True)
     costs = PrefillCosts()
     costs.add(16, slow_cpu(16))
     assert prefill_budget(costs, load) == rows
@@ -200,7 +202,17 @@ def test_two_cpus_prefill_a_short_prompt_in_the_best_size(prompt_rows):
         """Eleven layers of SmolLM2-1.7B on one core."""
         return 0.02 + 0.017 * rows
 
-    load = PassDemands(512, prompt_rows=prompt_rows, route=Route(13 / 11, 24 / 11), one_row_seconds=stage(1))
+    load = PassDemands(512, prompt_rows=prompt_rows, route=Route(13 / 11, 24 / 11), one_row_seconds=stage(1), uses_cpu=True)
     sizes = [[min(rows, prompt_rows - at) for at in range(0, prompt_rows, rows)] for rows in (16, 32, 48, 64)]
     best = min(ttft(each, stage, stage) for each in sizes)
     assert ttft(prefill(calibrated(stage, probes=()), stage, load), stage, stage) < 1.01 * best
+
+
+def test_a_slow_gpu_gets_no_further_pass_for_the_rest_of_a_short_prompt():
+    sizes, milliseconds = zip(*PROFILES["dense-metal"].target.items(), strict=True)
+
+    def stage(rows):
+        return float(np.interp(rows, sizes, milliseconds)) / 2000
+
+    load = PassDemands(512, prompt_rows=38, route=Route(1, 2), one_row_seconds=stage(1))
+    assert prefill(calibrated(stage), stage, load) == [38]

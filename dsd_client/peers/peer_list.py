@@ -74,8 +74,8 @@ class PeerList:
 
     @property
     def set_aside(self) -> tuple[PeerRecord, ...]:
-        """The live machines of another protocol."""
-        return tuple(record for record in self.relays if record.is_set_aside)
+        """The live machines of another protocol. An informant of that protocol may have listed one twice."""
+        return tuple({record.peer: record for record in self.relays if record.is_set_aside}.values())
 
     def outage(self, model: ModelIdentity) -> str | None:
         """Name the machines without which `model` is incomplete, and say what to do. Return None if there is none."""

@@ -8,6 +8,7 @@ import pytest
 
 from dsd_client.commands.status import status
 from dsd_client.gateway.models.waiting import ClientOpener
+from dsd_client.peers.peer_list import PeerList
 from dsd_core.errors import DsdError
 from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.tasks import in_background
@@ -84,7 +85,9 @@ async def test_a_swarm_that_does_not_need_the_outdated_machine_answers_and_still
     await world.until(lambda: desk.served and attic.served)
     async with world.client() as client:
         assert list((await client.generate([1, 2], max_new_tokens=4)).token_ids) == SMALL.answer([1, 2], 4)
-        assert [record.machine.name for record in (await client.survey()).set_aside] == ["attic"]
+        set_aside = (await client.survey()).set_aside
+    assert [record.machine.name for record in set_aside] == ["attic"]
+    assert PeerList(relays=(*set_aside, *set_aside)).set_aside == tuple(set_aside)
     assert not attic.prompted_at
 
     token = await world.join_token()

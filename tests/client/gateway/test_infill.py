@@ -100,6 +100,7 @@ def test_each_family_orders_its_tokens_after_one_bos(names, expected):
 
     tokenizer = Tokenizer()
     target = SimpleNamespace(tokenizer=tokenizer, encode=tokenizer.encode)
+    target.encode_each = lambda texts: [tokenizer.encode(text, add_special_tokens=False) for text in texts]
     assert detect_fim_tokens(tokenizer).prompt(target, "a", "b", (), 99) == (expected, 0)
     long, _ = (fim := detect_fim_tokens(tokenizer)).prompt(target, "xxxxaaa", "byyyy", (), 99)
     assert bytes(cut_infill(long, fim, len(expected) + 2, len(long))) == bytes(expected).replace(b"a", b"aaa")

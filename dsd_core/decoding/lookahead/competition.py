@@ -5,7 +5,8 @@ takes dozens of passes. Meanwhile it mistakes the competition for the price of a
 frames are enough. Until they have arrived, few frames are in flight, as in TCP's slow start.
 
 Times are kept as multiples of the advertised ones, beside other frames and alone. So a false curve or a slowed stage looks like
-competition only until three frames have travelled alone.
+competition only until three frames have travelled alone. In a long context, whose price no stage advertises, only frames that
+have travelled alone at about that depth are compared with.
 """
 
 from collections import deque
@@ -26,6 +27,8 @@ SLOW_START_LOAD = 0.5
 """The frames that a shared host can be computing on average. It also has to receive them, and perhaps to draft."""
 PROMPT_FRAMES = 5
 """The frames that slow start always allows, with the prompt. Those behind it mostly wait, and then bring the evidence."""
+SHALLOW_TOKENS = 2048
+"""Shorter contexts count as this one, in which the advertised times hold. Times compare until it has doubled or halved."""
 
 
 @dataclass(slots=True)
@@ -37,12 +40,23 @@ class Competition:
     """Whether frames compete. Streaming then decodes in rounds."""
     _beside: deque[float] = field(default_factory=lambda: deque(maxlen=FRAMES))
     _alone: deque[float] = field(default_factory=lambda: deque([1.0], maxlen=FRAMES))
+    _depth: int = SHALLOW_TOKENS
+    """The context at which those times were taken, in tokens."""
     _is_checked: bool = False
     _retry: Retry = field(default_factory=lambda: Retry(MIN_PAUSE_TOKENS, MAX_FALLBACK_TOKENS, MIN_PAUSE_TOKENS))
 
+    def set_depth(self, tokens: int) -> None:
+        """Forget the times of a context that was much longer or shorter. The finding stands until new ones are taken."""
+        depth = max(tokens, SHALLOW_TOKENS)
+        if self._depth / 2 < depth < 2 * self._depth:
+            return
+        self._depth = depth
+        self._beside.clear()
+        self._alone = deque([1.0] if depth == SHALLOW_TOKENS else [], maxlen=FRAMES)
+
     def holds_back(self, frames: int, load: float, *, is_prompt: bool) -> bool:
         """Return whether slow start stops a frame. Of the `frames` in flight, `load` are being computed on average."""
-        if len(self._beside) >= MIN_FRAMES or not self._can_tell:
+        if len(self._beside) >= MIN_FRAMES or not self._alone or not self._can_tell:
             return False
         return load >= SLOW_START_LOAD and frames >= (PROMPT_FRAMES if is_prompt else MIN_FRAMES)
 
@@ -50,12 +64,12 @@ class Competition:
         """Record the passes of a frame, beside which on average so many other `frames` and `drafts` were being computed."""
         if not self._can_tell:
             return
-        stretch = seconds / self._advertised_seconds(rows, drafts)
         if frames >= MIN_OVERLAP:
+            stretch = seconds / self._advertised_seconds(rows, drafts)
             self._beside.append(stretch / (1 + frames) ** TOLERATED_EXPONENT)
-        elif not frames and not drafts:
-            self._alone.append(stretch)
-        if len(self._beside) < MIN_FRAMES:
+        elif not frames and (not drafts or self.costs.drafter_stage is not None):  # Idle drafting overlaps every round.
+            self._alone.append(seconds / self._advertised_seconds(rows, drafts=0.0))
+        if len(self._beside) < MIN_FRAMES or not self._alone:
             return
         # One fast frame must not end it: the first round after a change of schedule meets the last frames in flight.
         beside = max(self._beside[-1], self._beside[-2]) if self.is_seen else min(self._beside)
@@ -78,7 +92,7 @@ class Competition:
     def _try_again(self) -> None:
         """Keep one frame's evidence, so that the next frame decides."""
         self._retry.back_off()
-        self._beside = deque([max(self._beside)], maxlen=FRAMES)
+        self._beside = deque(sorted(self._beside)[-1:], maxlen=FRAMES)
         self.is_seen = False
 
     @property

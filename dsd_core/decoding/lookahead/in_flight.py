@@ -139,6 +139,7 @@ class InFlight:
             report()
         self._timings.clear()
         self.estimates.target.set_depth(view.tree.tip.position)
+        self.estimates.competition.set_depth(view.tree.tip.position)
 
     def send(self, view: View, lane: Lane, drafts: Sequence[TreeTokenId]) -> None:
         """Record that `drafts` are sent now, behind any of their ancestors that the lane lacks."""

@@ -7,6 +7,9 @@ import pytest
 from dsd_core.decoding.costs import CostCurve, PipelineCosts
 from dsd_core.decoding.lookahead.competition import Competition
 from dsd_core.decoding.lookahead.retry import MIN_PAUSE_TOKENS
+from dsd_core.decoding.lookahead.streaming import Streaming
+from testbed.emulation.cpu_world import GPU_LIKE, CpuWorld, Machines, curve
+from testbed.emulation.virtual_time import RIGHT, acceptance
 
 SEPARATE = PipelineCosts((CostCurve(((1, 0.5), (8, 0.5))),) * 2)
 """A frame's passes are said to take one second."""
@@ -42,6 +45,43 @@ def test_a_slowed_stage_is_no_competition_once_it_is_as_slow_alone():
 
 def test_a_drafter_may_slow_the_stage_whose_device_it_shares():
     assert not after([1.5, 1.5], costs=replace(SEPARATE, drafter_stage=0), drafts=1.0).is_seen
+
+
+def test_rounds_beside_that_drafter_show_that_a_stage_is_merely_slow():
+    competition = after([3, 3], costs=replace(SEPARATE, drafter_stage=0))
+    assert competition.is_seen
+    for _ in range(3):
+        competition.add(1, 3.0, frames=0.0, drafts=0.2)
+    assert not competition.is_seen
+
+
+@pytest.mark.parametrize(("alone", "is_seen"), [([], False), ([4], False), ([2], True)])
+def test_a_long_context_is_compared_only_with_frames_alone_at_its_depth(alone, is_seen):
+    competition = after([1, 1], alone=[1])
+    competition.set_depth(50_000)
+    assert not competition.holds_back(9, 9.0, is_prompt=False)
+    for seconds, frames in [*((each, 0.0) for each in alone), (4, 1.0), (4, 1.0)]:
+        competition.add(1, seconds, frames=frames, drafts=0.0)
+    assert competition.is_seen is is_seen
+
+
+@pytest.mark.parametrize(("prompt", "is_mistaken"), [(60, True), (300, False)])
+def test_separate_hosts_that_a_long_prompt_slows_are_never_taken_for_shared_ones(monkeypatch, prompt, is_mistaken):
+    monkeypatch.setattr("dsd_core.decoding.lookahead.competition.SHALLOW_TOKENS", 64)
+    findings, add = [], Competition.add
+    monkeypatch.setattr(Competition, "add", lambda self, *times: (add(self, *times), findings.append(self.is_seen)))
+    slowed = Machines(curve(63, 66, 72, 84, 156), draft=2)
+    CpuWorld(Streaming(), acceptance(0.8), 1, slowed, stages=(GPU_LIKE,) * 3).run(24, (RIGHT,) * prompt)
+    assert any(findings) is is_mistaken
+
+
+def test_a_finding_outlasts_the_growth_of_the_context_until_its_next_trial():
+    competition = after([2, 2])
+    competition.set_depth(50_000)
+    competition.add(1, 4.0, frames=0.0, drafts=0.0)
+    assert competition.is_seen
+    competition.begin_request()
+    assert not competition.is_seen
 
 
 def test_few_frames_are_in_flight_until_there_is_evidence():

@@ -156,7 +156,7 @@ def chat(words: tuple[str, ...], system: str | None, resume: bool, no_history: b
 @click.option(
     "--tolerances",
     type=Tolerances(),
-    default="1,3,5",
+    default="1,2,3",
     show_default=True,
     metavar="NATS,...",
     help="Tolerances that `bench adaptive` compares, separated by commas.",

@@ -8,11 +8,11 @@ from typing import Any
 from dsd_core.backends.capabilities import gguf_architecture, with_draft_head
 from dsd_core.backends.find import find_pinned, find_wanted, left_out
 from dsd_core.backends.llama_cpp.projector.source import image_support
+from dsd_core.backends.model_checks import ModelChecks, check_model
 from dsd_core.chat.support import FormatSupport
 from dsd_core.errors import DsdError
 from dsd_core.model.interface import Model
 from dsd_core.sizes import format_bytes
-from dsd_node.commands.model_checks import ModelChecks, check_model
 from dsd_node.commands.plan_options import PlanningHome
 from dsd_node.draft_head import AUTO, OFF
 from dsd_node.forecast.expert_cache import expected_cache

@@ -5,15 +5,15 @@ from unittest.mock import Mock
 
 import pytest
 
+from dsd_core.backends import model_checks
 from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.backends.llama_cpp.source import find
+from dsd_core.backends.model_checks import ModelChecks, check_model
 from dsd_core.chat.support import FormatSupport
 from dsd_core.errors import UnsupportedModel
 from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.model_settings import ModelSettings
 from dsd_core.retention.deletion import Kind
-from dsd_node.commands import model_checks
-from dsd_node.commands.model_checks import ModelChecks, check_model
 from tests.core.gguf.small_model import write_model
 
 PASSED = ModelChecks(FormatSupport(True, "no reasoning"), FormatSupport(None, "generic calls"), "greedy")

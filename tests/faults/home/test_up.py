@@ -60,7 +60,7 @@ async def test_two_commands_give_a_chat_that_survives_a_power_cut_and_new_addres
     first = desktop.up(MODEL)
     async with opened_page(desktop, monkeypatch) as page:
         await asyncio.to_thread(first.wait_for, "^serving: ")
-        await page.until("document.querySelector('.machine-name') && document.getElementById('waiting').offsetParent")
+        await page.until("document.querySelector('.machine-name') && document.getElementById('waiting')?.offsetParent")
         await screenshots(page, "waiting")
         await press(page, "Add a machine")
         await page.until(f"document.body.innerText.includes('dsd up --join {first.code}')")
@@ -94,7 +94,7 @@ async def test_the_second_machine_may_start_first_and_is_paused_from_its_page(la
     early = laptop.up(*invitation)
     async with opened_page(laptop, monkeypatch) as page:
         await asyncio.to_thread(early.wait_for, "^waiting: ")
-        await page.until("document.getElementById('waiting').offsetParent")
+        await page.until("document.getElementById('waiting')?.offsetParent")
         await screenshots(page, "nobody-yet")
         assert "serving" not in early.output
 

@@ -221,4 +221,5 @@ def test_an_expert_cache_changes_neither_split_nor_context_and_the_plan_says_whe
     assert cached.spilled_bytes >= static.spilled_bytes + (8 << 30)
     assert all(line.endswith(", 4.0 GiB of the GPU as expert cache") for line in plan_rows(cached)["split"])
     short = plan_rows(plan_swarm(source, pcs("16+16", expert_cache_bytes=4 << 30)))["experts"]
-    assert ["no cache: it needs 4.7 GiB more host memory" in line for line in short] == [True, True]
+    assert short[0] == "16 GB PC #1: a cache of 4.0 GiB, which the estimate leaves out"
+    assert short[1].startswith("16 GB PC #2: no cache: it needs 4.7 GiB more host memory, and 3.8 GiB is left")

@@ -12,6 +12,7 @@ ARG TORCH_INDEX=https://download.pytorch.org/whl/$TORCH_BUILD
 RUN pip install --no-deps --constraint constraints.txt --index-url "$TORCH_INDEX" torch
 COPY pyproject.toml README.md LICENSE ./
 COPY dsd_core dsd_core
+COPY dsd_engine dsd_engine
 COPY dsd_node dsd_node
 COPY dsd_client dsd_client
 COPY dsd_launcher dsd_launcher

@@ -60,9 +60,9 @@ if TYPE_CHECKING:
     from dsd_client.sdk.sync_client import SyncClient as SyncClient
     from dsd_client.sdk.sync_client import SyncCompletionStream as SyncCompletionStream
     from dsd_client.sdk.sync_client import SyncStream as SyncStream
-    from dsd_core.decoding.choice.sampling import SamplingParams as SamplingParams
-    from dsd_core.decoding.events import FinishReason as FinishReason
-    from dsd_core.decoding.events import Origin as Origin
+    from dsd_core.speculation.events import FinishReason as FinishReason
+    from dsd_core.speculation.events import Origin as Origin
+    from dsd_core.speculation.sampling.sampling import SamplingParams as SamplingParams
 
 _HOMES = {
     "Call": "dsd_client.chat.chat_answer",
@@ -93,9 +93,9 @@ _HOMES = {
     "SyncClient": "dsd_client.sdk.sync_client",
     "SyncCompletionStream": "dsd_client.sdk.sync_client",
     "SyncStream": "dsd_client.sdk.sync_client",
-    "SamplingParams": "dsd_core.decoding.choice.sampling",
-    "FinishReason": "dsd_core.decoding.events",
-    "Origin": "dsd_core.decoding.events",
+    "SamplingParams": "dsd_core.speculation.sampling.sampling",
+    "FinishReason": "dsd_core.speculation.events",
+    "Origin": "dsd_core.speculation.events",
 }
 
 __all__ = [

@@ -325,8 +325,8 @@ def serve(
 def status(as_json: bool, summary: bool, **given: Any) -> None:
     """List the nodes that serve the model, with their latency and load. Exits with 0 if all layers are covered."""
     from dsd_client.commands.status import status
-    from dsd_core import data_dirs
     from dsd_core.cli import command
+    from dsd_core.system import data_dirs
 
     given = with_home_swarm(given)
     directory = given["data_dir"] or data_dirs.default("client")
@@ -348,8 +348,8 @@ def status(as_json: bool, summary: bool, **given: Any) -> None:
 def remember(out: Path, minutes: float, **given: Any) -> None:
     """Build a draft cache for --drafter recall:FILE by letting the model answer its own prompts."""
     from dsd_client.commands.remember import remember
-    from dsd_core import data_dirs
     from dsd_core.cli import command
+    from dsd_core.system import data_dirs
 
     client = with_home_swarm(given)
     client["data_dir"] = client["data_dir"] or data_dirs.default("client")

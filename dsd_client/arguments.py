@@ -12,10 +12,10 @@ from typing import Any, TypedDict, cast
 from dsd_client.conversation_options import OPTIONS, ConversationOptions, PlainOptions, complete, schema_of
 from dsd_client.session.relaxation import AcceptanceOptions
 from dsd_client.surrogates import replace_surrogates
-from dsd_core.caller_errors import as_usage_error
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.prefix_hashes import MAX_BOUNDARIES
 from dsd_core.errors import UsageError
+from dsd_core.speculation.prefix_hashes import MAX_BOUNDARIES
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.system.caller_errors import as_usage_error
 
 
 class _SamplingOptions(TypedDict, total=False):

@@ -61,17 +61,17 @@ from dsd_client.session.warm_start import WarmStartCache
 from dsd_client.target_model import TargetModel
 from dsd_client.token_cache import TokenCache
 from dsd_core.address import Address
-from dsd_core.caller_errors import as_usage_error
-from dsd_core.decoding.choice.target import Grammar
-from dsd_core.decoding.prefix import packed
-from dsd_core.disk.sweeping import sweep_if_due
 from dsd_core.errors import DsdError, ErrorText, PromptTooLong, TimedOut, UsageError
 from dsd_core.membership.record import PeerRecord
-from dsd_core.model.compute_thread import ComputeThread
-from dsd_core.model.interface import Model
 from dsd_core.network.banned_peers import StruckPeers
-from dsd_core.pipelines.needs import SwarmModel
-from dsd_core.tasks import cancel_all, run_shielded
+from dsd_core.planning.needs import SwarmModel
+from dsd_core.speculation.prefix import packed
+from dsd_core.speculation.sampling.target import Grammar
+from dsd_core.system.caller_errors import as_usage_error
+from dsd_core.system.tasks import cancel_all, run_shielded
+from dsd_engine.model.compute_thread import ComputeThread
+from dsd_engine.model.interface import Model
+from dsd_engine.weights.disk.sweeping import sweep_if_due
 
 if TYPE_CHECKING:
     from dsd_client.chat.chat_answer import ChatAnswer, ChatChunk

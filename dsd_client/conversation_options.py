@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from numbers import Number
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Protocol, TypedDict, TypeVar, cast, get_args, get_origin
 
-from dsd_core.caller_errors import as_usage_error
-from dsd_core.decoding.choice.acceptance import TOLERANCE_NATS
-from dsd_core.decoding.drafting.contexts import CANDIDATES
-from dsd_core.decoding.frames import MAX_TOP_COUNT
 from dsd_core.errors import UsageError
+from dsd_core.speculation.acceptance.acceptance import TOLERANCE_NATS
+from dsd_core.speculation.drafting.contexts import CANDIDATES
+from dsd_core.speculation.frames import MAX_TOP_COUNT
+from dsd_core.system.caller_errors import as_usage_error
 
 if TYPE_CHECKING:
-    from dsd_core.decoding.choice.sampling import SamplingParams  # Imports numpy, which would slow down --help.
+    from dsd_core.speculation.sampling.sampling import SamplingParams  # Imports numpy, which would slow down --help.
 
 MAX_NEW_TOKENS = 256
 """The default token limit of a raw completion. Chat completions have no fixed default limit."""

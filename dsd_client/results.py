@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
-from dsd_core.decoding.events import FinishReason, Origin
-from dsd_core.decoding.frames import Candidate
+from dsd_core.speculation.events import FinishReason, Origin
+from dsd_core.speculation.frames import Candidate
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,15 +9,15 @@ from typing import Any
 import numpy as np
 
 from dsd_client.prompt_length import refuse_oversized
-from dsd_core.backends.find import find_model
-from dsd_core.chat.generation_settings import UNSUPPORTED_SETTINGS, end_tokens, sampling_defaults, suppressed_tokens
-from dsd_core.chat.template import template_source
-from dsd_core.decoding.choice.sampling import MAX_LOGIT_BIAS, SamplingParams
-from dsd_core.decoding.ids import TokenId
 from dsd_core.errors import UsageError
-from dsd_core.model.interface import Model, Tokenizer
-from dsd_core.model.shape import ModelShape
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.sampling.sampling import MAX_LOGIT_BIAS, SamplingParams
 from dsd_core.wire.codec import MAX_BIASES
+from dsd_engine.chat.generation_settings import UNSUPPORTED_SETTINGS, end_tokens, sampling_defaults, suppressed_tokens
+from dsd_engine.chat.template import template_source
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.interface import Model, Tokenizer
+from dsd_engine.model.shape import ModelShape
 
 log = logging.getLogger(__name__)
 

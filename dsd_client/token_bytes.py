@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
-from dsd_core.decoding.drafting.translation.vocabulary import BYTE_FALLBACK, BYTE_OF
+from dsd_core.speculation.drafting.translation.vocabulary import BYTE_FALLBACK, BYTE_OF
 
 _CONTINUATION_BYTES = bytes(range(0x80, 0xC0))
 

@@ -11,9 +11,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from dsd_core import atomic_file, data_dirs
 from dsd_core.errors import ModelNotFound
-from dsd_core.storage_errors import cannot_store
+from dsd_core.system import atomic_file, data_dirs
+from dsd_core.system.storage_errors import cannot_store
 
 OFF = "off"
 MAX_TEMPLATE_BYTES = 128 << 10

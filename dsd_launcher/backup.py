@@ -7,11 +7,10 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from dsd_core import atomic_file
 from dsd_core.address import Address
 from dsd_core.cli import command
 from dsd_core.errors import DsdError, StorageFull, UsageError
-from dsd_core.home_files import Setup
+from dsd_core.local_state.home_files import Setup
 from dsd_core.network import private_file
 from dsd_core.network.access import control, ledger
 from dsd_core.network.access.founder import PROOFS_FILE, founders_key
@@ -19,6 +18,7 @@ from dsd_core.network.access.owner_key import replace_owner_key
 from dsd_core.network.identity import KEY_FILE, Identity
 from dsd_core.network.joining import last_swarm
 from dsd_core.network.tls.certificates import peer_id_at
+from dsd_core.system import atomic_file
 from dsd_launcher.backup_file import MAX_BYTES, Backup
 from dsd_launcher.home import Home
 from dsd_launcher.output import printable, show

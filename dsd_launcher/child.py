@@ -11,7 +11,7 @@ from typing import Any
 from dsd_core.cli.child_process import start_child, stop_child
 from dsd_core.cli.settings import UNDER_DSD_VARIABLE
 from dsd_core.cli.stop_signals import DRAIN_SECONDS
-from dsd_core.tasks import cancel_all, first_of
+from dsd_core.system.tasks import cancel_all, first_of
 
 STOP_SECONDS = DRAIN_SECONDS + 10.0
 """How long a child gets to stop before it is killed. After its drain, a node writes the last of its prefix cache."""

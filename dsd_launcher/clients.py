@@ -8,9 +8,9 @@ from pathlib import Path
 from dsd_client.__main__ import NOT_IN_REPORT
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.errors import NoPeers, Refused
-from dsd_core.home_files import Phase, State
-from dsd_core.node_files import NodeState, are_of_one_swarm, join_token_of, running_nodes
-from dsd_core.totals import describe_saved_totals
+from dsd_core.local_state.home_files import Phase, State
+from dsd_core.local_state.node_files import NodeState, are_of_one_swarm, join_token_of, running_nodes
+from dsd_core.local_state.totals import describe_saved_totals
 from dsd_launcher.expulsion import expulsion
 from dsd_launcher.home import START_POLL_SECONDS, Home
 from dsd_launcher.instance import Instance

@@ -5,8 +5,8 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from dsd_core.disk.stored_models import other_bytes, remove_model, root, size_of, stored_models
 from dsd_core.sizes import format_bytes
+from dsd_engine.weights.disk.stored_models import other_bytes, remove_model, root, size_of, stored_models
 from dsd_launcher.home import Home
 from dsd_launcher.output import printable, show
 

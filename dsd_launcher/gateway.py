@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from dsd_client import __main__ as client
 from dsd_client.chat.reasoning_setting import parse_setting
 from dsd_core.errors import UsageError
-from dsd_core.home_files import Phase
+from dsd_core.local_state.home_files import Phase
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.access.founder import founders_key
 from dsd_launcher.expulsion import expulsion

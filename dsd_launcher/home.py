@@ -10,7 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from dsd_core.errors import StorageFull, UsageError
-from dsd_core.home_files import SETUP_VERSION, HomeFiles, Setup, State
+from dsd_core.local_state.home_files import SETUP_VERSION, HomeFiles, Setup, State
 from dsd_core.network import private_file
 from dsd_core.network.access.founder import RESTORED_FILE, create_swarm
 from dsd_core.network.identity import Identity

@@ -9,9 +9,9 @@ from enum import StrEnum
 from pathlib import Path
 
 from dsd_core.cli import log_file
-from dsd_core.data_dirs import SERVICE_ENVIRONMENT_FILE
-from dsd_core.home_files import State
+from dsd_core.local_state.home_files import State
 from dsd_core.network import private_file
+from dsd_core.system.data_dirs import SERVICE_ENVIRONMENT_FILE
 from dsd_node import control
 
 

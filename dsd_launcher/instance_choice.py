@@ -8,9 +8,9 @@ import click
 
 from dsd_core.cli import settings
 from dsd_core.errors import UsageError
+from dsd_core.local_state.node_files import STATE_FILE, node_directories
 from dsd_core.network import private_file
 from dsd_core.network.joining import last_swarm
-from dsd_core.node_files import STATE_FILE, node_directories
 from dsd_launcher.home import Home
 from dsd_launcher.instance import Instance
 from dsd_launcher.plain_node import PlainNode

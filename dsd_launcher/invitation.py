@@ -4,12 +4,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from dsd_core.address import DEFAULT_PORT, Address
-from dsd_core.cli.shell import Shell, quote
 from dsd_core.errors import UsageError
-from dsd_core.home_files import Setup
+from dsd_core.local_state.home_files import Setup
 from dsd_core.network.access.control import saved_revocations
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.links.interfaces import local_hosts
+from dsd_core.system.shell import Shell, quote
 from dsd_launcher.home import Home
 from dsd_launcher.saved_setup import chosen
 from dsd_node.__main__ import cli as node_cli

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from dsd_core.errors import DsdError, ProcessFailed, UsageError
-from dsd_core.fetched_drafter import needs_fetching
-from dsd_core.home_files import Phase, Setup
+from dsd_core.local_state.fetched_drafter import needs_fetching
+from dsd_core.local_state.home_files import Phase, Setup
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.output import printable, show
 from dsd_launcher.preflight import require_drafter, require_memory

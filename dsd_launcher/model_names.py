@@ -3,12 +3,12 @@
 import ipaddress
 from contextlib import suppress
 
-from dsd_core import toy_model
 from dsd_core.address import Address
 from dsd_core.errors import UsageError
-from dsd_core.hub.names import absolute_name, expand_short_name
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.joining.pasted_codes import unwrapped
+from dsd_engine.weights import toy_model
+from dsd_engine.weights.hub.names import absolute_name, expand_short_name
 
 
 def is_host(argument: str) -> bool:

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from itertools import groupby
 
-from dsd_core.hub.catalogue import CATALOGUE
 from dsd_core.sizes import format_bytes
+from dsd_engine.weights.hub.catalogue import CATALOGUE
 from dsd_launcher.disk import disk_usage, print_disk_usage
 from dsd_launcher.home import Home
 from dsd_launcher.output import printable, show

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from dsd_core.cli.settings import settable
-from dsd_core.fetched_drafter import needs_fetching
-from dsd_core.home_files import Setup
+from dsd_core.local_state.fetched_drafter import needs_fetching
+from dsd_core.local_state.home_files import Setup
 from dsd_launcher.home import Home
 from dsd_launcher.programs import drafter_of
 from dsd_launcher.up_options import FOR_NODE, as_arguments

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from dsd_core.address import Address
 from dsd_core.errors import ErrorText, UsageError, without_codes
-from dsd_core.hub.names import absolute_name
+from dsd_engine.weights.hub.names import absolute_name
 
 
 def _invalid(value: str, remedy: str) -> UsageError:
@@ -42,7 +42,7 @@ def draft_head(value: str) -> str:
 
 def drafter(value: str) -> str:
     """Whether a model or a draft cache can be opened is checked in a process of its own."""
-    from dsd_core.fetched_drafter import WITHOUT_MODEL, needs_fetching
+    from dsd_core.local_state.fetched_drafter import WITHOUT_MODEL, needs_fetching
     from dsd_launcher.model_names import model_name
 
     if value == "off":  # as for --draft-head, --auto-switch and --yarn

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import click
 
 from dsd_core.errors import TimedOut, UsageError
-from dsd_core.home_files import Phase
+from dsd_core.local_state.home_files import Phase
 from dsd_launcher.child import STOP_SECONDS
 from dsd_launcher.instance import Instance, Wish
 from dsd_launcher.output import printable, show

@@ -9,8 +9,8 @@ from contextlib import suppress
 from itertools import accumulate, chain, combinations, islice, pairwise
 from typing import Any
 
-from dsd_core.pasted_text import without_invisible
-from dsd_core.written_text import decode
+from dsd_core.system.pasted_text import without_invisible
+from dsd_core.system.written_text import decode
 
 MAX_PARSED_BYTES = 4 << 20
 """Bounds the search to about a second. A backup of 2 kB gets 2,000 readings."""

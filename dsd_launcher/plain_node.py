@@ -3,12 +3,12 @@
 import time
 from pathlib import Path
 
-from dsd_core import data_dirs
 from dsd_core.address import DEFAULT_PORT
-from dsd_core.cli.shell import command_line
 from dsd_core.errors import UsageError
-from dsd_core.home_files import HomeFiles, Phase, State
-from dsd_core.node_files import running_nodes
+from dsd_core.local_state.home_files import HomeFiles, Phase, State
+from dsd_core.local_state.node_files import running_nodes
+from dsd_core.system import data_dirs
+from dsd_core.system.shell import command_line
 from dsd_launcher.instance import Instance
 from dsd_launcher.progress import HANDING_OVER, PAUSED
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.address import DEFAULT_PORT, Address
 from dsd_core.errors import AddressInUse
-from dsd_core.home_files import Setup
+from dsd_core.local_state.home_files import Setup
 from dsd_launcher.saved_setup import chosen
 from dsd_node.__main__ import cli as node_cli
 from dsd_node.reachability.hosts import default_listen

@@ -8,8 +8,8 @@ import sys
 from contextlib import suppress
 
 from dsd_core.errors import ModelUnavailable, ProcessFailed, TimedOut
-from dsd_core.fetched_drafter import needs_fetching
-from dsd_core.home_files import Setup
+from dsd_core.local_state.fetched_drafter import needs_fetching
+from dsd_core.local_state.home_files import Setup
 from dsd_launcher.output import printable
 from dsd_launcher.saved_setup import chosen
 from dsd_launcher.supervisor import PERMANENT_ERRORS

@@ -2,8 +2,8 @@
 
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.cli import settings
-from dsd_core.fetched_drafter import FETCHED, needs_fetching
-from dsd_core.home_files import Setup
+from dsd_core.local_state.fetched_drafter import FETCHED, needs_fetching
+from dsd_core.local_state.home_files import Setup
 from dsd_core.sizes import GIB
 from dsd_launcher.child import Program
 from dsd_launcher.home import Home

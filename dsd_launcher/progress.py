@@ -5,7 +5,7 @@ from collections.abc import Callable
 from functools import partial
 
 from dsd_core.address import Address
-from dsd_core.home_files import Phase, State
+from dsd_core.local_state.home_files import Phase, State
 from dsd_core.network.links.interfaces import hosts_for_devices
 from dsd_core.reporting.swarm_news import SwarmNews
 from dsd_core.sizes import format_bytes

@@ -12,7 +12,7 @@ from dsd_core.address import DEFAULT_PORT, Address
 from dsd_core.cli import settings
 from dsd_core.cli.option_types import require_whole_list
 from dsd_core.errors import ErrorText, UsageError
-from dsd_core.home_files import HOW_TO_START, Setup
+from dsd_core.local_state.home_files import HOW_TO_START, Setup
 from dsd_core.model_settings import split_name
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.seeds import Seeds, rejoin_tokens

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from dsd_core.home_files import Phase, State
+from dsd_core.local_state.home_files import Phase, State
 from dsd_core.waiting import Reason
 from dsd_launcher.child import Message
 from dsd_launcher.output import Output

@@ -10,8 +10,8 @@ from functools import partial
 from dsd_core import errors
 from dsd_core.cli.stop_signals import stop_signal
 from dsd_core.errors import ProcessFailed, StorageFull, UsageError
-from dsd_core.home_files import Phase, State
-from dsd_core.tasks import first_of, in_background
+from dsd_core.local_state.home_files import Phase, State
+from dsd_core.system.tasks import first_of, in_background
 from dsd_launcher.child import Exit, Message, Program, run_child
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.programs import GATEWAY, NODE

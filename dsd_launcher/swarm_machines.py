@@ -8,8 +8,8 @@ from dataclasses import replace
 from dsd_client.peers.swarm import Swarm
 from dsd_core.cli import command
 from dsd_core.errors import DsdError
-from dsd_core.fetched_drafter import needs_fetching
-from dsd_core.home_files import Setup
+from dsd_core.local_state.fetched_drafter import needs_fetching
+from dsd_core.local_state.home_files import Setup
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds

@@ -3,14 +3,14 @@
 import time
 from pathlib import Path
 
-from dsd_core import data_dirs
 from dsd_core.address import DEFAULT_PORT
 from dsd_core.errors import DsdError, ErrorText, ProcessFailed, UsageError
-from dsd_core.home_files import Phase, Setup
+from dsd_core.local_state.home_files import Phase, Setup
 from dsd_core.network.access.founder import PROOFS_FILE, saved_proof
 from dsd_core.network.identity import KEY_FILE, Identity
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
+from dsd_core.system import data_dirs
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.model_names import model_name
 from dsd_launcher.output import printable, show

@@ -13,7 +13,7 @@ from dsd_core.cli import command
 from dsd_core.cli.child_process import ORPHAN_SECONDS
 from dsd_core.cli.unsaved_options import naming_unsaved
 from dsd_core.errors import ProcessFailed, StorageFull, UsageError
-from dsd_core.home_files import Setup, State
+from dsd_core.local_state.home_files import Setup, State
 from dsd_core.network import private_file
 from dsd_core.network.access.owner_key import owners_link
 from dsd_core.release import RELEASE

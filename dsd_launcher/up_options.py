@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import click
 
-from dsd_core.decoding.choice.acceptance import SAFE_MODES
+from dsd_core.speculation.acceptance.acceptance import SAFE_MODES
 from dsd_launcher import option_checks as checks
 from dsd_node.commands.model_options import CHAT_TEMPLATE, YARN
 from dsd_node.commands.option_table import NODE_OPTIONS, Kind, Option

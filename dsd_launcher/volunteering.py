@@ -4,8 +4,8 @@ import click
 
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.address import Address
-from dsd_core.fetched_drafter import needs_fetching
-from dsd_core.home_files import Setup
+from dsd_core.local_state.fetched_drafter import needs_fetching
+from dsd_core.local_state.home_files import Setup
 from dsd_launcher.home import Home
 from dsd_launcher.ports import Ports
 from dsd_launcher.programs import drafter_of

@@ -202,8 +202,8 @@ def health(peer: str, insecure_loopback: bool, join: tuple[str, ...]) -> None:
 
 
 def _open_invitations(data_dir: Path | None) -> "Invitations":
-    from dsd_core import data_dirs
     from dsd_core.address import DEFAULT_PORT
+    from dsd_core.system import data_dirs
     from dsd_node.commands.invitations import Invitations
 
     return Invitations(data_dir or data_dirs.default(f"node-{DEFAULT_PORT}"))

@@ -7,10 +7,10 @@ from itertools import combinations
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.model.interface import Output, Runtime, Span, TreeRows, compute_alone
-from dsd_core.model.output_error import TOLERANCE, relative_error, values_of
-from dsd_core.pipelines.memory.model_parts import ModelSize
+from dsd_core.planning.memory.model_parts import ModelSize
 from dsd_core.wire.hidden import DType, HiddenStates
+from dsd_engine.model.interface import Output, Runtime, Span, TreeRows, compute_alone
+from dsd_engine.model.output_error import TOLERANCE, relative_error, values_of
 
 MAX_WHOLE_BYTES = 2 << 30
 """A model up to this size is checked whole. Of a larger one, only the fewest layers that can be split are loaded."""

@@ -8,9 +8,9 @@ import os
 from pathlib import Path
 from types import TracebackType
 
-from dsd_core.atomic_file import remove_leftovers
 from dsd_core.errors import UsageError
-from dsd_core.file_lock import try_lock
+from dsd_core.system.atomic_file import remove_leftovers
+from dsd_core.system.file_lock import try_lock
 
 log = logging.getLogger(__name__)
 

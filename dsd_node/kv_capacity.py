@@ -5,9 +5,9 @@ import math
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.membership.record import REQUEST_SHARE
-from dsd_core.model.interface import Span, tokens_within
 from dsd_core.reporting.swarm_news import AGENT_TOKENS
 from dsd_core.sizes import GIB
+from dsd_engine.model.interface import Span, tokens_within
 from dsd_node.limits.kv_budget import KvBudget
 from dsd_node.node_config import NodeConfig
 

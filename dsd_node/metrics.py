@@ -12,8 +12,8 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Proc
 from prometheus_client.metrics_core import Metric
 
 from dsd_core.address import Address
+from dsd_core.local_state.totals import Totals
 from dsd_core.membership.record import PeerRecord, State
-from dsd_core.totals import Totals
 from dsd_node.limits.quotas import Quotas
 
 log = logging.getLogger(__name__)

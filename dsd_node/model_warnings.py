@@ -2,12 +2,12 @@
 
 import logging
 
-from dsd_core.backends.capabilities import gguf_architecture
-from dsd_core.backends.model_files import lacks_template
-from dsd_core.chat.template import NO_TEMPLATE
-from dsd_core.model.expert_cache import WITHOUT_CACHE
-from dsd_core.model.interface import Model
-from dsd_core.pipelines.memory.expert_cache import NEEDS_CUDA
+from dsd_core.planning.memory.expert_cache import NEEDS_CUDA
+from dsd_engine.chat.template import NO_TEMPLATE
+from dsd_engine.loader.capabilities import gguf_architecture
+from dsd_engine.loader.model_files import lacks_template
+from dsd_engine.model.expert_cache import WITHOUT_CACHE
+from dsd_engine.model.interface import Model
 from dsd_node.node_config import NodeConfig
 
 log = logging.getLogger(__name__)

@@ -12,27 +12,27 @@ from functools import partial
 
 import grpc.aio
 
-from dsd_core.backends.capabilities import compute_dtype, gguf_architecture
-from dsd_core.backends.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
-from dsd_core.backends.llama_cpp.native.fallback import fallback_note
-from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
-from dsd_core.backends.load_attempt import LoadAbandoned
 from dsd_core.cli.stop_signals import DRAIN_SECONDS, stop_signal, was_interrupted
-from dsd_core.disk.sweeping import sweep_daily
 from dsd_core.errors import DsdError, ErrorText, InvalidSpan, NoPeers, OutOfCapacity
-from dsd_core.hub.names import announced_name
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, Role
-from dsd_core.model.interface import Model
 from dsd_core.model_settings import split_name
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure, Transport
-from dsd_core.pipelines.needs import SwarmModel, wanted_model
-from dsd_core.tasks import first_of, in_background
-from dsd_core.wake_lock import stay_awake_while
+from dsd_core.planning.needs import SwarmModel, wanted_model
+from dsd_core.system.tasks import first_of, in_background
+from dsd_core.system.wake_lock import stay_awake_while
 from dsd_core.wire.hidden import DType
+from dsd_engine.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
+from dsd_engine.llama_cpp.native.fallback import fallback_note
+from dsd_engine.llama_cpp.planning.dry_run import require_loadable
+from dsd_engine.loader.capabilities import compute_dtype, gguf_architecture
+from dsd_engine.model.interface import Model
+from dsd_engine.model.load_attempt import LoadAbandoned
+from dsd_engine.weights.disk.sweeping import sweep_daily
+from dsd_engine.weights.hub.names import announced_name
 from dsd_node.control import Leave
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.draft_head import AUTO, OFF, planned_for_head

@@ -6,10 +6,10 @@ from pathlib import Path
 
 from dsd_core.address import Address
 from dsd_core.errors import InvalidSpan, UsageError
-from dsd_core.hub.names import HubName
 from dsd_core.membership.recommendation import WITHDRAWN
 from dsd_core.membership.record import REQUEST_SHARE, Role
 from dsd_core.wire.records import MAX_MODEL_CHARACTERS
+from dsd_engine.weights.hub.names import HubName
 from dsd_node.limits.hours import Hours
 from dsd_node.limits.quotas import PEER_SHARE
 from dsd_node.relay.limits import RelayConfig

@@ -9,15 +9,15 @@ from typing import TypeVar
 
 from dsd_core import waiting
 from dsd_core.address import Address
-from dsd_core.backends.load_attempt import LoadAbandoned
 from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError
+from dsd_core.local_state.totals import Totals
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import ModelIdentity, PeerRecord
 from dsd_core.network.joining.join_token import JoinToken
-from dsd_core.totals import Totals
 from dsd_core.waiting import Reason
+from dsd_engine.model.load_attempt import LoadAbandoned
 from dsd_node.node_config import NodeConfig
 from dsd_node.phase import NodePhase
 

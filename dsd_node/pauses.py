@@ -8,11 +8,11 @@ import gc
 import sys
 from contextlib import AbstractAsyncContextManager
 
-from dsd_core.backends.load_attempt import LoadAbandoned
-from dsd_core.model.host_memory import trim_heap
-from dsd_core.pipelines.partition.leaving import HAND_OVER_SECONDS
-from dsd_core.tasks import in_background
+from dsd_core.planning.partition.leaving import HAND_OVER_SECONDS
+from dsd_core.system.tasks import in_background
 from dsd_core.waiting import Reason
+from dsd_engine.model.host_memory import trim_heap
+from dsd_engine.model.load_attempt import LoadAbandoned
 from dsd_node.control import AT_ONCE_FILE, PAUSE_FILE, PAUSE_HAND_OVER_SECONDS
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus

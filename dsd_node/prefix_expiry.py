@@ -4,9 +4,9 @@ import asyncio
 from contextlib import suppress
 from pathlib import Path
 
-from dsd_core import data_dirs
 from dsd_core.errors import UsageError
-from dsd_core.home_files import HomeFiles
+from dsd_core.local_state.home_files import HomeFiles
+from dsd_core.system import data_dirs
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.second_node import directory_beside
 from dsd_node.stage.disk.store import DIRECTORY, delete_if_plain, expire_prefixes

@@ -4,12 +4,12 @@ import json
 import sys
 from collections.abc import Mapping
 
-from dsd_core.cli.shell import command_line
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import Role
-from dsd_core.model.draft_head import head_of
-from dsd_core.model.interface import Model, Span
 from dsd_core.network.joining.join_token import JoinToken
+from dsd_core.system.shell import command_line
+from dsd_engine.model.draft_head import head_of
+from dsd_engine.model.interface import Model, Span
 from dsd_node.membership.endpoints import Endpoints
 from dsd_node.node_config import NodeConfig
 

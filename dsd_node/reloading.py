@@ -7,14 +7,14 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from dsd_core.backends.siblings import AUTO, require_drafter
 from dsd_core.errors import DsdError, OutOfCapacity, Refused, StorageFull, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
-from dsd_core.pipelines.partition.context_change import require_no_shorter_context
-from dsd_core.pipelines.switch.switching import can_hold
+from dsd_core.planning.partition.context_change import require_no_shorter_context
+from dsd_core.planning.switch.switching import can_hold
 from dsd_core.reporting.memory_advice import more_memory
 from dsd_core.sizes import format_bytes
+from dsd_engine.loader.siblings import AUTO, require_drafter
 from dsd_node import control
 from dsd_node.control import Leave, Reload, Report, Step
 from dsd_node.node_config import NodeConfig

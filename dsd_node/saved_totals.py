@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dsd_core.errors import StorageFull, UsageError
-from dsd_core.totals import Totals, read_totals, write_totals
+from dsd_core.local_state.totals import Totals, read_totals, write_totals
 from dsd_node.node_status import NodeStatus
 
 log = logging.getLogger(__name__)

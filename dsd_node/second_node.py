@@ -5,7 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dsd_core.cli.stop_signals import DRAIN_SECONDS
-from dsd_core.home_files import HomeFiles
+from dsd_core.local_state.home_files import HomeFiles
 from dsd_node.forecast.price import price_of_second_model
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus

@@ -20,23 +20,23 @@ from typing import Annotated, Any, Literal
 
 from pydantic import PlainValidator
 
-from dsd_core.backends.find import pinnable, without_settings
-from dsd_core.backends.model_files import source_files
-from dsd_core.disk.stored_models import last_served
 from dsd_core.errors import DsdError, StorageFull, UsageError
-from dsd_core.hub.file_stamp import file_stamp
-from dsd_core.hub.names import is_commit, strip_hub_url
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import is_same_model
-from dsd_core.model.interface import Span
 from dsd_core.model_settings import ModelSettings
 from dsd_core.network import private_file
 from dsd_core.network.private_json import read_json, write_json
-from dsd_core.pipelines.needs import SwarmModel, ordered_model
-from dsd_core.pipelines.switch.stored import MAX_STORED_MODELS, StoredSpan
-from dsd_core.retention.in_use import FileClaim, LastServed, files_of
+from dsd_core.planning.needs import SwarmModel, ordered_model
+from dsd_core.planning.switch.stored import MAX_STORED_MODELS, StoredSpan
 from dsd_core.wire.stored_spans import span_from_wire, stored_to_wire
+from dsd_engine.loader.find import pinnable, without_settings
+from dsd_engine.loader.model_files import source_files
+from dsd_engine.model.interface import Span
+from dsd_engine.weights.disk.stored_models import last_served
+from dsd_engine.weights.hub.file_stamp import file_stamp
+from dsd_engine.weights.hub.names import is_commit, strip_hub_url
+from dsd_engine.weights.retention.in_use import FileClaim, LastServed, files_of
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.upgraded_context import SPLIT_RULE, UpgradeWatch
 

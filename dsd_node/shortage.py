@@ -11,13 +11,13 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from dsd_core.backends.llama_cpp.planning import shared_gpus
-from dsd_core.backends.llama_cpp.planning.devices import GPU
-from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
-from dsd_core.backends.memory_planning import gpu_bytes_of, machine_at_load, on_machine, preferring_like
-from dsd_core.backends.stated_machine import machine_of
 from dsd_core.errors import Code, DsdError
 from dsd_core.sizes import GIB, format_bytes
+from dsd_engine.llama_cpp.planning import shared_gpus
+from dsd_engine.llama_cpp.planning.devices import GPU
+from dsd_engine.llama_cpp.planning.machine import MachineMemory
+from dsd_engine.loader.memory_planning import gpu_bytes_of, machine_at_load, on_machine, preferring_like
+from dsd_engine.loader.stated_machine import machine_of
 from dsd_node.node_status import NodeStatus
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.placement.speed_test import measure_speed

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from dsd_core.model.memory_options import MemoryOptions
+from dsd_engine.model.memory_options import MemoryOptions
 
 SESSIONS = 4
 SESSION_POSITIONS = 4096

@@ -9,13 +9,13 @@ from functools import partial
 from typing import TypeAlias, TypeVar
 from weakref import WeakSet
 
-from dsd_core.backends.load_attempt import LoadAbandoned, LoadAttempt
-from dsd_core.disk.span_copies import remove_copies
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import is_same_model
-from dsd_core.model.interface import Progress, Span
-from dsd_core.retention.in_use import FileClaim, LastServed
-from dsd_core.tasks import cancel_all, in_background
+from dsd_core.system.tasks import cancel_all, in_background
+from dsd_engine.model.interface import Progress, Span
+from dsd_engine.model.load_attempt import LoadAbandoned, LoadAttempt
+from dsd_engine.weights.disk.span_copies import remove_copies
+from dsd_engine.weights.retention.in_use import FileClaim, LastServed
 from dsd_node.draft_head import AUTO, OFF, load_with_head
 from dsd_node.node_status import NodeStatus
 from dsd_node.placement.current_model import CurrentModel

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from grpc_health.v1 import health_pb2_grpc
 
 from dsd_core.membership.record import Role
-from dsd_core.model.interface import Span
-from dsd_core.model.platform_info import describe_platform
 from dsd_core.network.transport import Secure, Transport
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
 from dsd_core.wire.activations import Activations
 from dsd_core.wire.v1 import drafter_pb2_grpc, stage_pb2_grpc
+from dsd_engine.model.interface import Span
+from dsd_engine.model.platform_info import describe_platform
 from dsd_node.kv_capacity import require_usable_kv_cache, warn_of_short_context
 from dsd_node.limits.kv_budget import KvBudget
 from dsd_node.limits.quotas import Quotas

@@ -10,9 +10,7 @@ import grpc.aio
 
 from dsd_core.activations.choice import AUTO, fixed_format
 from dsd_core.address import Address
-from dsd_core.backends.find import pinnable
 from dsd_core.errors import DsdError
-from dsd_core.hub.names import announced_name
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.orders import OrderedModel, SwitchInfo
 from dsd_core.membership.record import PeerRecord, Role
@@ -25,10 +23,12 @@ from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
-from dsd_core.pipelines.needs import wanted_model
-from dsd_core.tasks import first_of, in_background
+from dsd_core.planning.needs import wanted_model
+from dsd_core.system.tasks import first_of, in_background
 from dsd_core.wire.activations import Activations
 from dsd_core.wire.v1 import peer_pb2_grpc
+from dsd_engine.loader.find import pinnable
+from dsd_engine.weights.hub.names import announced_name
 from dsd_node.draft_head import OFF
 from dsd_node.forecast.resources import resources_of
 from dsd_node.limits.quotas import Quotas

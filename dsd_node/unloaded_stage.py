@@ -11,11 +11,11 @@ from grpc_health.v1._async import HealthServicer
 from grpc_health.v1.health_pb2 import HealthCheckResponse
 
 from dsd_core.errors import Code, ErrorText, Refused
-from dsd_core.model.interface import tokens_within
 from dsd_core.network.cpu_tag import cpu_tag, gpu_tags
 from dsd_core.network.status import LOADING
 from dsd_core.network.transport import Transport
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.model.interface import tokens_within
 from dsd_node.kv_capacity import context_length
 from dsd_node.limits.quotas import Quotas
 from dsd_node.rpc.health import SERVICES

@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from dsd_core.toy_model.word_problems import LIMIT, DataSplit, draw, drill, prompt
+from dsd_engine.weights.toy_model.word_problems import LIMIT, DataSplit, draw, drill, prompt
 
 _CALCULATOR: Final = re.compile(r"<<.*?>>")
 _STANDARD_LIBRARY: Final = Path(sysconfig.get_path("stdlib"))

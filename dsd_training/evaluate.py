@@ -9,8 +9,8 @@ import torch
 from tokenizers import Tokenizer
 from transformers import Qwen3ForCausalLM
 
-from dsd_core.toy_model import DRAFTER, TARGET
-from dsd_core.toy_model.word_problems import DataSplit, Problem, draw, prompt
+from dsd_engine.weights.toy_model import DRAFTER, TARGET
+from dsd_engine.weights.toy_model.word_problems import DataSplit, Problem, draw, prompt
 from dsd_training.figures import (
     Pair,
     acceptance,

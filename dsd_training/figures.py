@@ -11,8 +11,8 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 from transformers import Cache, DynamicCache, Qwen3ForCausalLM
 
-from dsd_core.backends.pytorch.decoder import cache_name
-from dsd_core.toy_model.word_problems import Problem, is_correct
+from dsd_engine.pytorch.decoder import cache_name
+from dsd_engine.weights.toy_model.word_problems import Problem, is_correct
 from dsd_training.continuations import continuations
 
 Pair = tuple[list[int], list[int]]

@@ -12,7 +12,7 @@ from random import Random
 import torch
 from transformers import Qwen3ForCausalLM
 
-from dsd_core.toy_model import DRAFTER, TARGET
+from dsd_engine.weights.toy_model import DRAFTER, TARGET
 from dsd_training.continuations import read_texts, write_texts
 from dsd_training.corpus import Difficulty, gsm8k, library_functions, made_up
 from dsd_training.curriculum import Library, Mix, target_mix

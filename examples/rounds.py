@@ -8,13 +8,13 @@ docs/SPECULATION.md explains the output. Unlike the other examples, this one use
 import heapq
 from itertools import count
 
-from dsd_core.decoding import events
-from dsd_core.decoding.frames import ComputeTime, Frame, Verdict
-from dsd_core.decoding.ids import ROOT, LaneId, TokenId
-from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
-from dsd_core.decoding.lookahead.policy import Lookahead, Plain
-from dsd_core.decoding.lookahead.streaming import Streaming
-from dsd_core.decoding.session import Session, SessionConfig
+from dsd_core.speculation import events
+from dsd_core.speculation.frames import ComputeTime, Frame, Verdict
+from dsd_core.speculation.ids import ROOT, LaneId, TokenId
+from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.policy import Lookahead, Plain
+from dsd_core.speculation.schedules.streaming import Streaming
+from dsd_core.speculation.session import Session, SessionConfig
 
 TARGET = "Story: the quick brown fox jumps over a lazy dog and runs home".split()  # noqa: SIM905
 DRAFTER = [word.replace("over", "under") for word in TARGET]  # It is wrong once.

@@ -7,7 +7,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from dsd_client.gateway.server import OPEN_FILES
-from dsd_core.open_files import allow_open_files
+from dsd_core.system.open_files import allow_open_files
 
 MAX_SECONDS = 1200
 

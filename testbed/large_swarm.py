@@ -14,17 +14,17 @@ from dsd_core.address import Address
 from dsd_core.membership.ids import handle_of
 from dsd_core.membership.record import Capacity, Holding, MachineInfo, PeerRecord, PlacementInfo, Role, SignedRecord, State
 from dsd_core.membership.traffic import MAX_DISTANT_PEERS, Traffic
-from dsd_core.model.shape import ModelShape
 from dsd_core.network.access.control import AccessControl
 from dsd_core.network.access.signed_record import sign
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
-from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
+from dsd_core.planning.memory.tiers import SpanEstimate, profile_of
 from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.records import MAX_ROUND_TRIPS
 from dsd_core.wire.v1 import peer_pb2, peer_pb2_grpc
+from dsd_engine.model.shape import ModelShape
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.membership.list_version import ListVersion
 from dsd_node.membership.peer_service import PeerService

@@ -29,18 +29,18 @@ from hypothesis import HealthCheck, settings
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
 from dsd_core.address import Address
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.native import installed_build
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule, verdict
-from dsd_core.decoding.ids import ROOT
 from dsd_core.errors import ModelNotFound
 from dsd_core.membership.ids import PeerId
-from dsd_core.model.interface import Model, Runtime, SessionKvCache, Span
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.transport import Secure, Transport
+from dsd_core.speculation.ids import ROOT
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule, verdict
 from dsd_core.wire.v1 import peer_pb2_grpc, stage_pb2_grpc
+from dsd_engine.llama_cpp.native import installed_build
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.interface import Model, Runtime, SessionKvCache, Span
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.membership.peer_service import PeerService
 from dsd_node.metrics import Metrics
@@ -128,7 +128,8 @@ def forget_leased_library() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def restore_log_levels() -> Iterator[None]:
     """A command that runs in this process sets the log levels, which would decide what the later tests capture."""
-    loggers = [logging.getLogger(name) for name in ("", "dsd_core", "dsd_node", "dsd_client", "huggingface_hub.utils._http")]
+    names = "", "dsd_core", "dsd_engine", "dsd_node", "dsd_client", "huggingface_hub.utils._http"
+    loggers = [logging.getLogger(name) for name in names]
     levels = [logger.level for logger in loggers]
     yield
     for logger, level in zip(loggers, levels, strict=True):
@@ -159,7 +160,7 @@ class TinyModel:
 
     @property
     def source(self) -> Model:
-        from dsd_core.backends.pytorch.model import resolve
+        from dsd_engine.pytorch.model import resolve
 
         return resolve(str(self.directory))
 
@@ -244,9 +245,9 @@ def random_text_is_prose(monkeypatch: pytest.MonkeyPatch) -> None:
 
     Its tokens are mostly single letters, of which nearly half could begin a negation.
     """
-    monkeypatch.setattr("dsd_core.model.token_classes.may_negate", lambda _: False)
-    monkeypatch.setattr("dsd_core.model.token_classes.negation_starts", lambda _: frozenset())
-    monkeypatch.setattr("dsd_core.decoding.choice.zones.Zones.allows", lambda zones, *_: not zones._read().is_fenced)
+    monkeypatch.setattr("dsd_client.session.token_classes.may_negate", lambda _: False)
+    monkeypatch.setattr("dsd_client.session.token_classes.negation_starts", lambda _: frozenset())
+    monkeypatch.setattr("dsd_core.speculation.acceptance.zones.Zones.allows", lambda zones, *_: not zones._read().is_fenced)
 
 
 def build_model(family: str, vocab_size: int, **settings: Any) -> PreTrainedModel:
@@ -276,7 +277,7 @@ def quiet() -> None:
     import torch
     from transformers.utils import logging
 
-    import dsd_core.backends.pytorch.span  # noqa: F401 - a simulation patches only what is imported
+    import dsd_engine.pytorch.span  # noqa: F401 - a simulation patches only what is imported
 
     logging.set_verbosity_error()
     logging.disable_progress_bar()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_core.backends.llama_cpp.native import library
+from dsd_engine.llama_cpp.native import library
 from tests.faults import builds
 from tests.faults.gguf.source_build import compiled_library
 from tests.tiers import GROUPS

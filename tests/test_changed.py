@@ -45,7 +45,7 @@ def test_a_support_file_touches_only_the_tests_that_use_it(path, user, bystander
 
 def test_only_the_product_and_its_pins_may_repair_any_test():
     product = ["dsd_node/relay/server.py", "proto/dsd/v1/peer.proto", "constraints.txt"]
-    others = [".gitignore", "docs/speed.svg", "Makefile", "benchmarks/chart.py", "dsd_core/toy_model/README.md"]
+    others = [".gitignore", "docs/speed.svg", "Makefile", "benchmarks/chart.py", "dsd_engine/weights/toy_model/README.md"]
     assert [path for path in product + others if Change([path]).has_product_code] == product
 
 

@@ -18,18 +18,21 @@ IMPURE = {
 }
 """Of the standard library: clocks, chance, threads, the outside world, and ways around this test."""
 CORE = (
-    "dsd_core.decoding", "dsd_core.membership", "dsd_core.pipelines", "dsd_core.errors", "dsd_core.address", "dsd_core.sizes",
-    "dsd_core.caller_errors", "dsd_core.activations", "dsd_core.prefix_cache", "dsd_core.release", "numpy",
+    "dsd_core.speculation", "dsd_core.membership", "dsd_core.planning", "dsd_core.errors", "dsd_core.address", "dsd_core.sizes",
+    "dsd_core.system.caller_errors", "dsd_core.activations", "dsd_core.prefix_cache", "dsd_core.release",
+    "dsd_client.failover", "numpy",
 )  # fmt: skip
 
-PRODUCT = ("dsd_core", "dsd_node", "dsd_client", "dsd_launcher")
+PRODUCT = ("dsd_core", "dsd_engine", "dsd_node", "dsd_client", "dsd_launcher")
 DEVELOPMENT = ("tests", "testbed", "benchmarks")
+SESSIONS = tuple(f"dsd_core.speculation.{module}" for module in ("session", "session_state", "lanes", "schedules"))
+RUNNERS = ("dsd_engine.loader", "dsd_engine.llama_cpp", "dsd_engine.pytorch")
 BACKENDS = (
-    "dsd_core.gguf",
-    "dsd_core.backends.pytorch",
-    *(f"dsd_core.backends.llama_cpp.{module}" for module in ("model", "runtime", "source", "span")),
+    "dsd_engine.weights.gguf",
+    "dsd_engine.pytorch",
+    *(f"dsd_engine.llama_cpp.{module}" for module in ("model", "runtime", "source", "span")),
 )
-"""Nodes and clients use these only through the protocols of `dsd_core/model/interface.py`."""
+"""Nodes and clients use these only through the protocols of `dsd_engine/model/interface.py`."""
 
 
 @cache
@@ -52,7 +55,7 @@ def is_under(name: str, packages: tuple[str, ...]) -> bool:
 
 def impurities(source: str) -> list[str]:
     """What a module that decides must not import, or call by name."""
-    names = [name for name in imported(source, "dsd_core.decoding") if not is_pure(name)]
+    names = [name for name in imported(source, "dsd_core.speculation") if not is_pure(name)]
     calls = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Call) and isinstance(node.func, ast.Name)]
     names += [call.func.id for call in calls if call.func.id in {"__import__", "open", "print", "input", "exec", "eval"}]
     attributes = [ast.unparse(node) for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Attribute)]
@@ -77,9 +80,10 @@ def packages_of(path: Path) -> str:
 
 
 PURE = [
-    *modules("dsd_core/decoding"), *modules("dsd_core/membership"), *modules("dsd_core/pipelines"),
+    *modules("dsd_core/speculation"), *modules("dsd_core/membership"), *modules("dsd_core/planning"),
     *modules("dsd_core/activations"), ROOT / "dsd_core/errors.py", ROOT / "dsd_core/address.py",
-    ROOT / "dsd_core/caller_errors.py", *modules("dsd_core/prefix_cache"), ROOT / "dsd_core/release.py",
+    ROOT / "dsd_core/system/caller_errors.py", *modules("dsd_core/prefix_cache"), ROOT / "dsd_core/release.py",
+    *modules("dsd_client/failover"),
 ]  # fmt: skip
 
 
@@ -91,15 +95,16 @@ def test_core_decision_modules_are_pure(path: Path) -> None:
 @pytest.mark.parametrize(
     ("package", "forbidden"),
     [
-        ("dsd_core", ("dsd_node", "dsd_client", "dsd_launcher", "dsd_training", *DEVELOPMENT)),
+        ("dsd_core", ("dsd_engine", "dsd_node", "dsd_client", "dsd_launcher", "dsd_training", *DEVELOPMENT)),
+        ("dsd_engine", ("dsd_node", "dsd_client", "dsd_launcher", "dsd_training", *DEVELOPMENT, *SESSIONS)),
         ("dsd_node", ("dsd_client", "dsd_launcher", "dsd_training", *DEVELOPMENT, *BACKENDS)),
         ("dsd_client", ("dsd_node", "dsd_launcher", "dsd_training", *DEVELOPMENT, *BACKENDS)),
-        ("dsd_launcher", ("dsd_core.backends", "dsd_core.gguf", "dsd_core.model", "dsd_training", *DEVELOPMENT, "torch")),
-        ("dsd_core/model", ("dsd_core.backends", "dsd_core.gguf", "dsd_core.hub")),
-        ("dsd_core/hub", ("dsd_core.backends", "dsd_core.gguf", "dsd_core.model", "torch")),
-        ("dsd_core/gguf", ("dsd_core.backends", "dsd_core.model", "torch")),
-        ("dsd_core/backends/llama_cpp", ("dsd_core.backends.pytorch", "torch")),
-        ("dsd_core/backends/pytorch", ("dsd_core.backends.llama_cpp", "dsd_core.gguf")),
+        ("dsd_launcher", (*RUNNERS, "dsd_engine.weights.gguf", "dsd_engine.model", "dsd_training", *DEVELOPMENT, "torch")),
+        ("dsd_engine/model", (*RUNNERS, "dsd_engine.weights.gguf", "dsd_engine.weights.hub")),
+        ("dsd_engine/weights/hub", (*RUNNERS, "dsd_engine.weights.gguf", "dsd_engine.model", "torch")),
+        ("dsd_engine/weights/gguf", (*RUNNERS, "dsd_engine.model", "torch")),
+        ("dsd_engine/llama_cpp", ("dsd_engine.pytorch", "torch")),
+        ("dsd_engine/pytorch", ("dsd_engine.llama_cpp", "dsd_engine.weights.gguf")),
         ("dsd_training", ("dsd_node", "dsd_client", *DEVELOPMENT)),
         ("testbed", ("benchmarks", "tests")),
         ("benchmarks", ("tests",)),
@@ -117,7 +122,7 @@ def test_packages_import_only_in_the_allowed_direction(package: str, forbidden: 
 
 def test_only_a_llama_cpp_worker_imports_the_code_of_a_worker() -> None:
     """What a worker shares with its parent belongs in the backend's ipc/ or native/."""
-    worker = ("dsd_core.backends.llama_cpp.worker",)
+    worker = ("dsd_engine.llama_cpp.worker",)
     wrong = [
         f"{path.relative_to(ROOT)} imports {name}"
         for package in PRODUCT
@@ -147,7 +152,7 @@ def test_only_the_tests_of_the_benchmarks_import_them() -> None:
         ("from numpy import random", "numpy.random"),
         ("import numpy as np\nnp.random.rand()", "np.random"),
         ("import torch", "torch"),
-        ("from ..model import drafter", "dsd_core.model.drafter"),
+        ("from ..wire import codec", "dsd_core.wire.codec"),
         ("from dsd_core import wire", "dsd_core.wire"),
         ("import dsd_client", "dsd_client"),
         ("print(1)", "print"),
@@ -155,7 +160,7 @@ def test_only_the_tests_of_the_benchmarks_import_them() -> None:
     ],
 )
 def test_a_planted_impurity_is_caught(planted: str, caught: str) -> None:
-    source = (ROOT / "dsd_core/decoding/session.py").read_text("utf-8")
+    source = (ROOT / "dsd_core/speculation/session.py").read_text("utf-8")
     assert impurities(source + "\n\n" + planted) == [caught]
 
 
@@ -182,7 +187,7 @@ def test_only_the_product_is_in_the_wheel() -> None:
 @pytest.fixture(scope="module")
 def imports() -> dict[str, set[str]]:
     """Every name that each module imports, lazily and for type checking too."""
-    paths = [path for package in ("dsd_core", "dsd_node", "dsd_client", "dsd_launcher") for path in modules(package)]
+    paths = [path for package in PRODUCT for path in modules(package)]
     return {f"{packages_of(path)}.{path.stem}": set(imported(path.read_text("utf-8"), packages_of(path))) for path in paths}
 
 

@@ -9,10 +9,10 @@ import pytest
 from dsd_client.__main__ import cli
 from dsd_client.gateway.openai_responses.store import ResponseStore
 from dsd_client.session import prefix_index
-from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_core.membership.ids import PeerId, peer_id_of, public_bytes_of
-from dsd_core.model.block_files import BlockFile
-from dsd_core.model.prefix_archive import Block, SavedPrefix, block_ranges
+from dsd_core.speculation.prefix_hashes import HashedTokens, PrefixHashes
+from dsd_engine.model.block_files import BlockFile
+from dsd_engine.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_node.limits.admission import SessionAdmission
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.stage import prefix_cache

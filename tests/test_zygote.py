@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
-from dsd_core.backends.llama_cpp.ipc.process import WORKER_MODULE
+from dsd_engine.llama_cpp.ipc.process import WORKER_MODULE
 from testbed.processes import ENDS_WITH_PARENT, KILL, spawn
 from tests import zygote
 from tests.faults.home.machines import LIGHT_INSTALL
@@ -77,7 +77,7 @@ def command_of(*words, wrapper=(), cwd=zygote.ROOT, **variables):
 def test_each_command_of_the_long_tests_gets_a_zygote_that_can_imitate_it(tmp_path):
     release, blocking, patching = (tmp_path / name for name in ("release", "blocking", "patching"))
     (release / "dsd_core").mkdir(parents=True)
-    for folder, source in ((blocking, LIGHT_INSTALL), (patching, "import pathlib, dsd_core.model.host_memory")):
+    for folder, source in ((blocking, LIGHT_INSTALL), (patching, "import pathlib, dsd_engine.model.host_memory")):
         folder.mkdir()
         (folder / "sitecustomize.py").write_text(source)
     node, up, worker = ("-m", "dsd_node"), ("-m", "dsd_launcher", "up"), ("-P", "-m", WORKER_MODULE)
@@ -87,7 +87,7 @@ def test_each_command_of_the_long_tests_gets_a_zygote_that_can_imitate_it(tmp_pa
         (command_of(*node, cwd=release), Kind.LIBRARIES),
         (command_of(*node, HF_HOME="another"), None),
         (command_of("-s", *node), None),
-        (command_of("-c", "import dsd_core.home_files"), Kind.LIBRARIES),
+        (command_of("-c", "import dsd_core.local_state.home_files"), Kind.LIBRARIES),
         (command_of("-c", "from dsd_client import Client; print(sys.modules)"), Kind.LIBRARIES),
         (command_of(*worker), Kind.WORKER),
         (command_of(*worker, PYTHONPATH=str(release)), None),

@@ -26,8 +26,8 @@ GROUPS = (
 )  # fmt: skip
 FOLDER_GROUPS = "gguf", "cuda", "depth", "nat", "differential", "install", "windows", "home", "weights", "images", "week"
 FOLDER_MARKERS = {
-    **{f"core/{name}": pytest.mark.quick for name in ("activations", "cli", "decoding", "membership", "pipelines", "wire")},
-    "core/prefix_cache": pytest.mark.quick,
+    **{f"core/{name}": pytest.mark.quick for name in ("activations", "speculation", "membership", "planning", "wire")},
+    **dict.fromkeys(("core/prefix_cache", "core/cli", "client/failover"), pytest.mark.quick),
     **dict.fromkeys(("client/chat", "client/terminal", "test_layers.py"), pytest.mark.quick),
     **{f"faults/{group}": pytest.mark.faults(group) for group in FOLDER_GROUPS},
 }

@@ -9,7 +9,7 @@ from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pre
 from transformers import PreTrainedTokenizerFast
 
 from tests.conftest import TinyModel, build_model, build_tokenizer, save
-from tests.core.gguf.twin import Twin
+from tests.engine.weights.gguf.twin import Twin
 
 FAMILIES = ("bpe-safetensors", "bpe-gguf", "sentencepiece-safetensors", "sentencepiece-gguf")
 TEMPLATE = "{{ bos_token }}{% for m in messages %}[{{ m.role }}] {{ m.content }}{{ eos_token }}{% endfor %}[assistant]"

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from dsd_core.backends.llama_cpp.heads.source import find_head
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.backends.llama_cpp.span import LlamaSpan
-from dsd_core.pipelines.memory.workload import Workload
+from dsd_core.planning.memory.workload import Workload
+from dsd_engine.llama_cpp.heads.source import find_head
+from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.llama_cpp.span import LlamaSpan
 from testbed.emulation.virtual_gpu.machine import Machine
 from testbed.emulation.virtual_gpu.rig import Rig, open_rig
 

@@ -29,8 +29,8 @@ OURS = ("dsd_client", "dsd_node", "benchmarks", "testbed", "tests.blockable_node
 NAMESPACE_SCRIPT = str(ROOT / "tests/faults/nat/enter.py")
 EXAMPLES = str(ROOT / "examples")
 WORKERS = (
-    "dsd_core.backends.llama_cpp.worker", "dsd_core.backends.llama_cpp.tokenizer.template_process",
-    "tests.core.gguf.tiny_models", "tests.core.backends.llama_cpp.heads.tiny_heads", "tests.faults.images.whole_model",
+    "dsd_engine.llama_cpp.worker", "dsd_engine.chat.template_process",
+    "tests.engine.weights.gguf.tiny_models", "tests.engine.llama_cpp.heads.tiny_heads", "tests.faults.images.whole_model",
 )  # fmt: skip
 """llama.cpp's worker, and the other modules that the tests start as often and that need its imports."""
 PDF_READER = "dsd_client.documents.pdf_worker"
@@ -59,7 +59,7 @@ class Kind(Enum):
 
     LIBRARIES = _TORCH
     """It has none of DSD's modules, so it can run any release."""
-    PROGRAMS = (*_TORCH, *_NODE_AND_GATEWAY, "dsd_core.backends.pytorch.model", "dsd_core.backends.pytorch.span")
+    PROGRAMS = (*_TORCH, *_NODE_AND_GATEWAY, "dsd_engine.pytorch.model", "dsd_engine.pytorch.span")
     """It runs today's nodes and clients in the long tests."""
     WORKER = (f"{WORKERS[0]}.__main__",)
     """It is as small as a llama.cpp worker, whose memory the tests measure."""

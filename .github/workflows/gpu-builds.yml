@@ -5,8 +5,8 @@ on:
     - cron: "43 3 * * 1"
   push:
     paths:
-      - dsd_core/backends/llama_cpp/native/installed_build.py
-      - dsd_core/backends/llama_cpp/native/release_lock.json
+      - dsd_engine/llama_cpp/native/installed_build.py
+      - dsd_engine/llama_cpp/native/release_lock.json
       - dsd_node/llama_setup/release.py
   workflow_dispatch:
 

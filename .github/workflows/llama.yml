@@ -37,4 +37,4 @@ jobs:
       - uses: actions/upload-artifact@v4
         with:
           name: release-lock
-          path: dsd_core/backends/llama_cpp/native/release_lock.json
+          path: dsd_engine/llama_cpp/native/release_lock.json

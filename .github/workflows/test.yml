@@ -53,7 +53,7 @@ jobs:
           $env:PATH += ";$HOME\.local\bin"
           $python = "$env:LOCALAPPDATA\Programs\dsd\env\Scripts\python.exe"
           uv pip install --python $python --constraints constraints.txt pytest
-          $env:DSD_LLAMA_LIBRARY = & $python -c 'from dsd_core.backends.llama_cpp.native import library; print(library.find())'
+          $env:DSD_LLAMA_LIBRARY = & $python -c 'from dsd_engine.llama_cpp.native import library; print(library.find())'
           & $python -m pytest tests/faults/windows/smoke
 
   arm:
@@ -72,7 +72,7 @@ jobs:
           export PATH="$PATH:$HOME/.local/bin"
           python="$HOME/.local/lib/dsd/env/bin/python"
           uv pip install --python "$python" --constraints constraints.txt pytest
-          DSD_LLAMA_LIBRARY=$("$python" -c 'from dsd_core.backends.llama_cpp.native import library; print(library.find())')
+          DSD_LLAMA_LIBRARY=$("$python" -c 'from dsd_engine.llama_cpp.native import library; print(library.find())')
           export DSD_LLAMA_LIBRARY
           "$python" -m pytest tests/faults/windows/smoke
 

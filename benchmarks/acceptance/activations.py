@@ -19,9 +19,7 @@ from rich.table import Table
 
 from benchmarks.acceptance.margins import RULES
 from dsd_client.emulation.local_swarm import spans
-from dsd_core import toy_model
-from dsd_core.backends.find import find_model
-from dsd_core.decoding.choice.audit import (
+from dsd_core.speculation.audit import (
     CHECKED_CANDIDATES,
     Severity,
     edge_arithmetic,
@@ -30,13 +28,15 @@ from dsd_core.decoding.choice.audit import (
     severity_at_edge,
     tolerance_nats,
 )
-from dsd_core.decoding.choice.coupling import indices_of_best
-from dsd_core.decoding.choice.sampling import SamplingParams, log_probs
-from dsd_core.decoding.choice.target import ChoiceRule, verdict
-from dsd_core.decoding.frames import Verdict
-from dsd_core.decoding.ids import ROOT
-from dsd_core.model.interface import Model, Span, TreeRows, compute_alone
+from dsd_core.speculation.frames import Verdict
+from dsd_core.speculation.ids import ROOT
+from dsd_core.speculation.sampling.coupling import indices_of_best
+from dsd_core.speculation.sampling.sampling import SamplingParams, log_probs
+from dsd_core.speculation.sampling.target import ChoiceRule, verdict
 from dsd_core.wire.activations import Activations, compress, decompress
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.interface import Model, Span, TreeRows, compute_alone
+from dsd_engine.weights import toy_model
 from dsd_node.node_config import parse_layers
 
 CONTEXT_TOKENS, FRAME_ROWS, SMALL_FRAME_ROWS = 256, 128, 15

@@ -4,7 +4,7 @@
 
 The reference has F16 weights and an f16 KV cache, and all cases run on llama.cpp on the CPU. The error is the mean KL
 divergence from the reference, in nats, over one conversation of prose and one of code: this checkout's docs/TRUST.md and
-dsd_core/decoding/session.py. Making the quantised file needs `llama-quantize` on PATH.
+dsd_core/speculation/session.py. Making the quantised file needs `llama-quantize` on PATH.
 """
 
 import argparse
@@ -17,14 +17,14 @@ from numpy.typing import NDArray
 
 from benchmarks.acceptance.activations import FRAME_ROWS, pipeline_logits
 from benchmarks.real_models.model_files import model_file
-from dsd_core.backends.find import find_model
-from dsd_core.decoding.choice.sampling import log_probs
-from dsd_core.model.interface import Model
-from dsd_core.model.memory_options import MemoryOptions
+from dsd_core.speculation.sampling.sampling import log_probs
 from dsd_core.wire.activations import Activations
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.interface import Model
+from dsd_engine.model.memory_options import MemoryOptions
 
 ROOT = Path(__file__).parents[2]
-TEXTS = (ROOT / "docs" / "TRUST.md", ROOT / "dsd_core" / "decoding" / "session.py")
+TEXTS = (ROOT / "docs" / "TRUST.md", ROOT / "dsd_core" / "speculation" / "session.py")
 
 
 def logits_of(model: Model, kv_cache_type: str, texts: Sequence[NDArray[np.int64]]) -> NDArray[np.float32]:

@@ -24,17 +24,17 @@ from rich.console import Console
 from rich.table import Table
 
 from dsd_client.session.setup import NEAR_TIE_NATS
-from dsd_core import toy_model
-from dsd_core.backends.find import find_model
-from dsd_core.decoding.choice.audit import AUDIT_TOLERANCE_NATS, BLOCK_TOKENS, Severity, near_cuts, severity, severity_at_edge
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule, verdict
-from dsd_core.decoding.frames import Verdict
-from dsd_core.decoding.ids import TokenId, TreeTokenId
-from dsd_core.model.interface import Model, Output, Span, TreeRows
-from dsd_core.model.memory_options import KV_CACHE_BITS, MemoryOptions
-from dsd_core.toy_model.word_problems import DataSplit, draw
+from dsd_core.speculation.audit import AUDIT_TOLERANCE_NATS, BLOCK_TOKENS, Severity, near_cuts, severity, severity_at_edge
+from dsd_core.speculation.frames import Verdict
+from dsd_core.speculation.ids import TokenId, TreeTokenId
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule, verdict
 from dsd_core.wire.codec import JUDGED_TOP_COUNT
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.interface import Model, Output, Span, TreeRows
+from dsd_engine.model.memory_options import KV_CACHE_BITS, MemoryOptions
+from dsd_engine.weights import toy_model
+from dsd_engine.weights.toy_model.word_problems import DataSplit, draw
 
 TEXT_TOKENS = 512
 MAX_FRAME, CHECKED_FRAME = 16, 128

@@ -7,7 +7,7 @@ quantised file, which needs `llama-quantize` on PATH, runs on llama.cpp. `--weig
 bf16 on PyTorch. The error is the mean KL divergence from the reference, in nats, over prose and code in equal parts. The
 defaults take about half an hour on one core.
 
-The text is this checkout's docs/TRUST.md and dsd_core/decoding/session.py, so the input changes with the checkout. Quantisation
+The text is this checkout's docs/TRUST.md and dsd_core/speculation/session.py, so it changes with the checkout. Quantisation
 errs more on that prose than on GSM8K. With SmolLM2 in bf16, `rot8` moves the gap between two likely tokens by at most 0.33
 nats, which is within its audit tolerance of 0.5.
 """
@@ -26,14 +26,14 @@ from benchmarks.acceptance.activations import FRAME_ROWS, pipeline_logits
 from benchmarks.real_models.model_files import model_file
 from dsd_core.activations import rotated
 from dsd_core.activations.choice import coarsest_format, weight_bits
-from dsd_core.backends.find import find_model
-from dsd_core.decoding.choice.audit import CHECKED_CANDIDATES
-from dsd_core.model.interface import Model
+from dsd_core.speculation.audit import CHECKED_CANDIDATES
 from dsd_core.wire.activations import Activations
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.interface import Model
 
 MODELS = ("allenai/OLMo-2-0425-1B-Instruct", "ibm-granite/granite-3.1-1b-a400m-instruct", "HuggingFaceTB/SmolLM2-1.7B-Instruct")
 ROOT = Path(__file__).parents[2]
-TEXTS = (ROOT / "docs" / "TRUST.md", ROOT / "dsd_core" / "decoding" / "session.py")
+TEXTS = (ROOT / "docs" / "TRUST.md", ROOT / "dsd_core" / "speculation" / "session.py")
 CONTEXT_TOKENS = 500
 STAGES = 4
 

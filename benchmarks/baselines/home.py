@@ -7,7 +7,7 @@ from pathlib import Path
 
 from benchmarks.baselines.llama_rpc import LlamaRpc
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
-from dsd_core.backends.find import find_model
+from dsd_engine.loader.find import find_model
 from testbed.emulation.link_process import LinkProcess
 
 

@@ -14,8 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp.native.layouts import Batch
-from dsd_core.backends.llama_cpp.native.library import OnLog, find, open_library
+from dsd_engine.llama_cpp.native.layouts import Batch
+from dsd_engine.llama_cpp.native.library import OnLog, find, open_library
 from testbed.processes import JsonProcess
 
 POSITIONS = 4096

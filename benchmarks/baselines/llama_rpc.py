@@ -16,8 +16,8 @@ from typing import Any
 
 from dsd_client.emulation.local_swarm import spans
 from dsd_core.address import Address
-from dsd_core.backends.find import find_model
 from dsd_core.errors import DsdError, UsageError
+from dsd_engine.loader.find import find_model
 from testbed.emulation.gpu_profiles import USUAL_TOP_K
 from testbed.emulation.link_process import LinkProcess
 from testbed.processes import KILL, how_it_ended, require_running, spawn_async

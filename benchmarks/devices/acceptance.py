@@ -34,7 +34,7 @@ from benchmarks.real_models.options import add_options, pair_files, pair_names
 from benchmarks.real_models.prompts import DATASETS, Prompt, load_prompts
 from dsd_client.conversation_options import Speculation
 from dsd_client.target_model import TargetModel
-from dsd_core.backends.find import find_model
+from dsd_engine.loader.find import find_model
 from testbed.emulation.device_time import Gpus
 from testbed.emulation.gpu_profiles import LINKS, PROFILES
 from testbed.emulation.internet import Uplink

@@ -14,10 +14,10 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.decoding.drafting.vocabulary_ranges import PREFIXES
-from dsd_core.gguf.conversion.numbers import F16, F32
-from dsd_core.gguf.format import TENSOR_TYPES, TensorShape, Value, decode, encode, lay_out, read_header
-from dsd_core.gguf.local_file import LocalFile
+from dsd_core.speculation.drafting.vocabulary_ranges import PREFIXES
+from dsd_engine.weights.gguf.conversion.numbers import F16, F32
+from dsd_engine.weights.gguf.format import TENSOR_TYPES, TensorShape, Value, decode, encode, lay_out, read_header
+from dsd_engine.weights.gguf.local_file import LocalFile
 from testbed.emulation.wide_model import Q4_K_M
 
 TARGET_LAYERS, TARGET_CONTEXT = 48, 131_072

@@ -50,8 +50,8 @@ def held_to(cache: PlannedCache) -> ExitStack:
     """
     from unittest.mock import patch  # Every worker imports this file.
 
-    from dsd_core.backends.llama_cpp.recurrent.sizing import StateSizingSpan
-    from dsd_core.backends.llama_cpp.runtime import GgufRuntime
+    from dsd_engine.llama_cpp.recurrent.sizing import StateSizingSpan
+    from dsd_engine.llama_cpp.runtime import GgufRuntime
 
     laid_out, preallocate = GgufRuntime._laid_out, StateSizingSpan.preallocate
 

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from benchmarks.devices.as_gpu import PlannedCache
-from dsd_core.backends.find import find_model
-from dsd_core.backends.siblings import AUTO
 from dsd_core.errors import UsageError
-from dsd_core.gguf.recurrent import STATES_PER_SESSION
-from dsd_core.model.memory_options import KV_CACHE_BITS
+from dsd_engine.loader.find import find_model
+from dsd_engine.loader.siblings import AUTO
+from dsd_engine.model.memory_options import KV_CACHE_BITS
+from dsd_engine.weights.gguf.recurrent import STATES_PER_SESSION
 from dsd_node.draft_head import OFF
 from dsd_node.forecast.machines import parse_machines
 from dsd_node.forecast.swarm_plan import StageReport, SwarmPlan, plan_swarm

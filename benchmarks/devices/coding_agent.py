@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.devices.machines import Machine
-from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import DsdError
+from dsd_core.speculation.sampling.sampling import SamplingParams
 
 HTTP_PORT, MODEL_NAME = 4180, "target"
 CHAT_PATH = "/v1/chat/completions"

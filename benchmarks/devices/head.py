@@ -21,9 +21,9 @@ from benchmarks.devices.requests import Request, acceptance, overrun, passes, to
 from benchmarks.devices.settings import Setting
 from benchmarks.devices.swarm import User, swarm
 from benchmarks.option_types import not_negative, positive
-from dsd_core import toy_model
-from dsd_core.backends.find import find_model
-from dsd_core.toy_model import word_problems
+from dsd_engine.loader.find import find_model
+from dsd_engine.weights import toy_model
+from dsd_engine.weights.toy_model import word_problems
 from testbed.emulation.device_time import Gpus
 from testbed.emulation.gpu_profiles import PROFILES
 

@@ -15,8 +15,8 @@ from benchmarks.devices.machines import Machines, Program
 from benchmarks.devices.requests import Request, require_emulation
 from dsd_client.conversation_options import ConversationOptions
 from dsd_client.emulation.local_swarm import spans
-from dsd_core.backends.find import find_model
 from dsd_core.errors import DsdError, TimedOut
+from dsd_engine.loader.find import find_model
 
 PORT = 4100
 START_SECONDS = 180.0

@@ -29,8 +29,8 @@ from benchmarks.devices.swarm import PORT, Swarm
 from benchmarks.option_types import positive
 from benchmarks.overhead.gateway import Requester, Timing, of_http
 from dsd_client.emulation.local_swarm import spans
-from dsd_core.backends.siblings import MIN_SIZE_RATIO, SIBLINGS
 from dsd_core.errors import TimedOut
+from dsd_engine.loader.siblings import MIN_SIZE_RATIO, SIBLINGS
 from testbed.emulation.device_time import Gpus, PassLog
 from testbed.emulation.gpu_profiles import LINKS, PROFILES
 from testbed.emulation.thin_model import ThinPair

@@ -17,7 +17,7 @@ from rich.table import Table
 from benchmarks.drafts.record import chat_prompt
 from dsd_client.client import Client
 from dsd_client.results import Result
-from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.speculation.sampling.sampling import SamplingParams
 from testbed.emulation.linked_swarm import linked_swarm
 from testbed.workload import WIDTH, first_prompts
 

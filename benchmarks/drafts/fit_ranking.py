@@ -15,12 +15,12 @@ import numpy as np
 
 from dsd_client.drafters.recall import load_initial_cache
 from dsd_client.target_model import TargetModel
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.drafting.ranking import INITIAL_WEIGHTS, OTHER, Evidence, Ranker
-from dsd_core.decoding.drafting.recall import DraftCache, Recall
-from dsd_core.decoding.drafting.successors import Successors
-from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.tree import TokenTree
+from dsd_core.speculation.drafting.ranking import INITIAL_WEIGHTS, OTHER, Evidence, Ranker
+from dsd_core.speculation.drafting.recall import DraftCache, Recall
+from dsd_core.speculation.drafting.successors import Successors
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_core.speculation.tree import TokenTree
 from testbed.emulation.recorded import Trace, read_recording
 from testbed.emulation.verdicts import rule_at
 

@@ -23,10 +23,10 @@ from rich.table import Table
 from dsd_client.bench.comparison import HEAD_ALONE, NO_HEAD, OFF, STREAMING, Mode, Plan, compare
 from dsd_client.bench.report import ComparisonReport, times
 from dsd_client.client import Client
-from dsd_core import toy_model
-from dsd_core.decoding.choice.acceptance import TOLERANCE_NATS
-from dsd_core.gguf.format import read_header
-from dsd_core.gguf.local_file import LocalFile
+from dsd_core.speculation.acceptance.acceptance import TOLERANCE_NATS
+from dsd_engine.weights import toy_model
+from dsd_engine.weights.gguf.format import read_header
+from dsd_engine.weights.gguf.local_file import LocalFile
 from dsd_training.vocabulary import VOCAB_SIZE
 from testbed.emulation.head_world import Head, HeadWorld
 from testbed.emulation.linked_swarm import linked_swarm

@@ -16,12 +16,12 @@ from pathlib import Path
 from dsd_client.bench.questions import read_prompts
 from dsd_client.chat.history import ChatHistory
 from dsd_client.target_model import TargetModel
-from dsd_core.backends.find import find_model
-from dsd_core.decoding.drafting.belief import Sharpness
-from dsd_core.decoding.drafting.contexts import CANDIDATES, Contexts
-from dsd_core.decoding.ids import TokenId
-from dsd_core.model.drafter import ModelDrafter
-from dsd_core.model.interface import Span
+from dsd_core.speculation.drafting.belief import Sharpness
+from dsd_core.speculation.drafting.contexts import CANDIDATES, Contexts
+from dsd_core.speculation.ids import TokenId
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.drafter import ModelDrafter
+from dsd_engine.model.interface import Span
 from testbed.emulation.recorded import Trace, write_recording
 from testbed.emulation.verdicts import Tokens, generate, rule_at
 

@@ -27,20 +27,20 @@ from rich.table import Table
 from benchmarks.real_models.options import add_options, pair_files, pair_names
 from benchmarks.real_models.prompts import load_prompts
 from dsd_client.target_model import TargetModel
-from dsd_core.backends.draft_vocabulary import translator_for
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.tokenizer.vocabulary import Vocabulary, load_vocabulary
-from dsd_core.decoding.drafting.contexts import CANDIDATES, Contexts
-from dsd_core.decoding.drafting.shortlist import SHORTLIST_TOKENS, Shortlist
-from dsd_core.decoding.drafting.translation.guesser import Predictor, TranslatingGuesser, Translation
-from dsd_core.decoding.drafting.translation.text import TranslatedText
-from dsd_core.decoding.drafting.translation.translator import Translator
-from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.prefix import Trunk
 from dsd_core.errors import UsageError
-from dsd_core.model.drafter import ModelDrafter
-from dsd_core.model.drafter_session import ANY_CAPACITY, RAW_LOGITS
-from dsd_core.model.interface import Span, Tokenizer
+from dsd_core.speculation.drafting.contexts import CANDIDATES, Contexts
+from dsd_core.speculation.drafting.shortlist import SHORTLIST_TOKENS, Shortlist
+from dsd_core.speculation.drafting.translation.guesser import Predictor, TranslatingGuesser, Translation
+from dsd_core.speculation.drafting.translation.text import TranslatedText
+from dsd_core.speculation.drafting.translation.translator import Translator
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.prefix import Trunk
+from dsd_engine.llama_cpp.tokenizer.vocabulary import Vocabulary, load_vocabulary
+from dsd_engine.loader.draft_vocabulary import translator_for
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.drafter import ModelDrafter
+from dsd_engine.model.drafter_session import ANY_CAPACITY, RAW_LOGITS
+from dsd_engine.model.interface import Span, Tokenizer
 from testbed.emulation.recorded import Text, read_recording, write_recording
 from testbed.emulation.verdicts import Tokens, generate, rule_at
 from testbed.workload import WIDTH

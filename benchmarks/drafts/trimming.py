@@ -26,13 +26,13 @@ import psutil
 from rich.console import Console
 from rich.table import Table
 
-from dsd_core.backends.llama_cpp.ipc.bfloat16 import to_bfloat16
-from dsd_core.backends.llama_cpp.ipc.draft_head import HeadInput
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.backends.llama_cpp.tokenizer.vocabulary import load_vocabulary
-from dsd_core.decoding.drafting.vocabulary_ranges import PRIOR_SAVING, RangeChoice, TokenRange, ranges_for
-from dsd_core.gguf.draft_heads import plan_head
-from dsd_core.model.cpu_cores import THREADS_VARIABLE
+from dsd_core.speculation.drafting.vocabulary_ranges import PRIOR_SAVING, RangeChoice, TokenRange, ranges_for
+from dsd_engine.llama_cpp.ipc.bfloat16 import to_bfloat16
+from dsd_engine.llama_cpp.ipc.draft_head import HeadInput
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.llama_cpp.tokenizer.vocabulary import load_vocabulary
+from dsd_engine.model.cpu_cores import THREADS_VARIABLE
+from dsd_engine.weights.gguf.draft_heads import plan_head
 from testbed.emulation.virtual_gpu.hollow_model import HollowModel
 from testbed.emulation.virtual_gpu.real_head import MODEL, write_model
 

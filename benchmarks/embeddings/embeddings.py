@@ -27,9 +27,9 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.overhead.gateway import gateway
-from dsd_core.backends.llama_cpp.embeddings.catalogue import DEFAULT_EMBEDDER
-from dsd_core.backends.llama_cpp.embeddings.source import ModelSource, provide
-from dsd_core.model.cpu_cores import THREADS_VARIABLE, default_threads
+from dsd_engine.llama_cpp.embeddings.source import ModelSource, provide
+from dsd_engine.loader.embedding_catalogue import DEFAULT_EMBEDDER
+from dsd_engine.model.cpu_cores import THREADS_VARIABLE, default_threads
 from testbed.burst import post_at_once
 from testbed.processes import require_running, spawn_async
 from testbed.reference.portable_file import write_portable

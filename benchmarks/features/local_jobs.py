@@ -17,14 +17,14 @@ from dsd_client.commands.chat_files import ChatList
 from dsd_client.results import Chunk
 from dsd_client.terminal import screen
 from dsd_core.address import Address
-from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
-from dsd_core.home_files import Setup
-from dsd_core.model.block_files import BlockFile
-from dsd_core.model.prefix_archive import Block, SavedPrefix, block_ranges
+from dsd_core.local_state.home_files import Setup
 from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.invitation import Invitation
 from dsd_core.network.access.ledger import Entry, Ledger
 from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_core.speculation.prefix_hashes import HashedTokens, PrefixHashes
+from dsd_engine.model.block_files import BlockFile
+from dsd_engine.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_launcher.backup import back_up
 from dsd_launcher.home import Home
 from dsd_node.stage.disk.store import PrefixStore

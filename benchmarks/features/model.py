@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.gguf.format import TensorShape, Value, encode, lay_out
+from dsd_engine.weights.gguf.format import TensorShape, Value, encode, lay_out
 from testbed.emulation.random_gguf import CONTROL, F32, NORMAL, byte_tokens
 
 WORDS = (

@@ -20,8 +20,8 @@ from benchmarks.embeddings.embeddings import llama_server
 from benchmarks.features.meter import Cost, metered
 from benchmarks.features.model import WORDS, write_model, write_projector
 from dsd_client import Client
-from dsd_core.backends.llama_cpp.tokenizer.vocabulary_process import MAX_SHARED_BYTES
-from dsd_core.model.cpu_cores import THREADS_VARIABLE
+from dsd_engine.llama_cpp.tokenizer.vocabulary_process import MAX_SHARED_BYTES
+from dsd_engine.model.cpu_cores import THREADS_VARIABLE
 from testbed.processes import spawn_async
 
 LONG_CONTEXT, SHORT_CONTEXT = 131_072, 2048

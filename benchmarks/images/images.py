@@ -24,10 +24,10 @@ from dsd_client import ChatAnswer, Result, SamplingParams, image_part
 from dsd_client.chat.history import ChatHistory
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.model import GgufModel
-from dsd_core.backends.llama_cpp.projector.projector import GgufProjector
-from dsd_core.chat.template import apply_template
+from dsd_engine.chat.template import apply_template
+from dsd_engine.llama_cpp.model import GgufModel
+from dsd_engine.llama_cpp.projector.projector import GgufProjector
+from dsd_engine.loader.find import find_model
 from testbed.pictures import QUESTIONS, picture
 from testbed.reference.mtmd_loop import MARKER, MtmdLoop
 from testbed.reference.whole_file import file_of

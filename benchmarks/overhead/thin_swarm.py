@@ -20,8 +20,8 @@ from dsd_client.client import Client
 from dsd_client.drafters.local import DrafterSource, load_drafter
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.target_model import TargetModel
-from dsd_core.backends.find import find_model
-from dsd_core.model.compute_thread import ComputeThread
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.compute_thread import ComputeThread
 from testbed.emulation.link_process import LinkProcess
 from testbed.emulation.wrong_drafter import WrongDrafts
 

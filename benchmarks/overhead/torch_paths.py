@@ -16,9 +16,9 @@ import torch
 from rich.console import Console
 from rich.table import Table
 
-from dsd_core.backends.find import find_model
-from dsd_core.backends.pytorch import decoder, fast_paths, linear
-from dsd_core.model.interface import Span
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.interface import Span
+from dsd_engine.pytorch import decoder, fast_paths, linear
 from dsd_node.stage.synthetic_pass import time_synthetic_pass
 
 WITHOUT: dict[str, AbstractContextManager[object]] = {

@@ -16,7 +16,7 @@ from rich.table import Table
 
 from dsd_client.bench.comparison import LINEAR, OFF, STREAMING, Comparison
 from dsd_client.bench.report import ComparisonReport
-from dsd_core.decoding.lookahead.streaming import CANDIDATES, Streaming
+from dsd_core.speculation.schedules.streaming import CANDIDATES, Streaming
 from testbed.emulation.linked_swarm import (
     TEXT_SEED,
     compare_at,

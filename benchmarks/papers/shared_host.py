@@ -20,9 +20,9 @@ from rich.table import Table
 
 from benchmarks.option_types import list_of, not_negative, positive
 from benchmarks.real_models.intervals import ratio_of_few_means
-from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
-from dsd_core.decoding.lookahead.policy import Lookahead
-from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
+from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.policy import Lookahead
+from dsd_core.speculation.schedules.streaming import Streaming, WarmState
 from testbed.emulation.cpu_world import GPU_LIKE, ROUGH, CpuWorld, Machines
 from testbed.emulation.virtual_time import acceptance
 

@@ -19,8 +19,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from dsd_core.pipelines.memory.objective import AGENT_CONTEXT
-from dsd_core.pipelines.partition.forecast import Forecast
+from dsd_core.planning.memory.objective import AGENT_CONTEXT
+from dsd_core.planning.partition.forecast import Forecast
 from testbed.placement.gaming_homes import HOMES, MODELS, ByHand, HollowTarget, token_seconds
 
 

@@ -22,8 +22,8 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.placement.virtual_swarm import VirtualSwarm
-from dsd_core.pipelines.memory.model_parts import ModelSize
-from dsd_core.pipelines.partition.members import SpanHolder, Speed
+from dsd_core.planning.memory.model_parts import ModelSize
+from dsd_core.planning.partition.members import SpanHolder, Speed
 from testbed.placement.best_split import Host
 from testbed.placement.clubs import KV_MB, LAYER_MB, SIZE, Outcome, outcome_of, random_volunteer
 from testbed.simulation.world import World, simulate

@@ -21,8 +21,8 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.placement.virtual_swarm import VirtualSwarm
-from dsd_core.pipelines.memory.model_parts import ModelSize
-from dsd_core.pipelines.partition.members import Speed
+from dsd_core.planning.memory.model_parts import ModelSize
+from dsd_core.planning.partition.members import Speed
 from dsd_node.placement.layer_choice import LayerChoice
 from testbed.placement.best_split import ROW_BYTES, Host, best_seconds
 from testbed.simulation.world import World, simulate

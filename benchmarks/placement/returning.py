@@ -28,7 +28,7 @@ from rich.table import Table
 from benchmarks.placement.staying import busy_processes
 from dsd_client.client import Client
 from dsd_core.cli.child_process import start_child, stop_child
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
 
 START_SECONDS, STOP_SECONDS = 300.0, 60.0
 SHORT_ABSENCE_SECONDS = 30.0

@@ -17,9 +17,9 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.placement.virtual_swarm import VirtualSwarm
-from dsd_core.pipelines.memory.model_parts import ModelSize
-from dsd_core.pipelines.partition.members import Speed
-from dsd_core.tasks import in_background
+from dsd_core.planning.memory.model_parts import ModelSize
+from dsd_core.planning.partition.members import Speed
+from dsd_core.system.tasks import in_background
 from testbed.placement.best_split import Host
 from testbed.simulation.world import World, simulate
 

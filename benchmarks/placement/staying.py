@@ -23,7 +23,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.serving.switch import MODELS, two_machines
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from testbed.machines.homes import STEP_SECONDS, use
 from testbed.processes import KILL, spawn
 

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from dsd_core.errors import DsdError
-from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts, ModelSize
-from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS
-from dsd_core.pipelines.partition.own_speed import MIN_SAMPLES
-from dsd_core.pipelines.partition.rebalancing import IDLE_ROUNDS
+from dsd_core.planning.memory.model_parts import Ends, LayerParts, ModelParts, ModelSize
+from dsd_core.planning.partition.outlook import SLOWDOWN_ROUNDS
+from dsd_core.planning.partition.own_speed import MIN_SAMPLES
+from dsd_core.planning.partition.rebalancing import IDLE_ROUNDS
 from dsd_node.sizing import DEFAULT_SIZING
 from testbed.placement.best_split import ROW_BYTES, Host, true_seconds
 from testbed.simulation.machine import Computer, Machine

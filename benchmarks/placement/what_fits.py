@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from dsd_core.backends.find import find_model
-from dsd_core.backends.siblings import AUTO
-from dsd_core.hub.catalogue import CATALOGUE
-from dsd_core.pipelines.memory.objective import AGENT_CONTEXT
-from dsd_core.pipelines.token_rate import HOST_TIMES
+from dsd_core.planning.memory.objective import AGENT_CONTEXT
+from dsd_core.planning.token_rate import HOST_TIMES
 from dsd_core.sizes import format_bytes
+from dsd_engine.loader.find import find_model
+from dsd_engine.loader.siblings import AUTO
+from dsd_engine.weights.hub.catalogue import CATALOGUE
 from dsd_node.draft_head import OFF
 from dsd_node.forecast.machines import parse_machines
 from dsd_node.forecast.swarm_plan import SwarmPlan, plan_swarm

@@ -28,7 +28,7 @@ from benchmarks.public_swarm.idle_cpu import idle_core_share
 from benchmarks.public_swarm.routes import Routing
 from benchmarks.public_swarm.volunteers import LAYERS, Machine, draw_clients
 from benchmarks.public_swarm.whole_nodes import run_whole_nodes, simplified
-from dsd_core.pipelines.partition.flow import Connections
+from dsd_core.planning.partition.flow import Connections
 from testbed.simulation.world import simulate
 
 WHOLE_CLIENTS = 10

@@ -7,8 +7,8 @@ from statistics import mean
 
 from benchmarks.public_swarm.volunteers import OCEAN_SECONDS, Machine, direct_seconds, draw_machine, memory_plan, record_of
 from dsd_core.membership.record import PeerRecord
-from dsd_core.pipelines.partition.members import members_of
-from dsd_core.pipelines.partition.rebalancing import Rebalancer
+from dsd_core.planning.partition.members import members_of
+from dsd_core.planning.partition.rebalancing import Rebalancer
 from dsd_core.wire.records import MAX_RELAYS
 from dsd_node.relay.client import possible_relays, rank_relays
 from dsd_node.relay.limits import DEFAULT_NODES

@@ -21,8 +21,8 @@ from dsd_client.peers.pipeline_choice import select_pipeline
 from dsd_client.peers.stage import Stage
 from dsd_core.membership.ids import handle_of
 from dsd_core.network.rpc.shared_channels import SharedChannel
-from dsd_core.pipelines.partition.sample import sample_halves, sample_pipelines
-from dsd_core.pipelines.routes.nearby import choose_landmarks
+from dsd_core.planning.partition.sample import sample_halves, sample_pipelines
+from dsd_core.planning.routes.nearby import choose_landmarks
 from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.hidden import DType, dtype_to_wire
 from dsd_core.wire.v1 import stage_pb2

@@ -19,13 +19,13 @@ from dsd_core.membership.profile import Profile
 from dsd_core.membership.record import Capacity, MachineInfo, PeerRecord, PlacementInfo, Reachability, Role, State
 from dsd_core.membership.traffic import MAX_DISTANT_PEERS, Traffic
 from dsd_core.network.identity import Identity
-from dsd_core.pipelines.memory.hardware import Hardware
-from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
-from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
-from dsd_core.pipelines.memory.workload import Workload
-from dsd_core.pipelines.partition.members import Speed
-from dsd_core.pipelines.routes.routing import ROWS_PER_ROUND
-from dsd_core.pipelines.routes.ways import TYPICAL_FRAME_TOKENS
+from dsd_core.planning.memory.hardware import Hardware
+from dsd_core.planning.memory.memory_plan import MemoryPlanner
+from dsd_core.planning.memory.tiers import SpanEstimate, profile_of
+from dsd_core.planning.memory.workload import Workload
+from dsd_core.planning.partition.members import Speed
+from dsd_core.planning.routes.routing import ROWS_PER_ROUND
+from dsd_core.planning.routes.ways import TYPICAL_FRAME_TOKENS
 from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.records import MAX_ROUND_TRIPS
 from testbed.large_swarm import HOLDING

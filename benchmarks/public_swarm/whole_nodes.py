@@ -12,7 +12,7 @@ from statistics import mean
 
 from benchmarks.public_swarm.volunteers import LAYERS, ROW_SHARE, Machine, round_seconds
 from dsd_core.membership.record import Reachability
-from dsd_core.pipelines.partition.members import Speed
+from dsd_core.planning.partition.members import Speed
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import SMALL
 from testbed.simulation.world import World

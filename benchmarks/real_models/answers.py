@@ -47,18 +47,18 @@ from benchmarks.real_models.recorded_drafters import Drafter, TranslatedDrafter
 from benchmarks.real_models.recording import Reader, Recording, finish_all
 from benchmarks.real_models.replay import replayed_seconds
 from dsd_client.session.relaxation import AcceptanceOptions
+from dsd_client.session.token_classes import key_tokens, token_texts
 from dsd_client.target_model import TargetModel
-from dsd_core.backends.draft_vocabulary import translator_for
-from dsd_core.backends.find import find_model
-from dsd_core.backends.siblings import vocabulary_of
-from dsd_core.decoding.choice.acceptance import TOLERANCE_NATS
-from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.choice.zones import Zones
-from dsd_core.decoding.drafting.contexts import CANDIDATES
-from dsd_core.decoding.drafting.translation.translator import Translator
-from dsd_core.model.interface import Span
-from dsd_core.model.token_classes import key_tokens, token_texts
+from dsd_core.speculation.acceptance.acceptance import TOLERANCE_NATS
+from dsd_core.speculation.acceptance.importance import CLASSES_UNKNOWN
+from dsd_core.speculation.acceptance.zones import Zones
+from dsd_core.speculation.drafting.contexts import CANDIDATES
+from dsd_core.speculation.drafting.translation.translator import Translator
+from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_engine.loader.draft_vocabulary import translator_for
+from dsd_engine.loader.find import find_model
+from dsd_engine.loader.siblings import vocabulary_of
+from dsd_engine.model.interface import Span
 
 FAMILIES = {"smollm2": (PUBLISHER, "SmolLM2-1.7B-Instruct"), "granite": ("ibm-granite", "granite-3.1-1b-a400m-instruct")}
 """The publisher and name of each target."""

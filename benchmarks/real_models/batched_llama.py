@@ -15,7 +15,7 @@ from torch.nn import functional
 from transformers import AutoModelForCausalLM
 
 from dsd_core.errors import UnsupportedModel
-from dsd_core.model.interface import Output, TreeRows
+from dsd_engine.model.interface import Output, TreeRows
 
 ROTATION_BLOCK = 64
 """A rotation is the Kronecker product of one of this size and one of the rest, which costs a few percent of the product."""

@@ -7,9 +7,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from benchmarks.real_models.recording import Position
-from dsd_core.decoding.drafting.shortlist import Shortlist
-from dsd_core.decoding.frames import Candidate, Verdict
-from dsd_core.decoding.ids import ROOT, TokenId
+from dsd_core.speculation.drafting.shortlist import Shortlist
+from dsd_core.speculation.frames import Candidate, Verdict
+from dsd_core.speculation.ids import ROOT, TokenId
 from dsd_core.wire.codec import JUDGED_TOP_COUNT
 
 DRAWS = 1024

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from benchmarks.real_models.intervals import ratio_of_means, ratio_of_rates
 from benchmarks.real_models.measured_answers import INTERVAL, Pairs
-from dsd_core.decoding.ids import TokenId
+from dsd_core.speculation.ids import TokenId
 
 SENTENCE_ENDS = (".", "!", "?")
 

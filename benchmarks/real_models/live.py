@@ -18,7 +18,7 @@ from benchmarks.real_models.results import OFF, Measurement, Mode, Timing
 from dsd_client.client import Client
 from dsd_client.conversation_options import SPECULATIONS
 from dsd_client.target_model import TargetModel
-from dsd_core.decoding.ids import TokenId
+from dsd_core.speculation.ids import TokenId
 from testbed.emulation.gpu_profiles import USUAL_TOP_K
 
 MACHINES = 3

@@ -24,9 +24,9 @@ from benchmarks.real_models.recorded_drafters import Drafter, MissingPosition, T
 from benchmarks.real_models.recording import Position
 from benchmarks.real_models.replay import LINK, MACHINES, PROFILE
 from dsd_client.conversation_options import AcceptanceMode
-from dsd_core.backends.find import find_model
-from dsd_core.decoding.drafting.contexts import Candidates
-from dsd_core.decoding.ids import TokenId
+from dsd_core.speculation.drafting.contexts import Candidates
+from dsd_core.speculation.ids import TokenId
+from dsd_engine.loader.find import find_model
 from testbed.emulation.device_time import Gpus
 
 RULES = ("exact", "adaptive")

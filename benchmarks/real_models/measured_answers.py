@@ -16,12 +16,12 @@ from benchmarks.real_models.recorded_drafters import Drafter, TranslatedDrafter
 from benchmarks.real_models.recording import Position
 from benchmarks.real_models.replay import replayed_seconds
 from dsd_client.target_model import TargetModel
-from dsd_core.decoding.choice.acceptance import Adaptive
-from dsd_core.decoding.choice.zones import Zones
-from dsd_core.decoding.drafting.contexts import Candidates
-from dsd_core.decoding.drafting.shortlist import Shortlist
-from dsd_core.decoding.frames import Verdict
-from dsd_core.decoding.ids import TokenId
+from dsd_core.speculation.acceptance.acceptance import Adaptive
+from dsd_core.speculation.acceptance.zones import Zones
+from dsd_core.speculation.drafting.contexts import Candidates
+from dsd_core.speculation.drafting.shortlist import Shortlist
+from dsd_core.speculation.frames import Verdict
+from dsd_core.speculation.ids import TokenId
 
 DIVERGENCE_STRIDE = 8
 """The KL divergence is estimated at one position in so many."""

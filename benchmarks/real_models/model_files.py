@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dsd_core.errors import UsageError
-from dsd_core.gguf.conversion.file import convert
-from dsd_core.gguf.format import read_header
-from dsd_core.gguf.hub import HubFiles
+from dsd_engine.weights.gguf.conversion.file import convert
+from dsd_engine.weights.gguf.format import read_header
+from dsd_engine.weights.gguf.hub import HubFiles
 
 PUBLISHER = "HuggingFaceTB"
 

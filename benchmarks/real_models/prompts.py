@@ -11,9 +11,9 @@ from typing import Any
 
 from dsd_client.chat.history import ChatHistory
 from dsd_client.target_model import TargetModel
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.ids import TokenId
 from dsd_core.errors import UsageError
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.sampling.sampling import SamplingParams
 from testbed.emulation.verdicts import Tokens
 
 FILE_NAMES = {

@@ -30,14 +30,14 @@ from benchmarks.real_models.recording import Recording, finish_all
 from benchmarks.real_models.replay import replayed_seconds
 from dsd_client.bench.acceptance_report import PairedLoss
 from dsd_client.session.relaxation import AcceptanceOptions
+from dsd_client.session.token_classes import key_tokens, token_texts
 from dsd_client.target_model import TargetModel
-from dsd_core.backends.find import find_model
-from dsd_core.decoding.choice.acceptance import TOLERANCE_NATS, Acceptance, Exact
-from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN
-from dsd_core.decoding.choice.zones import Zones
 from dsd_core.errors import UsageError
-from dsd_core.model.interface import Span
-from dsd_core.model.token_classes import key_tokens, token_texts
+from dsd_core.speculation.acceptance.acceptance import TOLERANCE_NATS, Acceptance, Exact
+from dsd_core.speculation.acceptance.importance import CLASSES_UNKNOWN
+from dsd_core.speculation.acceptance.zones import Zones
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.interface import Span
 
 RULES = ("exact", "adaptive", "sampled")
 

@@ -13,13 +13,13 @@ from benchmarks.real_models.quality_batch import Prefix
 from benchmarks.real_models.recorded_drafters import Drafter, MissingPosition, TranslatedDrafter
 from benchmarks.real_models.recording import Position
 from dsd_client.target_model import TargetModel
-from dsd_core.decoding.choice.acceptance import Acceptance, contenders
-from dsd_core.decoding.choice.gain import Gain
-from dsd_core.decoding.choice.zones import Zones
-from dsd_core.decoding.drafting.contexts import Candidates
-from dsd_core.decoding.frames import Verdict
-from dsd_core.decoding.ids import ROOT, TokenId
-from dsd_core.decoding.tree import TokenTree
+from dsd_core.speculation.acceptance.acceptance import Acceptance, contenders
+from dsd_core.speculation.acceptance.gain import Gain
+from dsd_core.speculation.acceptance.zones import Zones
+from dsd_core.speculation.drafting.contexts import Candidates
+from dsd_core.speculation.frames import Verdict
+from dsd_core.speculation.ids import ROOT, TokenId
+from dsd_core.speculation.tree import TokenTree
 
 MIN_SENT_CONFIDENCE = 0.2
 """The first candidate is always taken to be in flight, the others from this confidence on."""

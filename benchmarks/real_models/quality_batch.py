@@ -8,8 +8,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.decoding.ids import TokenId
-from dsd_core.model.interface import SessionKvCache, Span, TreeRows
+from dsd_core.speculation.ids import TokenId
+from dsd_engine.model.interface import SessionKvCache, Span, TreeRows
 
 Prefix = tuple[TokenId, ...]
 

@@ -8,14 +8,14 @@ import numpy as np
 
 from benchmarks.real_models.quality_batch import Prefix
 from benchmarks.real_models.recording import Position
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.drafting.belief import Belief, Sharpness
-from dsd_core.decoding.drafting.contexts import CANDIDATES, Candidates, Contexts
-from dsd_core.decoding.drafting.guessers import WithNgrams
-from dsd_core.decoding.drafting.shortlist import SHORTLIST_TOKENS, Shortlist
-from dsd_core.decoding.drafting.translation.guesser import TranslatingGuesser, Translation
-from dsd_core.decoding.drafting.translation.translator import Translator
-from dsd_core.decoding.ids import TokenId
+from dsd_core.speculation.drafting.belief import Belief, Sharpness
+from dsd_core.speculation.drafting.contexts import CANDIDATES, Candidates, Contexts
+from dsd_core.speculation.drafting.guessers import WithNgrams
+from dsd_core.speculation.drafting.shortlist import SHORTLIST_TOKENS, Shortlist
+from dsd_core.speculation.drafting.translation.guesser import TranslatingGuesser, Translation
+from dsd_core.speculation.drafting.translation.translator import Translator
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.sampling.target import ChoiceRule
 
 
 @dataclass

@@ -18,15 +18,15 @@ from numpy.typing import NDArray
 
 from benchmarks.real_models.prompts import Prompt
 from benchmarks.real_models.quality_batch import Batcher, Prefix, PrefixTree
-from dsd_core.decoding.choice.filters import top_k_tokens
-from dsd_core.decoding.choice.target import ChoiceRule, verdict
-from dsd_core.decoding.drafting.shortlist import SHORTLIST_TOKENS
-from dsd_core.decoding.frames import Candidate, Verdict
-from dsd_core.decoding.ids import ROOT, TokenId
-from dsd_core.decoding.prefix import common_prefix
 from dsd_core.errors import UsageError
-from dsd_core.model.interface import Span
+from dsd_core.speculation.drafting.shortlist import SHORTLIST_TOKENS
+from dsd_core.speculation.frames import Candidate, Verdict
+from dsd_core.speculation.ids import ROOT, TokenId
+from dsd_core.speculation.prefix import common_prefix
+from dsd_core.speculation.sampling.filters import top_k_tokens
+from dsd_core.speculation.sampling.target import ChoiceRule, verdict
 from dsd_core.wire.codec import JUDGED_TOP_COUNT
+from dsd_engine.model.interface import Span
 
 LIKELY_TOKENS = SHORTLIST_TOKENS
 """The tokens whose probabilities are kept: those that a translation reads. The others hardly matter to a KL divergence."""

@@ -8,12 +8,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from dsd_core.decoding.drafting.contexts import Candidates
-from dsd_core.decoding.events import DraftedToken
-from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
-from dsd_core.decoding.lookahead.policy import Lookahead, Plain
-from dsd_core.decoding.lookahead.streaming import Streaming
+from dsd_core.speculation.drafting.contexts import Candidates
+from dsd_core.speculation.events import DraftedToken
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.policy import Lookahead, Plain
+from dsd_core.speculation.schedules.streaming import Streaming
 from testbed.emulation.gpu_profiles import LINKS, PROFILES
 from testbed.emulation.gpu_world import FREE_HOST, Gpus, GpuWorld
 from testbed.emulation.virtual_time import RIGHT, Acceptance

@@ -7,8 +7,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import geometric_mean
 
-from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.prefix import common_prefix
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.prefix import common_prefix
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from typing import Any
 from benchmarks.option_types import list_of, positive
 from dsd_client import Client, DsdError
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
-from dsd_core.backends.find import find_model
+from dsd_engine.loader.find import find_model
 
 MODELS = ("HuggingFaceTB/SmolLM2-360M-Instruct:Q8_0", "ibm-granite/granite-3.1-1b-a400m-instruct:Q8_0")
 SYSTEM = "Extract the facts of the sale as JSON."

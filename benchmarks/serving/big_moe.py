@@ -22,9 +22,9 @@ from benchmarks.baselines.llama_loop import LlamaLoop
 from benchmarks.option_types import positive
 from benchmarks.serving.memory import MIB, prefill, worker_bytes
 from dsd_client.client import Client
-from dsd_core.backends.llama_cpp.span import LlamaSpan
-from dsd_core.gguf.format import Value
-from dsd_core.model.cpu_cores import usable_cores
+from dsd_engine.llama_cpp.span import LlamaSpan
+from dsd_engine.model.cpu_cores import usable_cores
+from dsd_engine.weights.gguf.format import Value
 from dsd_node.placement.serving_plan import plan_serving
 from testbed.emulation.random_gguf import Q4_0, write_random_model
 from testbed.emulation.thin_model import QWEN_VOCAB_SIZE

@@ -6,9 +6,9 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.ipc.messages import Message
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.ipc.requests import Resize, RestoreStates, SaveBlocks, SaveStates, SwapIn, SwapOut
+from dsd_engine.llama_cpp.ipc.messages import Message
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.ipc.requests import Resize, RestoreStates, SaveBlocks, SaveStates, SwapIn, SwapOut
 
 MARK = "KV cache copied, bytes out:"
 COPYING = {request.KIND for request in (SwapOut, SwapIn, SaveStates, RestoreStates, SaveBlocks, Resize)}

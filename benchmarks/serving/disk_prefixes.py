@@ -25,7 +25,7 @@ from benchmarks.serving import counting_node
 from dsd_client import Result
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
-from dsd_core.backends.find import find_model
+from dsd_engine.loader.find import find_model
 from dsd_node.stage.disk.cache import SAVE_AFTER_SECONDS
 from dsd_node.stage.disk.entry import decode_header
 from dsd_node.stage.disk.store import DIRECTORY, ENTRY

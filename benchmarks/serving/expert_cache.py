@@ -27,15 +27,15 @@ from benchmarks.real_models.model_files import model_file
 from dsd_client.bench.expert_cache import measuring_expert_caches
 from dsd_client.bench.stage_profile import graph_counts
 from dsd_client.client import Client
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.backends.siblings import NO_DRAFTER
-from dsd_core.backends.stated_machine import has_llama_cpp_1_0
 from dsd_core.errors import DsdError
-from dsd_core.pipelines.memory.hardware import CPU_BYTES_PER_SECOND, Gpu, Hardware
-from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
+from dsd_core.planning.memory.hardware import CPU_BYTES_PER_SECOND, Gpu, Hardware
+from dsd_core.planning.memory.memory_plan import MemoryPlanner
 from dsd_core.sizes import GIB, MIB
 from dsd_core.wire.profile import ExpertCacheStats
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.loader.siblings import NO_DRAFTER
+from dsd_engine.loader.stated_machine import has_llama_cpp_1_0
 from dsd_node.placement.serving_plan import workload_of
 from dsd_node.sizing import DEFAULT_SIZING
 from testbed.emulation.virtual_gpu.card import CardSpec

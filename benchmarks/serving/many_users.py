@@ -31,7 +31,7 @@ from benchmarks.serving.device_node import device_nodes
 from dsd_client import SamplingParams
 from dsd_client.client import Client
 from dsd_core.errors import DsdError
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
 from testbed.emulation.device_time import Gpus
 from testbed.emulation.gpu_profiles import PROFILES
 from testbed.emulation.wide_model import write_pair

@@ -21,14 +21,14 @@ from huggingface_hub import constants
 from rich.console import Console
 from rich.table import Table
 
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.backends.llama_cpp.span import INITIAL_CELLS, LlamaSpan
-from dsd_core.backends.llama_cpp.worker.context import MAX_PASS_ROWS
-from dsd_core.gguf.format import Value
-from dsd_core.model.interface import SessionKvCache, TreeRows, compute_alone
-from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.wire.hidden import DType, HiddenStates
+from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.llama_cpp.span import INITIAL_CELLS, LlamaSpan
+from dsd_engine.llama_cpp.worker.context import MAX_PASS_ROWS
+from dsd_engine.model.interface import SessionKvCache, TreeRows, compute_alone
+from dsd_engine.model.memory_options import MemoryOptions
+from dsd_engine.weights.gguf.format import Value
 from testbed.emulation.random_gguf import Q6_K, write_random_model
 
 MIB = 1 << 20

@@ -22,14 +22,14 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
-from dsd_core.backends.llama_cpp.kv_cache.branches import SessionTree
-from dsd_core.backends.llama_cpp.kv_cache.sequences import SequenceAllocator
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.llama_cpp.span import LlamaSpan
-from dsd_core.backends.llama_cpp.worker import cpu_turns
-from dsd_core.model.interface import TreeRows, compute_alone
+from dsd_engine.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
+from dsd_engine.llama_cpp.kv_cache.branches import SessionTree
+from dsd_engine.llama_cpp.kv_cache.sequences import SequenceAllocator
+from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.llama_cpp.span import LlamaSpan
+from dsd_engine.llama_cpp.worker import cpu_turns
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.interface import TreeRows, compute_alone
 
 PARTS = ("kernels", "branches", "cores")
 ROWS = (1, 2, 4, 8, 32, 128)
@@ -108,7 +108,7 @@ def branches(runtime: GgufRuntime, context: int, repeats: int) -> Table:
             stack.callback(lease.close)
         sessions = []
         for planner in (SequenceAllocator, _NeverParking):
-            with patch("dsd_core.backends.llama_cpp.span.SequenceAllocator", planner):
+            with patch("dsd_engine.llama_cpp.span.SequenceAllocator", planner):
                 span = stack.enter_context(closing(LlamaSpan(replace(file, exit="attn_norm-0"), runtime.device)))
             sessions.append(_Session(span, context + repeats + BRANCHES))
             for start in range(0, context, 512):

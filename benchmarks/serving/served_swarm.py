@@ -14,7 +14,7 @@ from pathlib import Path
 
 from benchmarks.overhead.gateway import gateway
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
-from dsd_core.backends.find import find_model
+from dsd_engine.loader.find import find_model
 
 THIS_CHECKOUT = Path(__file__).resolve().parents[2]
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from testbed.machines.homes import (
     STEP_SECONDS,
     Users,

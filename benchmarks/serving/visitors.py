@@ -17,9 +17,9 @@ from collections.abc import Sequence
 
 from benchmarks.overhead.gateway import of_http
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
-from dsd_core.backends.find import find_model
-from dsd_core.open_files import allow_open_files
-from dsd_core.tasks import in_background
+from dsd_core.system.open_files import allow_open_files
+from dsd_core.system.tasks import in_background
+from dsd_engine.loader.find import find_model
 from testbed.processes import spawn_async
 
 POLL_SECONDS = 5.0

@@ -29,8 +29,8 @@ from rich.table import Table
 from dsd_client import SamplingParams
 from dsd_client.client import Client
 from dsd_client.session.warm_start import WarmStartCache
-from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE, Estimates
-from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
+from dsd_core.speculation.schedules.estimates import DRAFT_SHARE, Estimates
+from dsd_core.speculation.schedules.streaming import Streaming, WarmState
 from testbed.emulation.cpu_world import GPU_LIKE, MEMORY_BOUND, REAL_PAIR, ROUGH, STAGES, CpuWorld, Machines, curve
 from testbed.emulation.crowd import Crowd
 from testbed.emulation.linked_swarm import linked_swarm
@@ -99,7 +99,7 @@ class Mechanism:
     settings: Sequence[str]
 
     def switched_off(self) -> AbstractContextManager[object]:
-        return mock.patch(f"dsd_core.decoding.lookahead.{self.name}", self.replacement)
+        return mock.patch(f"dsd_core.speculation.schedules.{self.name}", self.replacement)
 
 
 ON_OWN = ("own CPUs", "GPU-like", "own CPUs, noise")

@@ -22,11 +22,11 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.option_types import list_of, positive
-from dsd_core.decoding.frames import MAX_HEAD_DEPTH
-from dsd_core.decoding.lookahead import guard, head_depth
-from dsd_core.decoding.lookahead.head_plan import MAX_FIRST_THRESHOLD, HeadCosts, HeadPlan, plan_head
-from dsd_core.decoding.lookahead.plan import Measurements
-from dsd_core.gguf.recurrent import MAX_SNAPSHOTS
+from dsd_core.speculation.frames import MAX_HEAD_DEPTH
+from dsd_core.speculation.schedules import guard, head_depth
+from dsd_core.speculation.schedules.head_plan import MAX_FIRST_THRESHOLD, HeadCosts, HeadPlan, plan_head
+from dsd_core.speculation.schedules.plan import Measurements
+from dsd_engine.weights.gguf.recurrent import MAX_SNAPSHOTS
 from testbed.emulation.gpu_profiles import PROFILES, STATE_BYTES
 from testbed.emulation.gpu_world import FREE_HOST, RACE_HOST, Gpus, curve_of
 from testbed.emulation.simulated_turns import HITS, MAX_TURNS, take_turns

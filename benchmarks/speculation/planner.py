@@ -14,7 +14,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.option_types import list_of, positive
-from dsd_core.decoding.lookahead.streaming import Streaming
+from dsd_core.speculation.schedules.streaming import Streaming
 from testbed.emulation.gpu_profiles import PROFILES
 from testbed.emulation.gpu_world import FREE_HOST, Gpus, GpuWorld, Rig, curve_of
 from testbed.emulation.virtual_time import Acceptance, acceptance

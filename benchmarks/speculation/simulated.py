@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from rich.console import Console
 from rich.table import Table
 
-from dsd_core.decoding.lookahead.streaming import Streaming
+from dsd_core.speculation.schedules.streaming import Streaming
 from testbed.emulation.virtual_time import Cell, World, acceptance, best_blocking, plain
 
 WIDTH = 120

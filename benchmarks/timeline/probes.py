@@ -15,7 +15,7 @@ from typing import Any
 
 SCRIPT_VARIABLE, LOG_VARIABLE = "DSD_PROBES", "DSD_PROBE_LOG"
 PASS, COLLECTION = "pass", "collect garbage"
-LLAMA = "dsd_core.backends.llama_cpp"
+LLAMA = "dsd_engine.llama_cpp"
 STEPS = {
     f"{LLAMA}.worker.context": {"_Span._decode": PASS},
     f"{LLAMA}.worker.batch": {"PassPlan.__init__": "unpack the pass"},
@@ -23,10 +23,10 @@ STEPS = {
     f"{LLAMA}.ipc.messages": {"write": "write to the pipe"},
     f"{LLAMA}.span": {"LlamaSpan._begin": "begin the batch"},
     f"{LLAMA}.passes.batch_frames": {"BatchFrames.pop_results": "collect the results"},
-    "dsd_core.model.sampler": {"Sampler.sample": "sample"},
-    "dsd_core.grammar.matcher": {"Matcher.mask": "compute a mask"},
-    "dsd_core.decoding.session": {"Session.step": "step the session", "Session.settle": "learn and plan"},
-    "dsd_core.decoding.drafting.successors": {"Successors.learn": "update the draft cache"},
+    "dsd_engine.model.sampler": {"Sampler.sample": "sample"},
+    "dsd_engine.grammar.matcher": {"Matcher.mask": "compute a mask"},
+    "dsd_core.speculation.session": {"Session.step": "step the session", "Session.settle": "learn and plan"},
+    "dsd_core.speculation.drafting.successors": {"Successors.learn": "update the draft cache"},
     "dsd_core.wire.codec": {
         "frame_to_wire": "encode the frame",
         "frame_from_wire": "decode the frame",

@@ -29,9 +29,9 @@ import psutil
 from benchmarks.option_types import list_of, positive
 from benchmarks.two_machines import servers
 from benchmarks.two_machines.requests import Server
-from dsd_core.backends.find import find_model
 from dsd_core.errors import DsdError
-from dsd_core.open_files import allow_open_files
+from dsd_core.system.open_files import allow_open_files
+from dsd_engine.loader.find import find_model
 from testbed.emulation.internet import entered
 
 SYSTEM_PROMPT = (

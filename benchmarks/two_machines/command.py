@@ -33,8 +33,8 @@ from benchmarks.two_machines import servers
 from benchmarks.two_machines.prompts import KINDS, prompt_of, prompt_of_length
 from benchmarks.two_machines.report import DSD, PLAIN, Result, Task, print_report
 from benchmarks.two_machines.requests import Server, fetch, measure
-from dsd_core.backends.find import find_model
 from dsd_core.errors import DsdError, UsageError
+from dsd_engine.loader.find import find_model
 from testbed.emulation.gpu_profiles import LINKS
 from testbed.emulation.internet import Internet
 

@@ -20,8 +20,8 @@ from benchmarks.devices.machines import Program
 from benchmarks.overhead.two_hosts import two_machines
 from benchmarks.two_machines.requests import Server, fetch
 from dsd_client.gateway.monitoring.drafts import SOURCES
-from dsd_core.backends.llama_cpp.ipc.process import HUGE_PAGES
 from dsd_core.errors import DsdError, TimedOut, UsageError
+from dsd_engine.llama_cpp.ipc.process import HUGE_PAGES
 from testbed.emulation.internet import Internet
 from testbed.processes import ENDS_WITH_PARENT, KILL, spawn_async
 

@@ -25,12 +25,12 @@ from benchmarks.weights.transfer import sent_bytes
 from dsd_client.emulation.link import Link
 from dsd_client.peers.model_choice import find_target
 from dsd_client.peers.swarm import Swarm
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.model import GgufModel
-from dsd_core.disk.stored_models import size_of
 from dsd_core.errors import UsageError
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
+from dsd_engine.llama_cpp.model import GgufModel
+from dsd_engine.loader.find import find_model
+from dsd_engine.weights.disk.stored_models import size_of
 from testbed.machines.nodes import node_command, run
 
 NAME = "only-on-the-founder.gguf"

@@ -31,12 +31,12 @@ from dsd_client.emulation.link import Link, Way
 from dsd_client.peers.model_choice import find_target
 from dsd_client.peers.swarm import Swarm
 from dsd_core.address import Address
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.model import GgufModel
-from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import UsageError
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_engine.llama_cpp.model import GgufModel
+from dsd_engine.loader.find import find_model
 from testbed.machines.nodes import Machine, node_command, run
 
 NAME = "only-on-the-founder.gguf"

@@ -14,8 +14,8 @@ from dsd_client.client import Client
 from dsd_client.conversation_options import AcceptanceMode, ConversationOptions
 from dsd_client.results import Stats
 from dsd_client.target_model import TargetModel
-from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import PromptTooLong
+from dsd_core.speculation.sampling.sampling import SamplingParams
 
 LOOKAHEADS = (1, 2, 3, 4, 5, 6, 8, 10, 12, 16, 20, 24)
 """The draft lengths k, in tokens per round, that the sweep for blocking speculation tries."""

@@ -12,7 +12,7 @@ from dsd_client.chat.request import ToolChoice, prepare_chat
 from dsd_client.client import Client
 from dsd_client.conversation_options import ConversationOptions
 from dsd_client.results import Stats
-from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.speculation.sampling.sampling import SamplingParams
 
 MAX_DEPTH = 32_000
 """In tokens. A longer conversation would evict more of the users' own."""

@@ -11,10 +11,10 @@ from dsd_client.bench.swarm_facts import CLIENT, LinkFacts, MachineFacts, SwarmF
 from dsd_client.bench.timed_run import Ending, Prefill, TimedRun
 from dsd_client.results import Stats
 from dsd_core.activations.choice import AMPLE_BANDWIDTH
-from dsd_core.backends.llama_cpp.native.fallback import REMEDY, fallback_cost, is_fallback
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.costs import CostCurve
 from dsd_core.sizes import format_bytes
+from dsd_core.speculation.costs import CostCurve
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_engine.llama_cpp.native.fallback import REMEDY, fallback_cost, is_fallback
 
 UNKNOWN = "unknown"
 MAX_TEXT_CHARACTERS = 100

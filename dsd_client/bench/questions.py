@@ -12,8 +12,8 @@ from random import Random
 from typing import Any
 
 from dsd_core.errors import UsageError
-from dsd_core.toy_model.word_problems import DataSplit, draw, final_number, is_correct
-from dsd_core.written_text import SAVE_AS_UTF_8, NotText, read_text
+from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, read_text
+from dsd_engine.weights.toy_model.word_problems import DataSplit, draw, final_number, is_correct
 
 _BETWEEN_THOUSANDS = re.compile(r"(?<=\d),(?=\d{3})")
 

@@ -12,7 +12,7 @@ from rich.table import Column, Table
 
 from dsd_client.bench.comparison import BLOCKING, OFF, Comparison, Figure
 from dsd_core.errors import UsageError
-from dsd_core.install_command import install_command
+from dsd_core.system.install_command import install_command
 
 INCHES_PER_BAR = 0.32
 

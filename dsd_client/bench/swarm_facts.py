@@ -19,19 +19,19 @@ from dsd_client.peers.draft_head import usable_head
 from dsd_client.peers.stage import CPU_SALT, Stage, coarsest_dtype
 from dsd_client.peers.transfer import activations_of, hop_formats
 from dsd_client.target_model import TargetModel
-from dsd_core import toy_model
-from dsd_core.decoding.costs import CostCurve
-from dsd_core.hub.catalogue import CATALOGUE
-from dsd_core.hub.names import HubName, expand_short_name, strip_hub_url
 from dsd_core.membership.ids import public_bytes_of
 from dsd_core.membership.record import MachineInfo, Reachability
-from dsd_core.model.interface import Runtime
-from dsd_core.model.platform_info import describe_platform
 from dsd_core.network.cpu_tag import cpu_tag
-from dsd_core.pipelines.routes.ways import advertised_round_trips
+from dsd_core.planning.routes.ways import advertised_round_trips
+from dsd_core.speculation.costs import CostCurve
 from dsd_core.wire.bandwidth import bandwidths_from_wire
 from dsd_core.wire.profile import PlainTimes
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.model.interface import Runtime
+from dsd_engine.model.platform_info import describe_platform
+from dsd_engine.weights import toy_model
+from dsd_engine.weights.hub.catalogue import CATALOGUE
+from dsd_engine.weights.hub.names import HubName, expand_short_name, strip_hub_url
 
 PROBES = 3
 """The number of further round trips to each stage, so that a connection's setup is not taken for latency."""

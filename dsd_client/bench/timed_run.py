@@ -14,8 +14,8 @@ from dsd_client.chat.request import ToolChoice, prepare_chat
 from dsd_client.client import Client
 from dsd_client.conversation_options import ConversationOptions
 from dsd_client.results import Result
-from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import DsdError
+from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.wire.profile import ExpertCacheStats, GraphCounts
 
 PROMPTS = {

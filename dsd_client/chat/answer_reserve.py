@@ -11,7 +11,7 @@ from dsd_client.chat.output_parser import OutputParser, reasoning_in, text_in
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.reasoning_effort import lifts_budget
 from dsd_client.results import Result
-from dsd_core.decoding.events import FinishReason
+from dsd_core.speculation.events import FinishReason
 
 RESERVE_DIVISOR = 4
 """The reserve is the token limit divided by this number, within the bounds below."""

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from dsd_client.chat.output_format import detect_reasoning_format
-from dsd_core.chat.reasoning_formats import PROBE_ANSWER, ReasoningTags, render_probe_turn
+from dsd_engine.chat.reasoning_formats import PROBE_ANSWER, ReasoningTags, render_probe_turn
 
 
 def begun_thought(tokenizer: Any, message: Mapping[str, Any]) -> str | None:

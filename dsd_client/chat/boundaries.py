@@ -12,7 +12,7 @@ from itertools import compress, count, islice
 
 from dsd_client.chat.control_tokens import OPENED, ControlTokens
 from dsd_client.chat.rendering import MessageOffsets
-from dsd_core.decoding.prefix import common_prefix
+from dsd_core.speculation.prefix import common_prefix
 
 MIN_CHARACTERS = 64
 """A shorter text has too few tokens to be worth a checkpoint."""

@@ -22,9 +22,9 @@ from dsd_client.chat.tools.parser import ToolCallFragment
 from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions, Schema, definition_of
 from dsd_client.message_types import Message
 from dsd_client.results import Result, Stats
-from dsd_core.caller_errors import as_usage_error
-from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import OutOfCapacity, UsageError
+from dsd_core.speculation.events import FinishReason
+from dsd_core.system.caller_errors import as_usage_error
 
 Value_co = TypeVar("Value_co", covariant=True, default=Any)
 """The type of an answer's `value`: `Model | None` with `schema=Model`."""

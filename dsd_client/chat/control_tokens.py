@@ -15,7 +15,7 @@ from jinja2 import Environment
 from jinja2.exceptions import TemplateSyntaxError
 
 from dsd_client.target_model import TargetModel, require_text
-from dsd_core.chat.template import template_source
+from dsd_engine.chat.template import template_source
 
 OPENED, CLOSED = "\ud800", "\ud801"
 """The quotes put around a control token's spelling in a message. They are lone surrogates, so valid text cannot forge them."""

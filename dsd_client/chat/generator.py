@@ -11,7 +11,7 @@ from dsd_client.images.encoder import ImageEncoder
 from dsd_client.results import Chunk, Result
 from dsd_client.target_model import TargetModel
 from dsd_client.token_cache import TokenCache
-from dsd_core.decoding.choice.target import Grammar
+from dsd_core.speculation.sampling.target import Grammar
 
 
 class ResultSource(Protocol):

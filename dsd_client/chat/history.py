@@ -25,9 +25,9 @@ from dsd_client.images.prompt import ImagePrompt, PromptImage, without_images
 from dsd_client.prompt_length import PIECE_CHARACTERS, refuse_count
 from dsd_client.target_model import TargetModel
 from dsd_client.token_cache import TokenCache
-from dsd_core.chat.template import USER, template_source
-from dsd_core.decoding.images import is_image_token
 from dsd_core.errors import PromptTooLong, UsageError
+from dsd_core.speculation.images import is_image_token
+from dsd_engine.chat.template import USER, template_source
 
 REASONING = "reasoning_content"
 END = 64

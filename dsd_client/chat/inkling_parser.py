@@ -10,9 +10,9 @@ import re
 from dsd_client.chat.message_parser import MAX_HEADER_CHARS, MessageParser, MessagePart
 from dsd_client.chat.output_parts import OutputPart
 from dsd_client.chat.tools.parser import NAME
-from dsd_core.chat.reasoning_formats import INKLING_END, INKLING_REASONING
-from dsd_core.chat.template import INKLING_AUTHOR
-from dsd_core.chat.tool_formats import INKLING
+from dsd_engine.chat.reasoning_formats import INKLING_END, INKLING_REASONING
+from dsd_engine.chat.template import INKLING_AUTHOR
+from dsd_engine.chat.tool_formats import INKLING
 
 _AUTHOR = f"(?:{re.escape(INKLING_AUTHOR)})?(?:{NAME.pattern})?"
 _KIND = f"(?P<kind>{re.escape(INKLING_REASONING.opens)}|{re.escape(INKLING_REASONING.content)})"

@@ -6,7 +6,7 @@ from typing import Any
 from dsd_client.chat.history import REASONING
 from dsd_client.chat.output_format import detect_reasoning_format
 from dsd_client.chat.rendering import Ending
-from dsd_core.chat.reasoning_formats import REASONING_TAGS, ReasoningTags
+from dsd_engine.chat.reasoning_formats import REASONING_TAGS, ReasoningTags
 
 APP_TAGS = REASONING_TAGS["<think>"]
 """The tags in which apps store the reasoning of any model."""

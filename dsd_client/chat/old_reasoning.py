@@ -14,8 +14,8 @@ from dsd_client.chat.prompt_encoder import PromptEncoder
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.truncation import fits, truncate
 from dsd_client.chat.turns import MESSAGE_TOKENS
-from dsd_core.chat.reasoning_formats import PROBE_ANSWER, PROBE_QUESTION
 from dsd_core.errors import UsageError
+from dsd_engine.chat.reasoning_formats import PROBE_ANSWER, PROBE_QUESTION
 
 IMAGE_TOKENS = 512
 """About how many tokens an image takes."""

@@ -7,8 +7,8 @@ from functools import lru_cache
 from typing import Any
 
 from dsd_client.detokenizer import special_ids
-from dsd_core.chat.reasoning_formats import GPT_OSS_REASONING, INKLING_REASONING, ReasoningTags, detect_reasoning_tags
-from dsd_core.chat.tool_formats import NAMESPACE, CallFormat
+from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING, INKLING_REASONING, ReasoningTags, detect_reasoning_tags
+from dsd_engine.chat.tool_formats import NAMESPACE, CallFormat
 
 TAG = re.compile(rf"{re.escape(NAMESPACE)}|｜DSML｜|<(?!/?｜DSML｜)[^<>\s]+>|\[/?[A-Z_]+\]")
 """Matches a tag that may be a single token. In DeepSeek's DSML tags, only the namespace is a token."""

@@ -14,8 +14,8 @@ from dsd_client.chat.spelled_tags import SpelledTags, unmarked
 from dsd_client.chat.tools.parser import ToolCallFragment, ToolCallParser
 from dsd_client.detokenizer import overlap
 from dsd_client.results import Token
-from dsd_core.chat.reasoning_formats import GPT_OSS_REASONING, INKLING_REASONING, ReasoningTags
-from dsd_core.chat.tool_formats import NAMESPACE
+from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING, INKLING_REASONING, ReasoningTags
+from dsd_engine.chat.tool_formats import NAMESPACE
 
 __all__ = ["OutputParser", "OutputPart", "ReasoningDelta", "reasoning_in", "text_in"]
 

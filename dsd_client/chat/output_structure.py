@@ -10,7 +10,7 @@ from dsd_client.chat.tools.parser import ToolCallFragment
 from dsd_client.detokenizer import StopScanner
 from dsd_client.results import Token
 from dsd_core.errors import UsageError
-from dsd_core.grammar.schema import Schema, is_valid
+from dsd_engine.grammar.schema import Schema, is_valid
 
 
 @dataclass(frozen=True, slots=True)

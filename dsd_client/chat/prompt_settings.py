@@ -5,9 +5,9 @@ from typing import Any
 
 from dsd_client.chat.reasoning_effort import with_accepted_effort
 from dsd_client.chat.reasoning_setting import AMOUNTS, SWITCHES
-from dsd_core.chat.reasoning_formats import PROBE_ANSWER, PROBE_QUESTION
-from dsd_core.chat.template import apply_template
 from dsd_core.errors import UsageError
+from dsd_engine.chat.reasoning_formats import PROBE_ANSWER, PROBE_QUESTION
+from dsd_engine.chat.template import apply_template
 
 REASONING = "the reasoning effort"
 """The name of all variables together that switch reasoning or set its amount."""

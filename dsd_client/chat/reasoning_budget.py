@@ -10,9 +10,9 @@ from dsd_client.chat.output_format import OutputFormat, ReasoningBudget, tokens_
 from dsd_client.chat.reasoning_effort import BUDGET, EFFORT, SWITCH, UNENFORCED_SWITCH, has_switch
 from dsd_client.detokenizer import special_ids
 from dsd_client.token_bytes import partial_tokens
-from dsd_core.chat.reasoning_formats import handles_reasoning
-from dsd_core.chat.template import template_source
 from dsd_core.errors import ErrorText
+from dsd_engine.chat.reasoning_formats import handles_reasoning
+from dsd_engine.chat.template import template_source
 
 
 def with_budget(

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
 
-from dsd_core.chat.template import apply_template, template_source
 from dsd_core.errors import UsageError
+from dsd_engine.chat.template import apply_template, template_source
 
 EFFORT, SWITCH = "reasoning_effort", "enable_thinking"
 BUDGET = "reasoning_budget"

@@ -20,10 +20,10 @@ from dsd_client.chat.reasoning_effort import (
     reasoning_variables,
     with_accepted_effort,
 )
-from dsd_core.chat.reasoning_formats import detect_reasoning_tags, handles_reasoning
-from dsd_core.chat.template import template_source
 from dsd_core.errors import UsageError
-from dsd_core.token_counts import parse_tokens
+from dsd_core.system.token_counts import parse_tokens
+from dsd_engine.chat.reasoning_formats import detect_reasoning_tags, handles_reasoning
+from dsd_engine.chat.template import template_source
 
 OFF, ON = "off", "on"
 WORDS = (OFF, ON, *EFFORTS)

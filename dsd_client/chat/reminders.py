@@ -11,9 +11,9 @@ from itertools import pairwise
 from typing import Any
 
 from dsd_client.chat.normalisation import Message, later_system_as_user
-from dsd_core.chat.template import apply_template
-from dsd_core.chat.tool_formats import PROBE, PROBE_ARGUMENTS, PROBE_TOOL
 from dsd_core.errors import UsageError
+from dsd_engine.chat.template import apply_template
+from dsd_engine.chat.tool_formats import PROBE, PROBE_ARGUMENTS, PROBE_TOOL
 
 BUDGET_MARKER = re.compile(r"<(total_tokens|token_budget|budget:token_budget)>[^<>]{0,80}</\1>")
 """A count of the remaining tokens. It changes with every request, and refers to the context of another model."""

@@ -25,9 +25,9 @@ from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
 from dsd_client.chat.tools.schemas import constrain_tools
 from dsd_client.surrogates import replace_surrogates
 from dsd_client.token_cache import TokenCache
-from dsd_core.chat.tool_formats import TAGGED, detect_tool_format
 from dsd_core.errors import ErrorText, UsageError
-from dsd_core.grammar.schema import Schema, schema_grammar
+from dsd_engine.chat.tool_formats import TAGGED, detect_tool_format
+from dsd_engine.grammar.schema import Schema, schema_grammar
 
 MAX_CACHED_CALL_GRAMMARS = 16
 """The number of tool lists whose grammar is kept. An agent resends its list at every step, and 300 tools take seconds."""

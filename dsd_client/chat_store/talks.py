@@ -16,10 +16,10 @@ from typing import Any
 from dsd_client.chat_store.messages import answer_of, turn_of
 from dsd_client.chat_store.records import Chat, ChatHeader, TokenState, Turn, title_of
 from dsd_client.chat_store.store import ChatStore
-from dsd_core.atomic_file import DRAFT_PREFIX
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.network import private_file
-from dsd_core.retention.deletion import Kind, delete, delete_if_empty
+from dsd_core.system.atomic_file import DRAFT_PREFIX
+from dsd_engine.weights.retention.deletion import Kind, delete, delete_if_empty
 
 FOLDER = "talks"
 VERSION = 1

@@ -29,9 +29,9 @@ from dsd_client.client import Client
 from dsd_client.commands.demo import PROMPTS
 from dsd_client.commands.options import GenerationOptions
 from dsd_client.conversation_options import AcceptanceMode, ConversationOptions
-from dsd_core import toy_model
-from dsd_core.chat.template import template_source
 from dsd_core.errors import UsageError
+from dsd_engine.chat.template import template_source
+from dsd_engine.weights import toy_model
 
 BASELINE_MODES: tuple[AcceptanceMode, ...] = ("late", "fixed")
 MIN_TABLE_WIDTH = 120

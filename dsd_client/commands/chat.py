@@ -41,12 +41,12 @@ from dsd_client.terminal.keyboard import NEW_LINE_KEY, QUOTES, EditorKeyboard, K
 from dsd_client.terminal.prefill_line import PrefillLine
 from dsd_client.terminal.screen import PlainScreen, Screen, TerminalScreen
 from dsd_client.terminal.spinner import SPINNER
-from dsd_core.decoding.choice.acceptance import SAFE_MODES
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import DsdError, Fault, OutOfCapacity, PromptTooLong, UsageError
-from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
-from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS
+from dsd_core.planning.needs import SwarmModel
+from dsd_core.speculation.acceptance.acceptance import SAFE_MODES
+from dsd_core.speculation.events import FinishReason
+from dsd_core.speculation.sampling.sampling import SamplingParams
 
 INITIAL_CONTEXT_TOKENS = 4096
 """Initial context length of a chat session, in tokens, when completions have a token limit.

@@ -12,10 +12,10 @@ from dsd_client.commands.options import GenerationOptions
 from dsd_client.drafters.auto import CACHED
 from dsd_client.sync_client import SyncClient
 from dsd_client.terminal.spinner import SPINNER
-from dsd_core import toy_model
 from dsd_core.errors import DsdError
-from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.planning.needs import SwarmModel
 from dsd_core.waiting import backoff, reason_to_wait
+from dsd_engine.weights import toy_model
 
 DRAFTERS_OF_ANY_MODEL = ("auto", "recall", "ngram", "swarm", "none")
 MAX_PAUSE_SECONDS = 2.0

@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 from dsd_client.commands.options import GenerationOptions
-from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import UsageError
+from dsd_core.speculation.sampling.sampling import SamplingParams
 
 LIMIT = "max_new_tokens"
 SETTINGS: dict[str, type[int] | type[float]] = {

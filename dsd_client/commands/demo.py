@@ -19,13 +19,13 @@ from dsd_client.emulation.link import Link
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.results import Result
 from dsd_client.terminal import colors
-from dsd_core import toy_model
 from dsd_core.address import Address
-from dsd_core.backends.capabilities import gguf_architecture
-from dsd_core.backends.find import find_model
 from dsd_core.errors import ModelNotFound, StorageFull, UsageError
-from dsd_core.hub.remote import download_checkpoint
-from dsd_core.model.interface import Model
+from dsd_engine.loader.capabilities import gguf_architecture
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.interface import Model
+from dsd_engine.weights import toy_model
+from dsd_engine.weights.hub.remote import download_checkpoint
 
 NODES = 3
 """Number of nodes in the demo: the minimum that has a first, a middle and a last pipeline stage."""

@@ -9,11 +9,11 @@ import click
 
 from dsd_client.drafters.auto import CACHED
 from dsd_client.sync_client import SyncClient
-from dsd_core.backends.drafter_cache import MAX_DRAFTER_BYTES
-from dsd_core.backends.siblings import download_bytes
 from dsd_core.errors import DsdError, cause_of
-from dsd_core.hub.names import HubName
 from dsd_core.network.private_json import read_json, write_json
+from dsd_engine.loader.drafter_cache import MAX_DRAFTER_BYTES
+from dsd_engine.loader.siblings import download_bytes
+from dsd_engine.weights.hub.names import HubName
 
 FILE, VERSION = "drafter-downloads.json", 1
 MAX_ANSWERS = 100
@@ -62,8 +62,8 @@ def _ask(name: HubName, data_dir: Path, note: Callable[[str], None]) -> bool:
 
 
 def _download(name: HubName, *, is_retry: bool) -> None:
-    from dsd_core.backends.drafter_download import download_drafter  # The hub's client takes 0.2 s to import.
-    from dsd_core.hub.listing import Listing
+    from dsd_engine.loader.drafter_download import download_drafter  # The hub's client takes 0.2 s to import.
+    from dsd_engine.weights.hub.listing import Listing
 
     if is_retry:  # Without a network, every later chat would otherwise begin with a long wait.
         Listing.find_optional(name.repository_id).require_hub()

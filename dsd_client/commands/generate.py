@@ -14,9 +14,9 @@ from dsd_client.session.output_stream import AnswerStream
 from dsd_client.terminal import colors
 from dsd_client.terminal.log_lines import showing_logs
 from dsd_client.terminal.prefill_line import PrefillLine
-from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import DsdError, UsageError
-from dsd_core.written_text import SAVE_AS_UTF_8, NotText, read_text
+from dsd_core.speculation.events import FinishReason
+from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, read_text
 
 
 async def generate(

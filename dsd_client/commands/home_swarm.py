@@ -6,8 +6,8 @@ from typing import Any
 
 import click
 
-from dsd_core import data_dirs
 from dsd_core.errors import UsageError
+from dsd_core.system import data_dirs
 
 
 def with_home_swarm(given: Mapping[str, Any], *, before_last_swarm: bool = False) -> dict[str, Any]:
@@ -18,9 +18,9 @@ def with_home_swarm(given: Mapping[str, Any], *, before_last_swarm: bool = False
     """
     if given["join"] or given["data_dir"] or given["insecure_loopback"]:
         return dict(given)
-    from dsd_core.home_files import HomeFiles  # `--help` should not wait for the imports of cryptography.
+    from dsd_core.local_state.home_files import HomeFiles  # `--help` should not wait for the imports of cryptography.
+    from dsd_core.local_state.node_files import are_of_one_swarm, join_token_of, running_nodes
     from dsd_core.network.joining.last_swarm import LastSwarm
-    from dsd_core.node_files import are_of_one_swarm, join_token_of, running_nodes
 
     home, are_swarms_mixed = HomeFiles(), False
     with suppress(UsageError):  # `dsd` itself reports damaged files.

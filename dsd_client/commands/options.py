@@ -18,11 +18,11 @@ from dsd_client.conversation_options import (
     SPECULATIONS,
     TIMEOUT_SECONDS,
 )
-from dsd_core import data_dirs
 from dsd_core.cli.log_options import with_log_options
 from dsd_core.cli.option_types import MODEL_NAME, MODEL_NAMES, TokenCount, UnsplitString, UserPath, whole_lists
-from dsd_core.decoding.choice.acceptance import MODES
 from dsd_core.errors import UsageError
+from dsd_core.speculation.acceptance.acceptance import MODES
+from dsd_core.system import data_dirs
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 

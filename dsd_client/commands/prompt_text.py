@@ -14,7 +14,7 @@ import click
 
 from dsd_core.cli.standard_streams import STDIN
 from dsd_core.errors import UsageError
-from dsd_core.written_text import SAVE_AS_UTF_8, NotText, decode
+from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, decode
 
 PIPE_SECONDS, SOCKET_SECONDS = 60.0, 2.0
 """Seconds to wait for stdin, if it is a pipe or a socket, when a prompt argument is also given.
@@ -55,7 +55,7 @@ def prompt_text(argument: str | None) -> str:
 def is_typed() -> bool:
     """Return whether a person types stdin. Git Bash's terminal is a pipe."""
     if sys.platform == "win32" and not sys.stdin.isatty():
-        from dsd_core.windows import kernel
+        from dsd_core.system.windows import kernel
 
         return kernel.is_msys_terminal(STDIN)
     return sys.stdin.isatty()
@@ -111,7 +111,7 @@ def _has_piped_input() -> bool:
 
 def _becomes_readable(descriptor: int, seconds: float) -> bool:
     if sys.platform == "win32":  # select() rejects pipes there.
-        from dsd_core.windows import kernel
+        from dsd_core.system.windows import kernel
 
         deadline = time.monotonic() + (0 if kernel.is_msys_terminal(descriptor) else seconds)
         while not (is_readable := kernel.is_pipe_readable(descriptor)) and time.monotonic() < deadline:

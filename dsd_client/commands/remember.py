@@ -13,12 +13,12 @@ from rich.console import Console
 from dsd_client.client import Client
 from dsd_client.drafters.recall import DraftCaches, RecallSource
 from dsd_client.target_model import TargetModel
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.drafting.cache_file import Origin, to_bytes
-from dsd_core.decoding.drafting.recall import DraftCache
-from dsd_core.decoding.drafting.successors import Successors
 from dsd_core.errors import UsageError
-from dsd_core.model.tokenizer import vocabulary_hash
+from dsd_core.speculation.drafting.cache_file import Origin, to_bytes
+from dsd_core.speculation.drafting.recall import DraftCache
+from dsd_core.speculation.drafting.successors import Successors
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_engine.model.tokenizer import vocabulary_hash
 
 MAX_FILE_CONTEXTS = 40_000
 """Maximum number of contexts in the draft cache file. This many take less than a megabyte."""

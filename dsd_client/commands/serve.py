@@ -34,9 +34,9 @@ from dsd_core.network.access.owner_key import owner_key, owners_link, write_redi
 from dsd_core.network.http_server import listening
 from dsd_core.network.links.local_host import require_local
 from dsd_core.reporting.swarm_wait import SwarmWait
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
+from dsd_core.system.wake_lock import stay_awake_while
 from dsd_core.waiting import retry
-from dsd_core.wake_lock import stay_awake_while
 
 log = logging.getLogger(__name__)
 

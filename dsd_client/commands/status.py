@@ -16,19 +16,19 @@ from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_client.peers.trust_list import trusted_nodes
 from dsd_client.terminal import status_summary, status_table
-from dsd_core.backends.shared_models import served_as
-from dsd_core.backends.torch_support import TorchMissing
 from dsd_core.errors import Code, DsdError, ErrorText, NotCovered
 from dsd_core.membership.record import PeerRecord, Role, is_same_model
 from dsd_core.membership.relays import sole_relay
 from dsd_core.membership.releases import needed_but_set_aside
-from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import transport
 from dsd_core.reporting.missing_machines import gone_from
 from dsd_core.reporting.other_models import other_models
+from dsd_engine.loader.shared_models import served_as
+from dsd_engine.model.shape import ModelShape
+from dsd_engine.model.torch_support import TorchMissing
 
 MAX_TABLE_WIDTH = 80
 """Maximum width of the status table, in terminal columns."""

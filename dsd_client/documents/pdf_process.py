@@ -7,8 +7,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 from dsd_client.documents.files import Document, InvalidDocument
 from dsd_client.documents.pdf_worker import OUT_OF_MEMORY, OUT_OF_TIME, READER_MISSING
-from dsd_core.backends.llama_cpp.ipc import piped_process
 from dsd_core.errors import DsdError, OutOfCapacity
+from dsd_core.system import piped_process
 
 WORKER_MODULE = "dsd_client.documents.pdf_worker"
 MAX_CPU_SECONDS = 20.0

@@ -23,7 +23,7 @@ CHECK_SECONDS = 0.01
 
 def main(max_cpu_seconds: float, max_memory_bytes: int) -> None:
     if sys.platform == "win32":
-        from dsd_core.windows import kernel
+        from dsd_core.system.windows import kernel
 
         kernel.disable_error_dialogs()
     try:

@@ -1,7 +1,7 @@
 """Decodes an attached text file, so that its encoding and its line ends make no difference to the prompt."""
 
 from dsd_client.documents.files import MAX_CHARACTERS, InvalidDocument, too_much_text
-from dsd_core.written_text import SAVE_AS_UTF_8, NotText, decode
+from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, decode
 
 MAX_BYTES_PER_CHARACTER = 4
 OFFICE_SIGNATURES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")

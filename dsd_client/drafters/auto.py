@@ -7,16 +7,16 @@ from pathlib import Path
 from dsd_client.drafters.local import DrafterSource, load_drafter
 from dsd_client.drafters.stored import stored_drafter
 from dsd_client.target_model import TargetModel
-from dsd_core.backends.drafter_cache import cached_drafter
-from dsd_core.backends.shared_models import PeerModels
-from dsd_core.backends.siblings import find_drafters
-from dsd_core.backends.torch_support import has_torch
 from dsd_core.errors import DsdError, cause_of
-from dsd_core.fetched_drafter import FetchedDrafter
-from dsd_core.hub.names import HubName
-from dsd_core.model.compute_thread import ComputeThread
-from dsd_core.model.interface import Model, Tokenizer
-from dsd_core.sharing.peer_weights import PeerWeights
+from dsd_core.local_state.fetched_drafter import FetchedDrafter
+from dsd_engine.loader.drafter_cache import cached_drafter
+from dsd_engine.loader.shared_models import PeerModels
+from dsd_engine.loader.siblings import find_drafters
+from dsd_engine.model.compute_thread import ComputeThread
+from dsd_engine.model.interface import Model, Tokenizer
+from dsd_engine.model.torch_support import has_torch
+from dsd_engine.weights.hub.names import HubName
+from dsd_engine.weights.sharing.peer_weights import PeerWeights
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ def load_auto_drafter(
         return None
     in_hub_cache: Callable[[HubName], str | None] = cached_drafter
     if download:
-        from dsd_core.backends.drafter_download import download_drafter  # The hub's client takes 0.2 s to import.
+        from dsd_engine.loader.drafter_download import download_drafter  # The hub's client takes 0.2 s to import.
 
         in_hub_cache = download_drafter
 

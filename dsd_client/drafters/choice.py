@@ -10,11 +10,11 @@ from dsd_client.drafters.remote import SwarmSource
 from dsd_client.drafters.stored import launchers_drafter
 from dsd_client.peers.swarm import Swarm
 from dsd_client.target_model import TargetModel
-from dsd_core import toy_model
-from dsd_core.fetched_drafter import FETCHED, FetchedDrafter
-from dsd_core.model.compute_thread import ComputeThread
-from dsd_core.model.interface import Model
-from dsd_core.model.tokenizer import vocabulary_hash
+from dsd_core.local_state.fetched_drafter import FETCHED, FetchedDrafter
+from dsd_engine.model.compute_thread import ComputeThread
+from dsd_engine.model.interface import Model
+from dsd_engine.model.tokenizer import vocabulary_hash
+from dsd_engine.weights import toy_model
 
 
 def choose_drafter(

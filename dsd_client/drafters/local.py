@@ -8,29 +8,29 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from dsd_core.backends.llama_cpp.drafter.client import DraftSession, DraftWorker
-from dsd_core.backends.llama_cpp.drafter.loan import GAVE_WAY
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.drafting.belief import Sharpness
-from dsd_core.decoding.drafting.contexts import Contexts, Drafter, Proposal, TimedProposals
-from dsd_core.decoding.drafting.guessers import MultiStep, NgramGuesser, WithNgrams
-from dsd_core.decoding.drafting.text_index import IndexCache
-from dsd_core.decoding.drafting.translation.guesser import Translation
-from dsd_core.decoding.drafting.translation.translator import Translator
 from dsd_core.errors import Code, DsdError, cause_of
-from dsd_core.model.compute_thread import ComputeThread
-from dsd_core.model.drafter_memory import UNPLANNED_BYTES, DrafterMemory
-from dsd_core.model.sampler import Sampler
-from dsd_core.model.shape import ModelShape
+from dsd_core.speculation.drafting.belief import Sharpness
+from dsd_core.speculation.drafting.contexts import Contexts, Drafter, Proposal, TimedProposals
+from dsd_core.speculation.drafting.guessers import MultiStep, NgramGuesser, WithNgrams
+from dsd_core.speculation.drafting.text_index import IndexCache
+from dsd_core.speculation.drafting.translation.guesser import Translation
+from dsd_core.speculation.drafting.translation.translator import Translator
+from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_engine.llama_cpp.drafter.client import DraftSession, DraftWorker
+from dsd_engine.llama_cpp.drafter.loan import GAVE_WAY
+from dsd_engine.model.compute_thread import ComputeThread
+from dsd_engine.model.drafter_memory import UNPLANNED_BYTES, DrafterMemory
+from dsd_engine.model.sampler import Sampler
+from dsd_engine.model.shape import ModelShape
 
 if TYPE_CHECKING:
-    from dsd_core.model.interface import Model, Runtime, Span
+    from dsd_engine.model.interface import Model, Runtime, Span
 
 log = logging.getLogger(__name__)
 
 
 class SessionDrafter(Protocol):
-    """A local or remote drafter for one session. Its inputs are defined in decoding/drafting/contexts.py."""
+    """A local or remote drafter for one session. Its inputs are defined in speculation/drafting/contexts.py."""
 
     @property
     def name(self) -> str:
@@ -192,7 +192,7 @@ class DraftModelSource:
 
     async def open(self, rule: ChoiceRule, capacity: int, caller: str | None = None) -> LocalDrafter | WorkerDrafter:
         """Open a session's drafter. With a `caller`, it continues that caller's cached prefix, and leaves its own."""
-        from dsd_core.backends.llama_cpp.drafter.loading import has_given_way
+        from dsd_engine.llama_cpp.drafter.loading import has_given_way
 
         if isinstance(self._span, DraftWorker) and self.runtime and has_given_way(self.runtime.device, self._loan):
             return LocalDrafter(f"ngram: {GAVE_WAY}", lambda: MultiStep(NgramGuesser()), self._thread)
@@ -208,8 +208,8 @@ class DraftModelSource:
 
     def make(self, rule: ChoiceRule, capacity: int, caller: str | None = None) -> Drafter:
         """Create one session's drafter, for use on the calling thread."""
-        from dsd_core.model.drafter import ModelDrafter
-        from dsd_core.model.drafter_session import DrafterSession
+        from dsd_engine.model.drafter import ModelDrafter
+        from dsd_engine.model.drafter_session import DrafterSession
 
         assert not isinstance(self._span, DraftWorker), "the model computes in this process"
         self._span.use_few_cores()
@@ -245,11 +245,11 @@ def load_drafter(
     """
     if model == "ngram":
         return NgramSource(thread)
-    from dsd_core.backends.draft_vocabulary import translator_for
-    from dsd_core.backends.find import find_model
-    from dsd_core.backends.llama_cpp.drafter.loading import start_worker
-    from dsd_core.backends.siblings import drafter_cache_bytes, vocabulary_of
-    from dsd_core.model.loading_bar import load_with_bar
+    from dsd_engine.llama_cpp.drafter.loading import start_worker
+    from dsd_engine.loader.draft_vocabulary import translator_for
+    from dsd_engine.loader.find import find_model
+    from dsd_engine.loader.siblings import drafter_cache_bytes, vocabulary_of
+    from dsd_engine.model.loading_bar import load_with_bar
 
     source = find_model(model) if isinstance(model, str) else model
     sizes = source.shape.vocab_size, target_vocab_size

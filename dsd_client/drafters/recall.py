@@ -4,20 +4,19 @@ from collections import OrderedDict
 from collections.abc import Callable
 from pathlib import Path
 
-import dsd_core
 from dsd_client.drafters.local import DrafterSource, DraftModelSource, SessionDrafter
 from dsd_client.drafters.remote import SwarmSource
 from dsd_client.target_model import TargetModel
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.drafting.cache_file import MAX_DRAFT_CACHE_BYTES, from_bytes
-from dsd_core.decoding.drafting.contexts import Contexts, Proposal, TimedProposals, compute_seconds
-from dsd_core.decoding.drafting.recall import DraftCache, DraftCacheMerger, Recall
-from dsd_core.decoding.drafting.successors import WIDTH, Successors
-from dsd_core.decoding.drafting.text_index import IndexCache
 from dsd_core.errors import ErrorText, UsageError
-from dsd_core.model.tokenizer import vocabulary_hash
+from dsd_core.speculation.drafting.cache_file import MAX_DRAFT_CACHE_BYTES, from_bytes
+from dsd_core.speculation.drafting.contexts import Contexts, Proposal, TimedProposals, compute_seconds
+from dsd_core.speculation.drafting.recall import DraftCache, DraftCacheMerger, Recall
+from dsd_core.speculation.drafting.successors import WIDTH, Successors
+from dsd_core.speculation.drafting.text_index import IndexCache
+from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_engine.model.tokenizer import vocabulary_hash
 
-BUNDLED_CACHES = Path(dsd_core.__file__).parent / "draft_caches"
+BUNDLED_CACHES = Path(__file__).with_name("caches")
 """The directory of bundled draft caches, which are named by vocabulary hash."""
 
 MAX_CALLERS = 32

@@ -11,14 +11,14 @@ from functools import partial
 from typing import Self
 
 from dsd_client.drafters.local import NgramSource, SessionDrafter
+from dsd_client.failover.timers import SIDE_CALL_SECONDS
 from dsd_client.peers.contact import PeerName
 from dsd_client.peers.drafter_peer import DrafterPeer
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.drafting.contexts import Contexts, Proposal
 from dsd_core.errors import DsdError, NoPeers, PeerLost, Refused, TimedOut
 from dsd_core.network.rpc.stubs import draft_stub
 from dsd_core.network.status import errors_of
-from dsd_core.pipelines.failover.timers import SIDE_CALL_SECONDS
+from dsd_core.speculation.drafting.contexts import Contexts, Proposal
+from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.wire.codec import rule_to_wire
 from dsd_core.wire.drafts import TrunkSender, proposals_from_wire
 from dsd_core.wire.v1 import drafter_pb2

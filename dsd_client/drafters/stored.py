@@ -3,13 +3,13 @@
 from contextlib import suppress
 from dataclasses import replace
 
-from dsd_core.backends.drafter_cache import MAX_DRAFTER_BYTES
-from dsd_core.backends.find import find_model, pinnable
-from dsd_core.disk.stored_models import has_layers
 from dsd_core.errors import DsdError
-from dsd_core.fetched_drafter import FetchedDrafter
-from dsd_core.home_files import HomeFiles
-from dsd_core.hub.names import HubName
+from dsd_core.local_state.fetched_drafter import FetchedDrafter
+from dsd_core.local_state.home_files import HomeFiles
+from dsd_engine.loader.drafter_cache import MAX_DRAFTER_BYTES
+from dsd_engine.loader.find import find_model, pinnable
+from dsd_engine.weights.disk.stored_models import has_layers
+from dsd_engine.weights.hub.names import HubName
 
 
 def launchers_drafter(manifest_hash: str) -> FetchedDrafter | None:
@@ -27,8 +27,8 @@ def stored_drafter(name: HubName) -> str | None:
     is_path = pinnable(str(replace(name, revision=""))) is None
     if is_path or not has_layers(str(name)):
         return None
-    from dsd_core.hub.listing import Listing  # The hub's client takes 0.2 s to import.
-    from dsd_core.hub.remote_file import HubFile
+    from dsd_engine.weights.hub.listing import Listing  # The hub's client takes 0.2 s to import.
+    from dsd_engine.weights.hub.remote_file import HubFile
 
     listing = Listing.remembered(name.repository_id, name.revision or "main")
     # A later lookup may have moved the branch to a commit that was never opened, and opening it would ask the hub.

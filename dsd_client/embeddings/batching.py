@@ -13,9 +13,9 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.embeddings.client import EmbeddingShape, Encoder, Input
-from dsd_core.backends.llama_cpp.ipc.encoder import CONTEXT_ROWS, MAX_SEQUENCES
-from dsd_core.tasks import TaskSet
+from dsd_core.system.tasks import TaskSet
+from dsd_engine.llama_cpp.embeddings.client import EmbeddingShape, Encoder, Input
+from dsd_engine.llama_cpp.ipc.encoder import CONTEXT_ROWS, MAX_SEQUENCES
 
 Result = TypeVar("Result")
 

@@ -12,13 +12,13 @@ from dsd_client.chat.messages import InvalidRequest
 from dsd_client.embeddings.batching import Batcher
 from dsd_client.embeddings.results import Embeddings, RankedDocument, Ranking
 from dsd_client.embeddings.tokenization import tokenize
-from dsd_core.backends.llama_cpp.embeddings import catalogue
-from dsd_core.backends.llama_cpp.embeddings.catalogue import DEFAULT_EMBEDDER, DEFAULT_RERANKER, OfferedModel
-from dsd_core.backends.llama_cpp.embeddings.client import Encoder
-from dsd_core.backends.llama_cpp.embeddings.source import ModelSource, read_shape
 from dsd_core.errors import DsdError, ErrorText, InvalidWeights, ModelNotFound, UnsupportedModel
-from dsd_core.hub.names import strip_hub_url
-from dsd_core.tasks import TaskSet
+from dsd_core.system.tasks import TaskSet
+from dsd_engine.llama_cpp.embeddings.client import Encoder
+from dsd_engine.llama_cpp.embeddings.source import ModelSource, read_shape
+from dsd_engine.loader import embedding_catalogue as catalogue
+from dsd_engine.loader.embedding_catalogue import DEFAULT_EMBEDDER, DEFAULT_RERANKER, OfferedModel
+from dsd_engine.weights.hub.names import strip_hub_url
 
 log = logging.getLogger(__name__)
 

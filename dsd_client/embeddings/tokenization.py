@@ -7,8 +7,8 @@ from functools import partial
 
 from dsd_client.embeddings.batching import Batcher
 from dsd_client.surrogates import replace_surrogates
-from dsd_core.backends.llama_cpp.embeddings.client import Input
 from dsd_core.errors import PromptTooLong
+from dsd_engine.llama_cpp.embeddings.client import Input
 
 log = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from enum import Enum
 from typing import cast
 
 from dsd_core.address import Address
-from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.system.tasks import TaskSet, cancel_all
 
 MAX_BUFFERED_BYTES = 16 << 20
 """The maximum number of bytes buffered per direction of a connection. Reading pauses above it."""

@@ -12,7 +12,7 @@ from typing import IO
 from dsd_core.cli.child_process import start_child, stop_child
 from dsd_core.errors import DsdError, TimedOut
 from dsd_core.network.seeds import Seeds
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
 
 START_SECONDS = 120.0
 """Seconds that a node may take until it is ready."""

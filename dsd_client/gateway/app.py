@@ -36,7 +36,7 @@ from dsd_client.gateway.web.control_access import NotOwner, controls_access
 from dsd_client.gateway.web.documents import document_routes
 from dsd_client.gateway.web.expulsion import require_admitted
 from dsd_core.errors import DsdError
-from dsd_core.written_text import describe_fault
+from dsd_core.system.written_text import describe_fault
 
 CLIENT_CLOSED_REQUEST = 499
 """nginx's status code for a client that disconnected. It appears only in the gateway's metrics."""

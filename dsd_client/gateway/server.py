@@ -14,8 +14,8 @@ from dsd_client.gateway.http.keys import Keys
 from dsd_core.cli.stop_signals import DRAIN_SECONDS
 from dsd_core.errors import UsageError
 from dsd_core.network.http_server import HttpServer
-from dsd_core.open_files import allow_open_files
-from dsd_core.tasks import run_shielded
+from dsd_core.system.open_files import allow_open_files
+from dsd_core.system.tasks import run_shielded
 
 OPEN_FILES = 1 << 15
 """Each waiting request holds a connection. This is twice as many as may wait, so that further ones get their refusal."""

@@ -18,10 +18,10 @@ from numpy.typing import NDArray
 from dsd_client.images.files import InvalidImage, file_bytes
 from dsd_client.images.prompt import ImageLayout, Tile
 from dsd_core.errors import DsdError, ErrorText, InvalidWeights, UsageError
-from dsd_core.model.interface import Model
-from dsd_core.model.projector import Projector
 from dsd_core.wire.hidden import HiddenStates
 from dsd_core.wire.images import MAX_IMAGE_MAGNITUDE, image_rows_of
+from dsd_engine.model.interface import Model
+from dsd_engine.model.projector import Projector
 
 MAX_CACHED_BYTES = 256 << 20
 """The most bytes of encoded images that are cached: a prompt's most images, at the default size of the widest models."""
@@ -98,7 +98,7 @@ class ImageEncoder:
         """Return the encoder of a model, with the options of `Client`."""
 
         def find() -> Projector | None:
-            from dsd_core.backends.llama_cpp.projector.source import find_projector  # Text does not need these modules.
+            from dsd_engine.llama_cpp.projector.source import find_projector  # Text does not need these modules.
 
             return None if mmproj == "none" else find_projector(model, mmproj, max_tokens)
 

@@ -7,8 +7,8 @@ import re
 from pathlib import Path
 
 from dsd_client.message_types import ImagePart
-from dsd_core.caller_errors import as_usage_error
 from dsd_core.errors import UsageError
+from dsd_core.system.caller_errors import as_usage_error
 
 MAX_IMAGE_BYTES = 20 << 20
 """The largest image file, in bytes. It holds any phone's photo."""

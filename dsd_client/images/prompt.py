@@ -5,8 +5,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from dsd_core.decoding.images import Image, image_tokens, is_image_token
-from dsd_core.model.projector import ImageChunk
+from dsd_core.speculation.images import Image, image_tokens, is_image_token
+from dsd_engine.model.projector import ImageChunk
 
 
 @dataclass(frozen=True)

@@ -11,8 +11,8 @@ from dsd_client.peers.stage import Stage
 from dsd_core.errors import DsdError, NoPeers
 from dsd_core.membership.departures import REMEMBER_SECONDS
 from dsd_core.membership.record import PeerRecord
-from dsd_core.pipelines.absence import is_worth_waiting
-from dsd_core.pipelines.memory.tiers import span_tables
+from dsd_core.planning.absence import is_worth_waiting
+from dsd_core.planning.memory.tiers import span_tables
 
 
 def context_length(stages: Sequence[Stage], wishes: RouteConstraints, max_positions: int) -> int:

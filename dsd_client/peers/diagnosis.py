@@ -9,12 +9,12 @@ from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.peer_list import PeerList
 from dsd_core.errors import Code, DsdError, ErrorText, NoPeers, NotCovered, Refused
 from dsd_core.membership.record import NOT_DIALLABLE, PeerRecord
-from dsd_core.model.shape import ModelShape
 from dsd_core.network.joining.seed_records import seed_records, stale_token_message
 from dsd_core.network.seeds import Seeds
-from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
-from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS
+from dsd_core.planning.needs import SwarmModel
 from dsd_core.reporting.missing_machines import describe_vacancy
+from dsd_engine.model.shape import ModelShape
 
 log = logging.getLogger(__name__)
 

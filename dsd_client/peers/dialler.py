@@ -18,7 +18,7 @@ from dsd_core.network.links.paths import advertised_paths
 from dsd_core.network.rpc.shared_channels import SharedChannel, SharedChannels
 from dsd_core.network.status import unreachable
 from dsd_core.network.transport import Transport
-from dsd_core.pipelines.routes.round_trips import RoundTrips
+from dsd_core.planning.routes.round_trips import RoundTrips
 
 MAX_ANSWERED = 4096
 """The maximum number of verified contacts to remember, since a peer may have any number of addresses."""

@@ -6,9 +6,9 @@ from dataclasses import replace
 from dsd_client.peers.pipeline_costs import pipeline_costs
 from dsd_client.peers.stage import Stage
 from dsd_client.peers.transfer import hop_formats
-from dsd_core.decoding.costs import PipelineCosts
-from dsd_core.decoding.frames import HeadInfo
 from dsd_core.errors import ProtocolError
+from dsd_core.speculation.costs import PipelineCosts
+from dsd_core.speculation.frames import HeadInfo
 from dsd_core.wire.heads import BLOCK_KINDS, head_info_from_wire, tap_bytes
 
 

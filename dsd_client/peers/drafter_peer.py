@@ -2,13 +2,13 @@
 
 from dataclasses import dataclass
 
+from dsd_client.failover.timers import SIDE_CALL_SECONDS
 from dsd_client.peers.contact import PeerName, name_of
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.network.rpc.stubs import draft_stub
 from dsd_core.network.status import errors_of
-from dsd_core.pipelines.failover.timers import SIDE_CALL_SECONDS
 from dsd_core.wire.versions import describe_drafter_request, require_same_protocol
 
 

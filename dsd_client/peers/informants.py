@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
+from dsd_client.failover.timers import PROBE_WAIT_SECONDS, UNWATCHED_SECONDS
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.directory import Directory
@@ -23,10 +24,9 @@ from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.seeds import NOT_ON_LAN, Seeds
-from dsd_core.pipelines.failover.timers import PROBE_WAIT_SECONDS, UNWATCHED_SECONDS
-from dsd_core.pipelines.partition.sample import WHOLE_LIST
+from dsd_core.planning.partition.sample import WHOLE_LIST
 from dsd_core.reporting.missing_machines import describe_silence
-from dsd_core.tasks import TaskSet, cancel_all, first_of
+from dsd_core.system.tasks import TaskSet, cancel_all, first_of
 
 log = logging.getLogger(__name__)
 

@@ -6,6 +6,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import replace
 
+from dsd_client.failover.health import MAX_REMEMBERED, Listed, Name, PeerHealth, Probed, Sighting, StageHealth, Status
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.exclusions import Exclusions
@@ -16,7 +17,6 @@ from dsd_client.peers.stage import Stage
 from dsd_core.errors import DsdError, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
-from dsd_core.pipelines.failover.health import MAX_REMEMBERED, Listed, Name, PeerHealth, Probed, Sighting, StageHealth, Status
 from dsd_core.reporting.missing_machines import describe_leaving, describe_machine
 
 

@@ -3,14 +3,14 @@
 import asyncio
 from contextlib import suppress
 
+from dsd_client.failover.timers import IDLE_CALL_SECONDS, POLL_SECONDS
 from dsd_client.peers.contact import Contact
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.peer_list import CALL_SECONDS, PeerList
 from dsd_core.errors import DsdError
 from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
-from dsd_core.pipelines.failover.timers import IDLE_CALL_SECONDS, POLL_SECONDS
-from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.system.tasks import TaskSet, cancel_all
 from dsd_core.wire.v1 import peer_pb2
 
 

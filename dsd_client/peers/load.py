@@ -10,10 +10,10 @@ from functools import partial
 from dsd_client.peers.contact import PeerName
 from dsd_client.peers.pipeline_choice import RouteConstraints, links_of
 from dsd_client.peers.stage import Stage, names_of
-from dsd_core.decoding.costs import CostCurve
 from dsd_core.errors import NotCovered
-from dsd_core.pipelines.routes.load import StageLoad, delay_seconds
-from dsd_core.pipelines.routes.routing import fastest_pipeline
+from dsd_core.planning.routes.load import StageLoad, delay_seconds
+from dsd_core.planning.routes.routing import fastest_pipeline
+from dsd_core.speculation.costs import CostCurve
 
 NEAR_TIE = 0.1
 """The share by which a busy stage's time is varied at random. Clients that see the same load then choose differently."""

@@ -5,17 +5,17 @@ import logging
 from collections.abc import Awaitable
 from contextlib import suppress
 
+from dsd_client.failover.timers import MODEL_LIST_SECONDS
 from dsd_client.peers.swarm import Swarm
-from dsd_core.backends.find import by_precedence, find_pinned, find_wanted, pinnable, with_settings
-from dsd_core.backends.shared_models import PeerModels, served_as
 from dsd_core.errors import DsdError, ModelNotFound, NoPeers, UsageError
 from dsd_core.membership.record import is_same_model
-from dsd_core.model.interface import Model
 from dsd_core.model_settings import split_name
-from dsd_core.pipelines.failover.timers import MODEL_LIST_SECONDS
-from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.planning.needs import SwarmModel
 from dsd_core.reporting.missing_machines import describe_vacancy
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
+from dsd_engine.loader.find import by_precedence, find_pinned, find_wanted, pinnable, with_settings
+from dsd_engine.loader.shared_models import PeerModels, served_as
+from dsd_engine.model.interface import Model
 
 log = logging.getLogger(__name__)
 

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from dsd_client.peers.contact import Contact
 from dsd_core.errors import Code, Refused
 from dsd_core.membership.record import PeerRecord, State, is_same_model
-from dsd_core.model.shape import ModelShape
-from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS, covers, has_same_dimensions
+from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS, covers, has_same_dimensions
+from dsd_engine.model.shape import ModelShape
 
 MAX_LISTED = 16
 """The most such nodes that are listed. A public swarm may have very many."""

@@ -20,7 +20,7 @@ from dsd_core.network.access.signed_record import require_signature
 from dsd_core.network.rpc.shared_channels import MAX_CHANNELS
 from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
-from dsd_core.pipelines.partition.sample import MAX_WANTED, WHOLE_LIST
+from dsd_core.planning.partition.sample import MAX_WANTED, WHOLE_LIST
 from dsd_core.reporting.missing_machines import describe_outage
 from dsd_core.wire.records import MAX_LISTED_RELAYS, MAX_LISTED_SET_ASIDE, signed_from_wire
 from dsd_core.wire.v1 import peer_pb2, stage_pb2

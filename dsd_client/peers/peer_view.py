@@ -23,15 +23,15 @@ from dsd_core.membership.links import Link, link_in_use
 from dsd_core.membership.names import distinct_names, with_id
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.membership.releases import needed_but_set_aside
-from dsd_core.model.shape import ModelShape
-from dsd_core.pipelines.partition.members import SpanHolder, median_speed, members_of
-from dsd_core.pipelines.partition.shortfall import missing_memory
-from dsd_core.pipelines.partition.weak_points import WeakPoints
-from dsd_core.pipelines.routes.ways import advertised_round_trips
+from dsd_core.planning.partition.members import SpanHolder, median_speed, members_of
+from dsd_core.planning.partition.shortfall import missing_memory
+from dsd_core.planning.partition.weak_points import WeakPoints
+from dsd_core.planning.routes.ways import advertised_round_trips
 from dsd_core.waiting import describe_problem
 from dsd_core.wire.activations import Activations, activations_from_wire
 from dsd_core.wire.bandwidth import bandwidths_from_wire
 from dsd_core.wire.heads import HEAD_KINDS
+from dsd_engine.model.shape import ModelShape
 
 UNREACHABLE, SUSPECTED, REFUSED, BANNED = "unreachable", "suspected", "refused", "banned"
 

@@ -4,21 +4,21 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeGuard, TypeVar
 
+from dsd_client.failover.health import Route
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.stage import Stage, is_pipeline, names_of
 from dsd_client.peers.transfer import prefill_seconds, slow_links
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.images import ImageSupport
 from dsd_core.errors import Code, DsdError, NoPeers, NotCovered, OutOfCapacity, Refused
-from dsd_core.grammar import RELEASE
-from dsd_core.model.swapping import LONG_PREFIX_TOKENS
-from dsd_core.pipelines.failover.health import Route
-from dsd_core.pipelines.routes.load import ROUNDS
-from dsd_core.pipelines.routes.nearby import plausible_round_trips
-from dsd_core.pipelines.routes.routing import Links, Offer, fastest_pipeline
-from dsd_core.pipelines.routes.ways import advertised_round_trips
+from dsd_core.planning.routes.load import ROUNDS
+from dsd_core.planning.routes.nearby import plausible_round_trips
+from dsd_core.planning.routes.routing import Links, Offer, fastest_pipeline
+from dsd_core.planning.routes.ways import advertised_round_trips
+from dsd_core.speculation.images import ImageSupport
+from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.images import image_support_from_wire
+from dsd_engine.grammar import RELEASE
+from dsd_engine.model.swapping import LONG_PREFIX_TOKENS
 
 Failure = TypeVar("Failure", bound=BaseException)
 Answers = Mapping[Contact, Stage | BaseException]

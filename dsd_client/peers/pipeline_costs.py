@@ -6,8 +6,8 @@ from itertools import chain, pairwise, repeat
 from dsd_client.peers.pipeline_choice import links_of
 from dsd_client.peers.stage import CPU_SALT, Stage
 from dsd_client.peers.transfer import hop_formats, row_seconds
-from dsd_core.decoding.costs import PipelineCosts
 from dsd_core.network.cpu_tag import TAG_BYTES, cpu_tag, gpu_tags
+from dsd_core.speculation.costs import PipelineCosts
 
 
 def pipeline_costs(

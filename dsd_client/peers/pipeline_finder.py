@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
+from dsd_client.failover.timers import PROBE_WAIT_SECONDS
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.directory import Directory
@@ -27,15 +28,14 @@ from dsd_client.peers.pipeline_choice import (
 from dsd_client.peers.stage import Stage, names_of
 from dsd_core.errors import DsdError, NoPeers, Refused
 from dsd_core.membership.ids import PeerId
-from dsd_core.model.shape import ModelShape
 from dsd_core.network.channels import wait_for_disconnect
 from dsd_core.network.links.paths import advertised_paths
 from dsd_core.network.rpc.shared_channels import SharedChannel
-from dsd_core.pipelines.failover.timers import PROBE_WAIT_SECONDS
-from dsd_core.pipelines.routes.nearby import MAX_LANDMARKS, NEAR_SECONDS
-from dsd_core.pipelines.routes.routing import contains, traversal_seconds
-from dsd_core.pipelines.routes.ways import may_be_moving
-from dsd_core.tasks import cancel_all
+from dsd_core.planning.routes.nearby import MAX_LANDMARKS, NEAR_SECONDS
+from dsd_core.planning.routes.routing import contains, traversal_seconds
+from dsd_core.planning.routes.ways import may_be_moving
+from dsd_core.system.tasks import cancel_all
+from dsd_engine.model.shape import ModelShape
 
 log = logging.getLogger(__name__)
 

@@ -13,9 +13,9 @@ from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.peers.stage import CALL_SECONDS, Stage
 from dsd_client.peers.swarm import Swarm
 from dsd_core.errors import DsdError, Refused
-from dsd_core.model.shape import ModelShape
 from dsd_core.network.rpc.stubs import health_stub
 from dsd_core.network.status import errors_of, unreachable
+from dsd_engine.model.shape import ModelShape
 
 
 async def require_healthy_pipeline(swarm: Swarm, model: ModelShape) -> None:

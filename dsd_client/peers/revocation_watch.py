@@ -6,6 +6,7 @@ import random
 from collections.abc import Sequence
 from contextlib import suppress
 
+from dsd_client.failover.timers import IDLE_CALL_SECONDS, RECHECK_SECONDS, SIDE_CALL_SECONDS
 from dsd_client.peers.contact import Contact
 from dsd_client.peers.dialler import Dialler
 from dsd_client.peers.directory import Directory
@@ -14,8 +15,7 @@ from dsd_core.errors import DsdError, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.access.control import AccessControl, Right
 from dsd_core.network.access.exchange import exchange_revocations
-from dsd_core.pipelines.failover.timers import IDLE_CALL_SECONDS, RECHECK_SECONDS, SIDE_CALL_SECONDS
-from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.system.tasks import TaskSet, cancel_all
 
 ASKED_PEERS = 6
 """Every answer counts, unlike for a peer list, so that a revoked node cannot hide its revocation by answering first."""

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
 
+from dsd_client.failover.timers import POLL_SECONDS, RESELECT_SECONDS
 from dsd_client.peers.contact import Contact
 from dsd_client.peers.diagnosis import why_unlisted
 from dsd_client.peers.dialler import Dialler
@@ -26,15 +27,14 @@ from dsd_core.membership.ids import PeerId, handle_of
 from dsd_core.membership.orders import Order
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import PeerRecord, State, is_same_model
-from dsd_core.model.shape import ModelShape
 from dsd_core.network.access.founder import latest_order
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure, Transport
-from dsd_core.pipelines.failover.timers import POLL_SECONDS, RESELECT_SECONDS
-from dsd_core.pipelines.needs import SwarmModel, held_models
-from dsd_core.pipelines.partition.sample import sample_pipelines
-from dsd_core.pipelines.routes.nearby import choose_landmarks
+from dsd_core.planning.needs import SwarmModel, held_models
+from dsd_core.planning.partition.sample import sample_pipelines
+from dsd_core.planning.routes.nearby import choose_landmarks
+from dsd_engine.model.shape import ModelShape
 
 log = logging.getLogger(__name__)
 

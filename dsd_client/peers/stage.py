@@ -5,32 +5,32 @@ import secrets
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
+from dsd_client.failover.wakes import WAKE_WAIT_SECONDS
 from dsd_client.peers.contact import Contact, PeerName, name_of
 from dsd_client.peers.peer_list import require_matching_record
-from dsd_core import toy_model
 from dsd_core.activations.choice import LAN_ROUND_TRIP
 from dsd_core.address import Address
-from dsd_core.backends.torch_support import has_torch
-from dsd_core.decoding.costs import CostCurve
 from dsd_core.errors import Code, DsdError, ProtocolError, Refused
-from dsd_core.install_command import torch_install_command
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, is_same_model
-from dsd_core.model.shape import ModelShape
 from dsd_core.network.channels import settled
 from dsd_core.network.cpu_tag import TAG_BYTES
 from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of, unreachable
-from dsd_core.pipelines.failover.wakes import WAKE_WAIT_SECONDS
-from dsd_core.pipelines.model_mismatch import has_same_dimensions
-from dsd_core.pipelines.routes.load import ROUNDS
-from dsd_core.pipelines.routes.routing import Offer
-from dsd_core.pipelines.routes.ways import stage_seconds
+from dsd_core.planning.model_mismatch import has_same_dimensions
+from dsd_core.planning.routes.load import ROUNDS
+from dsd_core.planning.routes.routing import Offer
+from dsd_core.planning.routes.ways import stage_seconds
+from dsd_core.speculation.costs import CostCurve
+from dsd_core.system.install_command import torch_install_command
 from dsd_core.wire.costs import costs_from_wire
 from dsd_core.wire.hidden import DType, dtype_from_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_core.wire.versions import describe_request, require_same_protocol
+from dsd_engine.model.shape import ModelShape
+from dsd_engine.model.torch_support import has_torch
+from dsd_engine.weights import toy_model
 
 Names = tuple[PeerName, ...]
 

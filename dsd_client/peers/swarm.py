@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from dsd_client.failover.timers import POLL_SECONDS, PROBE_WAIT_SECONDS
 from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.context_length import UsualContext, context_length
 from dsd_client.peers.diagnosis import advise_joining, name_outage, name_successor, name_vacancy
@@ -23,15 +24,14 @@ from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, NotCovered, ProtocolError, Refused, TimedOut
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
-from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Transport
-from dsd_core.pipelines.failover.timers import POLL_SECONDS, PROBE_WAIT_SECONDS
-from dsd_core.sharing.peer_weights import PeerWeights
-from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.system.tasks import TaskSet, cancel_all
+from dsd_engine.model.shape import ModelShape
+from dsd_engine.weights.sharing.peer_weights import PeerWeights
 
 MAX_SELECTIONS = 8
 """The selections that probe at once before further ones wait for a result. Stages refuse a peer that makes too many calls."""

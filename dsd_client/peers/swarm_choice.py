@@ -7,14 +7,14 @@ from pathlib import Path
 from dsd_client.peers.model_choice import find_target, open_served
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.trust_list import trusted_nodes
-from dsd_core.atomic_file import remove_leftovers
 from dsd_core.errors import UsageError
-from dsd_core.home_files import HomeFiles
-from dsd_core.model.interface import Model
+from dsd_core.local_state.home_files import HomeFiles
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.transport import transport
-from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.planning.needs import SwarmModel
+from dsd_core.system.atomic_file import remove_leftovers
+from dsd_engine.model.interface import Model
 
 
 class SwarmChoice:

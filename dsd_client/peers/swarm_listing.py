@@ -3,14 +3,14 @@
 from dataclasses import dataclass
 from functools import cached_property
 
-from dsd_core import toy_model
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.orders import Order
 from dsd_core.membership.record import ModelIdentity, PeerRecord, State, is_same_model
-from dsd_core.pipelines.model_mismatch import covers
-from dsd_core.pipelines.needs import SwarmModel, held_models, second_models, served_models
+from dsd_core.planning.model_mismatch import covers
+from dsd_core.planning.needs import SwarmModel, held_models, second_models, served_models
 from dsd_core.reporting.missing_machines import describe_outage
 from dsd_core.reporting.other_models import OtherModel, describe_second_models
+from dsd_engine.weights import toy_model
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import grpc.aio
 
+from dsd_client.failover.timers import MODEL_LIST_SECONDS
 from dsd_client.peers.contact import Contact
 from dsd_client.peers.peer_list import MAX_PROBED_PEERS
 from dsd_client.peers.swarm import Swarm
@@ -16,9 +17,8 @@ from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.network.rpc.stubs import switch_stub
 from dsd_core.network.status import errors_of
-from dsd_core.pipelines.failover.timers import MODEL_LIST_SECONDS
-from dsd_core.pipelines.switch.stored import StoredModel, stored_models
-from dsd_core.pipelines.switch.switch_leader import machine_name
+from dsd_core.planning.switch.stored import StoredModel, stored_models
+from dsd_core.planning.switch.switch_leader import machine_name
 from dsd_core.wire.orders import model_to_wire, one_line
 from dsd_core.wire.stored_spans import stored_from_wire
 from dsd_core.wire.v1 import switch_pb2

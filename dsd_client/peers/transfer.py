@@ -23,7 +23,7 @@ from dsd_core.activations.formats import Activations, most_precise
 from dsd_core.membership.ids import public_bytes_of
 from dsd_core.membership.links import are_neighbours
 from dsd_core.membership.record import PeerRecord, Reachability
-from dsd_core.pipelines.routes.ways import advertised_round_trips
+from dsd_core.planning.routes.ways import advertised_round_trips
 from dsd_core.wire.activations import activations_from_wire
 from dsd_core.wire.bandwidth import bandwidths_from_wire
 from dsd_core.wire.hidden import DType

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dsd_client.peers.exclusions import parse_trusted
 from dsd_core.cli import settings
 from dsd_core.errors import ErrorText, UsageError
-from dsd_core.home_files import HomeFiles
+from dsd_core.local_state.home_files import HomeFiles
 from dsd_core.network.seeds import Seeds
 
 

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from dsd_client.sdk.concurrency_limit import ConcurrencyLimit, Slot
 from dsd_core.errors import UsageError
-from dsd_core.tasks import cancel_all, run_shielded
+from dsd_core.system.tasks import cancel_all, run_shielded
 
 Input = TypeVar("Input")
 Output = TypeVar("Output")

@@ -16,7 +16,7 @@ from dsd_client.sdk.client import CLOSED, Client
 from dsd_client.sdk.event_loop_thread import Errands, EventLoopThread, Job
 from dsd_client.sdk.lazy_resource import CLOSED_DURING_CALL, LazyResource
 from dsd_core.errors import DsdError, UsageError
-from dsd_core.tasks import TaskSet
+from dsd_core.system.tasks import TaskSet
 
 Value = TypeVar("Value")
 

@@ -17,8 +17,8 @@ from dsd_client.deadline import Deadline
 from dsd_client.message_types import Message, Messages, Tool
 from dsd_client.sdk.history import set_system
 from dsd_client.sdk.tool_runner import run_tool
-from dsd_core.caller_errors import as_usage_error
 from dsd_core.errors import UsageError
+from dsd_core.system.caller_errors import as_usage_error
 
 ReasoningEffort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"]
 

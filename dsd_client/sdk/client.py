@@ -53,7 +53,7 @@ from dsd_client.sdk.streams import ChatStream, CompletionStream, Stream
 from dsd_client.session.output_stream import AnswerStream
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import DsdError, ErrorText, UsageError
-from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.planning.needs import SwarmModel
 
 if TYPE_CHECKING:
     from dsd_client.embeddings.embedder import Embedder

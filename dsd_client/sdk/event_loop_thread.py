@@ -10,7 +10,7 @@ from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, ClassVar, Generic, TypeVar
 
-from dsd_core.event_loop import new_event_loop
+from dsd_core.system.event_loop import new_event_loop
 
 Value = TypeVar("Value")
 Errands = SimpleQueue[Callable[[], None]]

@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 from dsd_client.client import OTHER_LOOP
 from dsd_client.forks import require_own
 from dsd_core.errors import ErrorText, UsageError
-from dsd_core.tasks import run_shielded
+from dsd_core.system.tasks import run_shielded
 
 Resource = TypeVar("Resource")
 

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from typing import TypeVar
 
 from dsd_core.errors import DsdError, ErrorText, NoPeers, NotCovered, PeerLost, Refused
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 
 Value = TypeVar("Value")
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from dsd_client.chat.chat_answer import Call
 from dsd_client.message_types import Message
-from dsd_core.tasks import TaskSet
+from dsd_core.system.tasks import TaskSet
 
 CLEANUP_SECONDS = 1.0
 """How long a cancelled request waits for an async tool to clean up. One that ignores its cancellation is left behind."""

@@ -4,12 +4,12 @@ import asyncio
 from collections.abc import Collection, Sequence
 
 from dsd_client.session.lane_link import LaneLink
-from dsd_core.decoding.events import LaneEvent, LanePrefilled, LaneWaiting, VerdictsArrived
-from dsd_core.decoding.frames import MAX_VERDICT_ROWS, Frame, FrameRow, Verdict
-from dsd_core.decoding.ids import TokenId, TreeTokenId
-from dsd_core.decoding.round_clock import RoundClock
 from dsd_core.errors import DsdError, TimedOut
-from dsd_core.tasks import first_of
+from dsd_core.speculation.events import LaneEvent, LanePrefilled, LaneWaiting, VerdictsArrived
+from dsd_core.speculation.frames import MAX_VERDICT_ROWS, Frame, FrameRow, Verdict
+from dsd_core.speculation.ids import TokenId, TreeTokenId
+from dsd_core.speculation.round_clock import RoundClock
+from dsd_core.system.tasks import first_of
 
 CHUNK = MAX_VERDICT_ROWS
 """The number of tokens per audit frame, small enough that every token may request a verdict."""

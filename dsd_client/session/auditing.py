@@ -1,4 +1,4 @@
-"""Spot-check one pipeline's output on another, in the background. The policy is in decoding/choice/audit*.py."""
+"""Spot-check one pipeline's output on another, in the background. The policy is in speculation/sampling/audit*.py."""
 
 import asyncio
 import hashlib
@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from dsd_client.failover.timers import CAPACITY_RETRY_SECONDS, SIDE_CALL_SECONDS
 from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.peers.stage import Stage, coarsest_dtype, names_of
 from dsd_client.peers.swarm import Swarm
@@ -21,7 +22,12 @@ from dsd_client.session.audited_stages import AuditedStages
 from dsd_client.session.image_frames import NO_IMAGES, SessionImages
 from dsd_client.session.lane_link import LaneLink, PrefixCaching
 from dsd_client.session.prefix_index import PREFIX_TTL_SECONDS, PrefixIndex
-from dsd_core.decoding.choice.audit import (
+from dsd_core.errors import DsdError, OutOfCapacity, UsageError
+from dsd_core.membership.ids import PeerId
+from dsd_core.network.banned_peers import BannedPeers, StruckPeers
+from dsd_core.network.rpc.stubs import peer_stub
+from dsd_core.network.status import errors_of
+from dsd_core.speculation.audit import (
     FLOOR,
     AuditBook,
     Severity,
@@ -33,23 +39,17 @@ from dsd_core.decoding.choice.audit import (
     severity_at_edge,
     tolerance_nats,
 )
-from dsd_core.decoding.choice.audit_budget import Backlog, Backlogs, Tokens
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.frames import Verdict
-from dsd_core.decoding.ids import LaneId, TokenId
-from dsd_core.decoding.prefix import as_array
-from dsd_core.errors import DsdError, OutOfCapacity, UsageError
-from dsd_core.membership.ids import PeerId
-from dsd_core.model.shape import ModelShape
-from dsd_core.network.banned_peers import BannedPeers, StruckPeers
-from dsd_core.network.rpc.stubs import peer_stub
-from dsd_core.network.status import errors_of
-from dsd_core.pipelines.failover.timers import CAPACITY_RETRY_SECONDS, SIDE_CALL_SECONDS
-from dsd_core.tasks import first_of
+from dsd_core.speculation.audit_budget import Backlog, Backlogs, Tokens
+from dsd_core.speculation.frames import Verdict
+from dsd_core.speculation.ids import LaneId, TokenId
+from dsd_core.speculation.prefix import as_array
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_core.system.tasks import first_of
 from dsd_core.wire.codec import JUDGED_TOP_COUNT
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.v1 import peer_pb2
+from dsd_engine.model.shape import ModelShape
 
 log = logging.getLogger(__name__)
 

@@ -16,6 +16,7 @@ from typing import Any, TypeVarTuple
 
 from dsd_client.drafters.local import SessionDrafter
 from dsd_client.drafters.remote import peers_behind, swarm_drafter_in
+from dsd_client.failover.timers import POLL_SECONDS, RECHECK_SECONDS
 from dsd_client.peers.draft_head import with_head_costs
 from dsd_client.peers.pipeline_costs import leads_on_own_cores, pipeline_costs
 from dsd_client.peers.stage import Stage, are_near
@@ -24,10 +25,11 @@ from dsd_client.session.auditing import Auditor
 from dsd_client.session.lane_link import LaneLink
 from dsd_client.session.lane_source import LaneRequest, LaneSource
 from dsd_client.session.tracing import RequestTrace
-from dsd_core.decoding.choice.zones import Zones
-from dsd_core.decoding.costs import PipelineCosts
-from dsd_core.decoding.drafting.contexts import Contexts, compute_seconds
-from dsd_core.decoding.events import (
+from dsd_core.errors import DsdError, Fault, ProtocolError
+from dsd_core.speculation.acceptance.zones import Zones
+from dsd_core.speculation.costs import PipelineCosts
+from dsd_core.speculation.drafting.contexts import Contexts, compute_seconds
+from dsd_core.speculation.events import (
     Action,
     Ask,
     CloseLane,
@@ -51,13 +53,11 @@ from dsd_core.decoding.events import (
     Tick,
     VerdictsArrived,
 )
-from dsd_core.decoding.frames import HeadInfo
-from dsd_core.decoding.ids import LaneId, TokenId, TreeTokenId
-from dsd_core.decoding.prefix import packed
-from dsd_core.decoding.session import Session
-from dsd_core.errors import DsdError, Fault, ProtocolError
-from dsd_core.pipelines.failover.timers import POLL_SECONDS, RECHECK_SECONDS
-from dsd_core.tasks import TaskSet, first_of, run_shielded
+from dsd_core.speculation.frames import HeadInfo
+from dsd_core.speculation.ids import LaneId, TokenId, TreeTokenId
+from dsd_core.speculation.prefix import packed
+from dsd_core.speculation.session import Session
+from dsd_core.system.tasks import TaskSet, first_of, run_shielded
 
 log = logging.getLogger(__name__)
 

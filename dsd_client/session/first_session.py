@@ -8,9 +8,9 @@ from dsd_client.peers.stage import CALL_SECONDS
 from dsd_client.peers.swarm import Swarm
 from dsd_client.session.audit_lane import AuditLane
 from dsd_client.session.lane_link import LaneLink
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.ids import LaneId, TokenId
 from dsd_core.errors import DsdError
+from dsd_core.speculation.ids import LaneId, TokenId
+from dsd_core.speculation.sampling.target import ChoiceRule
 
 
 async def run_first_session(swarm: Swarm, rule: ChoiceRule, wishes: RouteConstraints, wanted: int, least: int) -> bool:

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from dsd_client.images.prompt import Tile, tiles_of
-from dsd_core.decoding.frames import Frame, FrameRow
-from dsd_core.decoding.ids import TreeTokenId
-from dsd_core.decoding.images import NO_IMAGE, ImageSupport, chunk_ranges, image_indices, is_image_token
 from dsd_core.errors import UsageError
+from dsd_core.speculation.frames import Frame, FrameRow
+from dsd_core.speculation.ids import TreeTokenId
+from dsd_core.speculation.images import NO_IMAGE, ImageSupport, chunk_ranges, image_indices, is_image_token
 from dsd_core.wire.codec import MAX_FRAME_ROWS
 from dsd_core.wire.hidden import DType, HiddenStates
 from dsd_core.wire.images import MAX_IMAGES, image_rows_of, image_values, max_image_rows

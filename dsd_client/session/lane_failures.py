@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 
+from dsd_client.failover.health import Failure, LaneFailed
 from dsd_client.peers.pipeline_choice import LATENCY_NOISE_SECONDS, is_loading
 from dsd_client.peers.pipeline_health import health_error_of
 from dsd_client.peers.stage import Stage, names_of
@@ -10,7 +11,6 @@ from dsd_client.session.lane_link import LaneLink
 from dsd_client.session.waiting import RequestWait
 from dsd_core.errors import DsdError, ErrorText, NoPeers, OutOfCapacity, PeerLost, TimedOut
 from dsd_core.network.status import unreached_address
-from dsd_core.pipelines.failover.health import Failure, LaneFailed
 
 
 def failure_of(wait: RequestWait, stages: Sequence[Stage], error: DsdError, link: LaneLink | None) -> LaneFailed:

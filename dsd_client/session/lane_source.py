@@ -8,28 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from dsd_client.capacity import KvCacheTooSmall
-from dsd_client.peers.contact import PeerName
-from dsd_client.peers.draft_head import usable_head
-from dsd_client.peers.drafter_peer import DrafterPeer
-from dsd_client.peers.pipeline_choice import RouteConstraints
-from dsd_client.peers.stage import Names, Stage, is_pipeline, names_of
-from dsd_client.peers.swarm import Swarm
-from dsd_client.peers.transfer import prefill_seconds
-from dsd_client.session.first_session import run_first_session
-from dsd_client.session.image_frames import NO_IMAGES, SessionImages
-from dsd_client.session.lane_failures import failure_of, hang_of, is_silence, stall_of
-from dsd_client.session.lane_link import LaneLink
-from dsd_client.session.prefix_index import PrefixIndex
-from dsd_client.session.prefix_tracker import PrefixTracker
-from dsd_client.session.queueing import NotAdmitted, QueueWait
-from dsd_client.session.waiting import RequestWait, now
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.ids import LaneId, TokenId
-from dsd_core.errors import DsdError, ErrorText, Fault, NoPeers, OutOfCapacity, Refused, TimedOut
-from dsd_core.model.shape import ModelShape
-from dsd_core.model.swapping import LONG_PREFIX_TOKENS
-from dsd_core.network.status import unreachable, unreached_address
-from dsd_core.pipelines.failover.events import (
+from dsd_client.failover.events import (
     Candidate,
     Fail,
     Found,
@@ -46,14 +25,35 @@ from dsd_core.pipelines.failover.events import (
     Wait,
     Wanted,
 )
-from dsd_core.pipelines.failover.health import Answered, LaneFailed, RequestEnded, Route
-from dsd_core.pipelines.failover.search import PipelineSearch
-from dsd_core.pipelines.failover.sweep import is_full
-from dsd_core.pipelines.failover.timers import BLIP_SECONDS
-from dsd_core.pipelines.routes.load import ROUNDS
-from dsd_core.pipelines.routes.routing import is_worth_migrating
-from dsd_core.tasks import first_of
+from dsd_client.failover.health import Answered, LaneFailed, RequestEnded, Route
+from dsd_client.failover.search import PipelineSearch
+from dsd_client.failover.sweep import is_full
+from dsd_client.failover.timers import BLIP_SECONDS
+from dsd_client.peers.contact import PeerName
+from dsd_client.peers.draft_head import usable_head
+from dsd_client.peers.drafter_peer import DrafterPeer
+from dsd_client.peers.pipeline_choice import RouteConstraints
+from dsd_client.peers.stage import Names, Stage, is_pipeline, names_of
+from dsd_client.peers.swarm import Swarm
+from dsd_client.peers.transfer import prefill_seconds
+from dsd_client.session.first_session import run_first_session
+from dsd_client.session.image_frames import NO_IMAGES, SessionImages
+from dsd_client.session.lane_failures import failure_of, hang_of, is_silence, stall_of
+from dsd_client.session.lane_link import LaneLink
+from dsd_client.session.prefix_index import PrefixIndex
+from dsd_client.session.prefix_tracker import PrefixTracker
+from dsd_client.session.queueing import NotAdmitted, QueueWait
+from dsd_client.session.waiting import RequestWait, now
+from dsd_core.errors import DsdError, ErrorText, Fault, NoPeers, OutOfCapacity, Refused, TimedOut
+from dsd_core.network.status import unreachable, unreached_address
+from dsd_core.planning.routes.load import ROUNDS
+from dsd_core.planning.routes.routing import is_worth_migrating
+from dsd_core.speculation.ids import LaneId, TokenId
+from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_core.system.tasks import first_of
 from dsd_core.wire.hidden import DType
+from dsd_engine.model.shape import ModelShape
+from dsd_engine.model.swapping import LONG_PREFIX_TOKENS
 
 log = logging.getLogger(__name__)
 

@@ -37,12 +37,12 @@ from dsd_client.session.tracing import Traced
 from dsd_client.session.waiting import RequestWait
 from dsd_client.session.warm_start import WarmStartCache
 from dsd_client.target_model import TargetModel
-from dsd_core.decoding.choice.target import Grammar
-from dsd_core.decoding.drafting.guide import Guide
-from dsd_core.decoding.prefix import packed
 from dsd_core.errors import DsdError, PromptTooLong, UsageError
-from dsd_core.grammar.grammars import Grammars
-from dsd_core.grammar.schema import schema_grammar
+from dsd_core.speculation.drafting.guide import Guide
+from dsd_core.speculation.prefix import packed
+from dsd_core.speculation.sampling.target import Grammar
+from dsd_engine.grammar.grammars import Grammars
+from dsd_engine.grammar.schema import schema_grammar
 
 MIN_CROWD = 8
 """With so many sessions on a pipeline, as in a batch job, a new one starts as part of a group. Otherwise it would send drafts

@@ -20,15 +20,15 @@ from dsd_client.session.relaxed_note import relaxed_note
 from dsd_client.session.tracing import Traced, begin
 from dsd_client.session.unclosed_reasoning import ReasoningCloser
 from dsd_client.target_model import TargetModel
-from dsd_core.caller_errors import as_usage_error
-from dsd_core.decoding.choice.saving import seconds_saved
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.counts import Counts
-from dsd_core.decoding.events import CommittedToken, DraftKind, FinishReason, Origin
-from dsd_core.decoding.ids import LaneId
 from dsd_core.errors import DsdError, ProtocolError, UsageError
-from dsd_core.grammar.matcher import Matcher
-from dsd_core.grammar.schema import Schema
+from dsd_core.speculation.acceptance.saving import seconds_saved
+from dsd_core.speculation.counts import Counts
+from dsd_core.speculation.events import CommittedToken, DraftKind, FinishReason, Origin
+from dsd_core.speculation.ids import LaneId
+from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_core.system.caller_errors import as_usage_error
+from dsd_engine.grammar.matcher import Matcher
+from dsd_engine.grammar.schema import Schema
 
 NO_STATISTICS = "the last stage sends no statistics to judge by"
 NO_GUARANTEE = "a greedy request has no bound on its divergence; a temperature above 0 gives one"

@@ -9,8 +9,8 @@ from numpy.typing import NDArray
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.detokenizer import Detokenizer, overlap
-from dsd_core.decoding.choice.zones import Zones
-from dsd_core.decoding.ids import TokenId
+from dsd_core.speculation.acceptance.zones import Zones
+from dsd_core.speculation.ids import TokenId
 
 _DELIMITER = re.compile(r"[`~<\[{\n]")
 """Matches what may start a fence or a tag. Such a token is a key token too, but only in a vocabulary that has classes."""

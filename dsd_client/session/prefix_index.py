@@ -18,16 +18,16 @@ from numpy.typing import NDArray
 
 from dsd_client.peers.contact import PeerName
 from dsd_client.peers.stage import Stage
-from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.prefix import as_array, common_prefix
-from dsd_core.decoding.prefix_hashes import GENERATION_PROMPT_TOKENS
-from dsd_core.decoding.prefix_tree import PrefixTree
 from dsd_core.membership.ids import PeerId, public_bytes_of
-from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.network import private_file
 from dsd_core.prefix_cache.eviction import EvictionOrder, Usage, expired
 from dsd_core.prefix_cache.history import NO_SETTINGS, PromptHistory
 from dsd_core.prefix_cache.misses import MIN_MISSED_TOKENS, Checkpointing, Miss, explain_miss
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.prefix import as_array, common_prefix
+from dsd_core.speculation.prefix_hashes import GENERATION_PROMPT_TOKENS
+from dsd_core.speculation.prefix_tree import PrefixTree
+from dsd_engine.model.swapping import LONG_PREFIX_TOKENS
 
 SECRET_FILE = "context_secret"
 SECRET_BYTES = 32

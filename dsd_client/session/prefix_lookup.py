@@ -5,16 +5,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from dsd_client.failover.timers import SIDE_CALL_SECONDS
 from dsd_client.peers.contact import PeerName
 from dsd_client.peers.pipeline_choice import RouteConstraints, select_pipeline
 from dsd_client.peers.stage import Names, Stage, names_of
 from dsd_client.peers.transfer import activations_of, slow_links
 from dsd_client.session.lane_link import PrefixCaching, caller_tag
-from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.errors import DsdError
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
-from dsd_core.pipelines.failover.timers import SIDE_CALL_SECONDS
+from dsd_core.speculation.prefix_hashes import BLOCK
 from dsd_core.wire.activations import activations_to_wire
 from dsd_core.wire.codec import prefix_to_wire
 from dsd_core.wire.v1 import stage_pb2

@@ -8,8 +8,8 @@ from dsd_client.peers.stage import Names, Stage, names_of
 from dsd_client.session.lane_link import LaneLink, PrefixCaching
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.prefix_lookup import is_worth_asking, look_up
-from dsd_core.decoding.ids import TokenId
-from dsd_core.model.swapping import LONG_PREFIX_TOKENS
+from dsd_core.speculation.ids import TokenId
+from dsd_engine.model.swapping import LONG_PREFIX_TOKENS
 
 
 class PrefixTracker:

@@ -7,8 +7,8 @@ from contextlib import suppress
 
 import grpc.aio
 
-from dsd_core.decoding.ids import TreeTokenId
 from dsd_core.network.rpc.stubs import stage_stub
+from dsd_core.speculation.ids import TreeTokenId
 from dsd_core.wire.codec import MAX_FRAME_ROWS
 from dsd_core.wire.v1 import stage_pb2
 

@@ -12,16 +12,16 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress
 from typing import Self
 
+from dsd_client.failover.sweep import is_full
+from dsd_client.failover.timers import BLIP_SECONDS, CAPACITY_RETRY_SECONDS
 from dsd_client.peers.stage import CALL_SECONDS, Stage, names_of
 from dsd_client.peers.swarm import Swarm
 from dsd_client.session.lane_link import LaneLink, close_session, new_session_id
 from dsd_core.errors import DsdError, ErrorText, OutOfCapacity
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
-from dsd_core.pipelines.absence import MAX_PROGRESS_SECONDS
-from dsd_core.pipelines.failover.sweep import is_full
-from dsd_core.pipelines.failover.timers import BLIP_SECONDS, CAPACITY_RETRY_SECONDS
-from dsd_core.tasks import TaskSet, cancel_all, run_shielded
+from dsd_core.planning.absence import MAX_PROGRESS_SECONDS
+from dsd_core.system.tasks import TaskSet, cancel_all, run_shielded
 from dsd_core.wire.v1 import stage_pb2
 
 RENEW_SECONDS = 2.0

@@ -13,14 +13,15 @@ from numpy.typing import NDArray
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.drafters.local import DrafterSource, DraftModelSource, SessionDrafter
 from dsd_client.drafters.recall import RecallSource
+from dsd_client.failover.timers import MEASUREMENT_TTL_SECONDS, PROBE_WAIT_SECONDS
 from dsd_client.peers.pipeline_choice import links_of
 from dsd_client.peers.stage import Stage, names_of
 from dsd_client.peers.swarm import Swarm
+from dsd_client.session import token_classes
 from dsd_client.target_model import TargetModel
-from dsd_core.chat.reasoning_formats import detect_reasoning_tags, handles_reasoning
-from dsd_core.chat.template import template_source
-from dsd_core.chat.tool_formats import detect_tool_format
-from dsd_core.decoding.choice.acceptance import (
+from dsd_core.errors import UsageError
+from dsd_core.planning.routes.routing import Links
+from dsd_core.speculation.acceptance.acceptance import (
     MODES,
     RULES,
     TOLERANCE_NATS,
@@ -30,15 +31,14 @@ from dsd_core.decoding.choice.acceptance import (
     Exact,
     latency_factor,
 )
-from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN, KeyTokens
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule, Grammar, within_filters
-from dsd_core.decoding.drafting.contexts import Contexts
-from dsd_core.decoding.ids import TokenId
-from dsd_core.errors import UsageError
-from dsd_core.model import token_classes
-from dsd_core.pipelines.failover.timers import MEASUREMENT_TTL_SECONDS, PROBE_WAIT_SECONDS
-from dsd_core.pipelines.routes.routing import Links
+from dsd_core.speculation.acceptance.importance import CLASSES_UNKNOWN, KeyTokens
+from dsd_core.speculation.drafting.contexts import Contexts
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule, Grammar, within_filters
+from dsd_engine.chat.reasoning_formats import detect_reasoning_tags, handles_reasoning
+from dsd_engine.chat.template import template_source
+from dsd_engine.chat.tool_formats import detect_tool_format
 
 LOCAL_HOP_SECONDS = 0.002
 """The time of a local hop including processing, in seconds. Latency up to this does not justify inexact output."""

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 
+from dsd_client.failover.timers import POLL_SECONDS
 from dsd_client.peers.pipeline_costs import pipeline_costs
 from dsd_client.peers.swarm import Swarm
 from dsd_client.results import PromptScores, PromptToken
@@ -11,19 +12,18 @@ from dsd_client.session.lane_source import LaneRequest, LaneSource
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.setup import prefill_chunk_size
 from dsd_client.session.waiting import RequestWait
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.events import LaneEvent, LaneOpened, LanePrefilled, LaneWaiting, VerdictsArrived
-from dsd_core.decoding.frames import MAX_TOP_COUNT
-from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.lane import Lane
-from dsd_core.decoding.lanes import Lanes
-from dsd_core.decoding.tree import TokenTree
 from dsd_core.errors import DsdError, Fault, PromptTooLong, ProtocolError, UsageError
-from dsd_core.model.shape import ModelShape
-from dsd_core.pipelines.failover.timers import POLL_SECONDS
-from dsd_core.tasks import first_of, run_shielded
+from dsd_core.speculation.events import LaneEvent, LaneOpened, LanePrefilled, LaneWaiting, VerdictsArrived
+from dsd_core.speculation.frames import MAX_TOP_COUNT
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.lane import Lane
+from dsd_core.speculation.lanes import Lanes
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_core.speculation.tree import TokenTree
+from dsd_core.system.tasks import first_of, run_shielded
 from dsd_core.wire.codec import MAX_SCORED_TOKENS
+from dsd_engine.model.shape import ModelShape
 
 MAX_SCORED_ROWS = 64
 """The maximum rows per frame. It bounds a session's logits on the last stage: 39 MB for a vocabulary of 152,000."""

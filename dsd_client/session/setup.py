@@ -12,13 +12,13 @@ from dsd_client.session.relaxation import AcceptanceOptions
 from dsd_client.session.speculation import fixed_length, new_policy
 from dsd_client.session.warm_start import PipelineKey
 from dsd_client.target_model import TargetModel
-from dsd_core.decoding.choice.acceptance import Acceptance
-from dsd_core.decoding.choice.target import ChoiceRule, Grammar
-from dsd_core.decoding.drafting.guide import Guide
-from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE
-from dsd_core.decoding.lookahead.streaming import WarmState
-from dsd_core.decoding.session import Session, SessionConfig
 from dsd_core.errors import UsageError
+from dsd_core.speculation.acceptance.acceptance import Acceptance
+from dsd_core.speculation.drafting.guide import Guide
+from dsd_core.speculation.sampling.target import ChoiceRule, Grammar
+from dsd_core.speculation.schedules.estimates import DRAFT_SHARE
+from dsd_core.speculation.schedules.streaming import WarmState
+from dsd_core.speculation.session import Session, SessionConfig
 from dsd_core.wire.codec import JUDGED_TOP_COUNT, MAX_FRAME_ROWS
 
 FRAME_BYTES = 1 << 20

@@ -4,12 +4,12 @@ from collections.abc import Sequence
 
 from dsd_client.conversation_options import ConversationOptions
 from dsd_client.peers.stage import Stage, are_near
-from dsd_core.decoding.lookahead.estimates import Estimates
-from dsd_core.decoding.lookahead.guard import SlowdownGuard
-from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
-from dsd_core.decoding.lookahead.policy import Lookahead, Plain
-from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
-from dsd_core.decoding.lookahead.with_head import WithHead
+from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.estimates import Estimates
+from dsd_core.speculation.schedules.guard import SlowdownGuard
+from dsd_core.speculation.schedules.policy import Lookahead, Plain
+from dsd_core.speculation.schedules.streaming import Streaming, WarmState
+from dsd_core.speculation.schedules.with_head import WithHead
 
 
 def fixed_length(given: ConversationOptions) -> int | None:

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from functools import lru_cache
 
 from dsd_client.peers.stage import Stage
-from dsd_core.decoding.frames import Frame
-from dsd_core.decoding.ids import TreeTokenId
-from dsd_core.pipelines.partition.members import members_of
+from dsd_core.planning.partition.members import members_of
+from dsd_core.speculation.frames import Frame
+from dsd_core.speculation.ids import TreeTokenId
 
 log = logging.getLogger(__name__)
 

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from dsd_client.results import Result
-from dsd_core.decoding.events import FinishReason, VerdictsArrived
-from dsd_core.decoding.frames import Frame
-from dsd_core.decoding.ids import LaneId, TreeTokenId
+from dsd_core.speculation.events import FinishReason, VerdictsArrived
+from dsd_core.speculation.frames import Frame
+from dsd_core.speculation.ids import LaneId, TreeTokenId
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span, Tracer

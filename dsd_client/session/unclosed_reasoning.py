@@ -27,12 +27,12 @@ from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.results import Token
 from dsd_client.session.driver import Conversation
 from dsd_client.target_model import TargetModel
-from dsd_core.chat.reasoning_formats import PROBE_ANSWER, ReasoningTags, render_probe_turn
-from dsd_core.decoding.choice.zones import Zones
-from dsd_core.decoding.events import CommittedToken, Origin
-from dsd_core.decoding.frames import Candidate
-from dsd_core.decoding.ids import TokenId
-from dsd_core.grammar.matcher import Matcher
+from dsd_core.speculation.acceptance.zones import Zones
+from dsd_core.speculation.events import CommittedToken, Origin
+from dsd_core.speculation.frames import Candidate
+from dsd_core.speculation.ids import TokenId
+from dsd_engine.chat.reasoning_formats import PROBE_ANSWER, ReasoningTags, render_probe_turn
+from dsd_engine.grammar.matcher import Matcher
 
 Commits = AsyncGenerator[tuple[CommittedToken, ...], None]
 

@@ -7,17 +7,17 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
 
+from dsd_client.failover.budget import WaitBudget
+from dsd_client.failover.events import Found, NoRoute, Shortfall, Wait, Wanted
+from dsd_client.failover.health import Witness
+from dsd_client.failover.search import PipelineSearch
+from dsd_client.failover.timers import POLL_SECONDS, PROBE_WAIT_SECONDS
 from dsd_client.peers.pipeline_choice import ANY, RouteConstraints
 from dsd_client.peers.swarm import Swarm
 from dsd_core.errors import DsdError, Fault, PromptTooLong, Refused
-from dsd_core.model.shape import ModelShape
-from dsd_core.model.swapping import LONG_PREFIX_TOKENS
-from dsd_core.pipelines.failover.budget import WaitBudget
-from dsd_core.pipelines.failover.events import Found, NoRoute, Shortfall, Wait, Wanted
-from dsd_core.pipelines.failover.health import Witness
-from dsd_core.pipelines.failover.search import PipelineSearch
-from dsd_core.pipelines.failover.timers import POLL_SECONDS, PROBE_WAIT_SECONDS
 from dsd_core.reporting.swarm_wait import wait_for
+from dsd_engine.model.shape import ModelShape
+from dsd_engine.model.swapping import LONG_PREFIX_TOKENS
 
 log = logging.getLogger(__name__)
 

@@ -3,8 +3,8 @@
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable
 
-from dsd_core.decoding.lookahead.estimates import Estimates
-from dsd_core.decoding.lookahead.streaming import WarmState
+from dsd_core.speculation.schedules.estimates import Estimates
+from dsd_core.speculation.schedules.streaming import WarmState
 
 PipelineKey = tuple[Hashable, ...]
 """A cache key made of a pipeline's stages, their spans and the speculation settings."""

@@ -6,7 +6,7 @@ from rich.console import Console
 from rich.text import Text
 
 from dsd_client.results import Token
-from dsd_core.decoding.events import Origin
+from dsd_core.speculation.events import Origin
 
 _STYLES = {
     Origin.ACCEPTED: "green",

@@ -20,7 +20,7 @@ from dsd_client.terminal.log_lines import showing_logs
 from dsd_client.terminal.markdown_blocks import AnswerMarkdown, BlockSplitter
 from dsd_client.terminal.prefill_line import PrefillLine, prefill_text, queue_text, wait_text
 from dsd_client.terminal.preview import REASONING_STYLE, LastRows, Preview
-from dsd_core.decoding.events import Origin
+from dsd_core.speculation.events import Origin
 
 Show = Callable[[Chunk, Sequence[OutputPart]], None]
 """A callback that displays a chunk, given the output parts that were parsed from it."""

@@ -9,11 +9,11 @@ from dsd_client.peers.peer_view import UNREACHABLE, PeerView, Survey
 from dsd_client.terminal.colors import strip_controls
 from dsd_core.address import Address
 from dsd_core.errors import ErrorText
+from dsd_core.local_state.totals import HOUR_SECONDS
 from dsd_core.membership.record import PeerRecord, Reachability, State
 from dsd_core.reporting.missing_machines import describe_departure
 from dsd_core.reporting.swarm_wait import gaps_between
 from dsd_core.sizes import format_bytes
-from dsd_core.totals import HOUR_SECONDS
 
 MAX_LINKS = 3
 MAX_NAMED = 8

@@ -18,7 +18,7 @@ from dsd_core.cli import child_process, standard_streams, stop_signals
 from dsd_core.cli.core_dumps import disable_core_dumps
 from dsd_core.cli.process_list import hide_secret_arguments
 from dsd_core.errors import DsdError, StorageFull, without_codes
-from dsd_core.event_loop import new_event_loop
+from dsd_core.system.event_loop import new_event_loop
 
 Value = TypeVar("Value")
 

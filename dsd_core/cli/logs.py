@@ -41,7 +41,7 @@ def configure(*, verbose: bool = False, quiet: bool = False, log_format: str = "
     )
     level = logging.DEBUG if verbose else logging.WARNING if quiet else logging.INFO
     logging.basicConfig(level=logging.WARNING, handlers=[handler], force=True)
-    for ours in ("dsd_core", "dsd_node", "dsd_client"):  # Third-party libraries stay at WARNING.
+    for ours in ("dsd_core", "dsd_engine", "dsd_node", "dsd_client"):  # Third-party libraries stay at WARNING.
         logging.getLogger(ours).setLevel(level)
     # This logger warns twice per retry. We already report each hub request and its outcome.
     logging.getLogger("huggingface_hub.utils._http").setLevel(logging.ERROR)

@@ -9,7 +9,7 @@ import click
 
 from dsd_core.errors import UsageError
 from dsd_core.sizes import parse_gib
-from dsd_core.token_counts import HOW_TO_WRITE, parse_tokens
+from dsd_core.system.token_counts import HOW_TO_WRITE, parse_tokens
 
 MODEL_NAME = "ID|DIR|FILE"
 """The placeholder for a model name in help texts."""

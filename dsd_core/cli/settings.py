@@ -15,7 +15,7 @@ import click
 
 from dsd_core.cli.option_types import STRIPPED_STRING
 from dsd_core.errors import DsdError, UsageError, flags_in, without_codes
-from dsd_core.written_text import SAVE_AS_UTF_8, NotText, read_text
+from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, read_text
 
 TABLES = ("client", "node")
 """Tables of the settings file, one for each program."""

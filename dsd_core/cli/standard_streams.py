@@ -76,7 +76,7 @@ def _require_open(number: int) -> None:
 def _prepare_windows_streams() -> None:
     """Use UTF-8 in pipes and files, where the default code page lacks most letters, and escape sequences in consoles."""
     if sys.platform == "win32":
-        from dsd_core.windows import kernel
+        from dsd_core.system.windows import kernel
 
         for stream in (sys.stdin, sys.stdout, sys.stderr):
             if isinstance(stream, io.TextIOWrapper) and not os.environ.get("PYTHONIOENCODING"):

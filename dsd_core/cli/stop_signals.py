@@ -90,7 +90,7 @@ def handle_console_events(*, supervised: bool) -> None:
         return False
 
     if sys.platform == "win32":
-        from dsd_core.windows import kernel
+        from dsd_core.system.windows import kernel
 
         kernel.add_console_handler(on_event)
 

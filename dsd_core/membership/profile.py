@@ -1,4 +1,4 @@
-"""The part of a peer record that says what a span would cost on a machine. See `dsd_core/pipelines/memory/tiers.py`."""
+"""The part of a peer record that says what a span would cost on a machine. See `dsd_core/planning/memory/tiers.py`."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from dsd_core.membership.ids import PeerId
 from dsd_core.network import private_file
-from dsd_core.written_text import NotText, read_text
+from dsd_core.system.written_text import NotText, read_text
 
 DIRECTORY = "banned_peers"
 MAX_REASON_CHARACTERS = 200

@@ -11,9 +11,9 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from dsd_core import data_dirs
 from dsd_core.errors import DsdError
 from dsd_core.network import private_file
+from dsd_core.system import data_dirs
 
 TAG_BYTES = 16
 """The length of a CPU tag and of its salt, in bytes."""

@@ -8,13 +8,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from dsd_core import atomic_file
 from dsd_core.errors import StorageFull, UsageError
-from dsd_core.storage_errors import broken_link
-from dsd_core.written_text import NotText, decode
+from dsd_core.system import atomic_file
+from dsd_core.system.storage_errors import broken_link
+from dsd_core.system.written_text import NotText, decode
 
 if sys.platform == "win32":
-    from dsd_core.windows import acl
+    from dsd_core.system.windows import acl
 
 log = logging.getLogger(__name__)
 

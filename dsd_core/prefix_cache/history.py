@@ -10,9 +10,9 @@ from itertools import islice
 from types import MappingProxyType
 from typing import Generic, TypeVar
 
-from dsd_core.decoding.prefix_hashes import BLOCK, GENERATION_PROMPT_TOKENS
-from dsd_core.decoding.prefix_tree import PrefixTree, Tokens
 from dsd_core.prefix_cache.eviction import EvictionOrder, Reuse, Usage, expired
+from dsd_core.speculation.prefix_hashes import BLOCK, GENERATION_PROMPT_TOKENS
+from dsd_core.speculation.prefix_tree import PrefixTree, Tokens
 
 Caller = TypeVar("Caller", bound=Hashable)
 

@@ -6,10 +6,10 @@ from enum import StrEnum
 
 import numpy as np
 
-from dsd_core.decoding.prefix import common_prefix
-from dsd_core.decoding.prefix_hashes import BLOCK, GENERATION_PROMPT_TOKENS
-from dsd_core.decoding.prefix_tree import Tokens
 from dsd_core.prefix_cache.history import NO_SETTINGS, SentPrompt
+from dsd_core.speculation.prefix import common_prefix
+from dsd_core.speculation.prefix_hashes import BLOCK, GENERATION_PROMPT_TOKENS
+from dsd_core.speculation.prefix_tree import Tokens
 
 MIN_MISSED_TOKENS = 2 * BLOCK
 """Fewer tokens are prefilled again without any fault, since lookups and checkpoints work in blocks."""

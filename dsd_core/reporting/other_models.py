@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from dsd_core.errors import ErrorText
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import ModelIdentity, PeerRecord, State, is_same_model
-from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS, covers
-from dsd_core.pipelines.needs import served_models
+from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS, covers
+from dsd_core.planning.needs import served_models
 from dsd_core.reporting.missing_machines import describe_leaving, machine_name
 
 MAX_OTHER_MODELS = 8

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import PeerRecord, State, is_same_model
-from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS, has_same_dimensions
-from dsd_core.pipelines.needs import SwarmModel, served_models
+from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS, has_same_dimensions
+from dsd_core.planning.needs import SwarmModel, served_models
 from dsd_core.reporting.missing_machines import describe_needed_upgrade, describe_outage, describe_set_aside
 from dsd_core.waiting import Reason
 

@@ -9,9 +9,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import MAX_GRAMMAR_CHARS, ChoiceRule, Grammar
-from dsd_core.decoding.frames import (
+from dsd_core.errors import ErrorText, ProtocolError, UsageError
+from dsd_core.speculation.frames import (
     MAX_GROUPS,
     MAX_HEAD_DEPTH,
     MAX_TOP_COUNT,
@@ -25,10 +24,11 @@ from dsd_core.decoding.frames import (
     Sharing,
     Verdict,
 )
-from dsd_core.decoding.ids import TokenId, TreeTokenId
-from dsd_core.decoding.images import is_image_token
-from dsd_core.decoding.prefix_hashes import BLOCK, HASH_BYTES, MAX_BOUNDARIES, PrefixHashes
-from dsd_core.errors import ErrorText, ProtocolError, UsageError
+from dsd_core.speculation.ids import TokenId, TreeTokenId
+from dsd_core.speculation.images import is_image_token
+from dsd_core.speculation.prefix_hashes import BLOCK, HASH_BYTES, MAX_BOUNDARIES, PrefixHashes
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import MAX_GRAMMAR_CHARS, ChoiceRule, Grammar
 from dsd_core.wire.v1 import stage_pb2
 
 MAX_FRAME_ROWS = 512

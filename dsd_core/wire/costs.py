@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from dsd_core.decoding.costs import MAX_POINTS, CostCurve
+from dsd_core.speculation.costs import MAX_POINTS, CostCurve
 from dsd_core.wire.v1 import stage_pb2
 
 

@@ -5,11 +5,11 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import TypeVar
 
-from dsd_core.decoding.drafting.contexts import MAX_CANDIDATES, MAX_CONTEXTS, MAX_STEPS, Contexts, Proposal
-from dsd_core.decoding.events import DraftedToken
-from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.prefix import Trunk, common_prefix
 from dsd_core.errors import ProtocolError
+from dsd_core.speculation.drafting.contexts import MAX_CANDIDATES, MAX_CONTEXTS, MAX_STEPS, Contexts, Proposal
+from dsd_core.speculation.events import DraftedToken
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.prefix import Trunk, common_prefix
 from dsd_core.wire.v1 import drafter_pb2
 
 Item = TypeVar("Item")

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from itertools import islice, pairwise
 
 from dsd_core.activations.formats import Activations
-from dsd_core.decoding.frames import MAX_HEAD_CANDIDATES, MAX_HEAD_DEPTH, HeadDrafts, HeadInfo
-from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.errors import ProtocolError
+from dsd_core.speculation.frames import MAX_HEAD_CANDIDATES, MAX_HEAD_DEPTH, HeadDrafts, HeadInfo
+from dsd_core.speculation.ids import TokenId, TreeTokenId
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.v1 import stage_pb2
 

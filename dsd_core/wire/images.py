@@ -5,8 +5,8 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.decoding.images import Image, ImageSupport
 from dsd_core.errors import ProtocolError, Refused
+from dsd_core.speculation.images import Image, ImageSupport
 from dsd_core.wire.activations import Activations, activations_from_wire, decompress
 from dsd_core.wire.hidden import DType, HiddenStates, dtype_from_wire
 from dsd_core.wire.v1 import stage_pb2

@@ -2,7 +2,7 @@
 
 from dataclasses import asdict, dataclass, fields
 
-from dsd_core.decoding.costs import CostCurve
+from dsd_core.speculation.costs import CostCurve
 from dsd_core.wire.costs import costs_to_wire, curve_from_columns
 from dsd_core.wire.v1 import stage_pb2
 

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from contextlib import suppress
 
-from dsd_core.pipelines.switch.stored import MAX_STORED_MODELS, StoredSpan
+from dsd_core.planning.switch.stored import MAX_STORED_MODELS, StoredSpan
 from dsd_core.wire.orders import MAX_REACH_LAYERS, model_from_wire, model_to_wire, one_line
 from dsd_core.wire.v1 import switch_pb2
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from dsd_core.errors import UsageError
-from dsd_core.written_text import read_text
+from dsd_core.system.written_text import read_text
 
 MANAGED_DIRECTORY = Path(
     {"darwin": "/Library/Application Support/ClaudeCode", "win32": r"C:\Program Files\ClaudeCode"}.get(

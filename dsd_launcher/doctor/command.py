@@ -9,9 +9,9 @@ from click.core import ParameterSource
 from dsd_core.address import Address
 from dsd_core.cli import command
 from dsd_core.errors import DsdError
-from dsd_core.home_files import Phase
+from dsd_core.local_state.home_files import Phase
+from dsd_core.local_state.node_files import running_nodes
 from dsd_core.network import private_file
-from dsd_core.node_files import running_nodes
 from dsd_launcher.doctor.diagnosis import diagnose
 from dsd_launcher.doctor.examination import examine
 from dsd_launcher.doctor.report import render_report

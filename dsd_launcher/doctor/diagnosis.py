@@ -7,14 +7,14 @@ from itertools import combinations
 
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.errors import DsdError, Refused
-from dsd_core.home_files import Phase
+from dsd_core.local_state.home_files import Phase
 from dsd_core.membership.record import NOT_DIALLABLE, PeerRecord, Role, State
 from dsd_core.membership.relays import runs_relay, sole_relay
 from dsd_core.membership.releases import describe_mismatch, needed_but_set_aside, release_order
 from dsd_core.network.links.scopes import Scope, scope_of
-from dsd_core.pipelines.partition.members import members_of
-from dsd_core.pipelines.partition.shortfall import missing_memory
-from dsd_core.pipelines.partition.weak_points import WeakPoints
+from dsd_core.planning.partition.members import members_of
+from dsd_core.planning.partition.shortfall import missing_memory
+from dsd_core.planning.partition.weak_points import WeakPoints
 from dsd_core.reporting.missing_machines import describe_leaving, describe_sole_relay, machine_name, missed_machines
 from dsd_core.sizes import GIB, format_bytes
 from dsd_core.waiting import Reason, describe_problem

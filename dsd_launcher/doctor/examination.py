@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from dsd_core.address import Address
-from dsd_core.disk.stored_models import root
 from dsd_core.errors import UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
@@ -16,6 +15,7 @@ from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.links.interfaces import local_hosts
 from dsd_core.network.seeds import Seeds
 from dsd_core.release import RELEASE
+from dsd_engine.weights.disk.stored_models import root
 from dsd_launcher.doctor.facts import Facts
 from dsd_launcher.doctor.probes import probe_swarm
 from dsd_launcher.doctor.subject import Subject

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
-from dsd_core.home_files import State
+from dsd_core.local_state.home_files import State
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.orders import Order

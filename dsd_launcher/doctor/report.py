@@ -8,7 +8,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from dsd_core.errors import without_codes
-from dsd_core.home_files import Setup
+from dsd_core.local_state.home_files import Setup
 from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.reporting.missing_machines import machine_name
 from dsd_core.sizes import format_bytes

@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from dsd_core.address import Address
-from dsd_core.home_files import HOW_TO_START, Phase, Setup, State
+from dsd_core.local_state.home_files import HOW_TO_START, Phase, Setup, State
+from dsd_core.local_state.node_files import NodeState, join_token_of
 from dsd_core.network.access.founder import founders_key
 from dsd_core.network.seeds import Seeds
-from dsd_core.node_files import NodeState, join_token_of
 from dsd_launcher.home import Home
 from dsd_launcher.plain_node import PlainNode
 from dsd_launcher.ports import choose_ports

@@ -8,10 +8,10 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from dsd_core.data_dirs import SERVICE_ENVIRONMENT_FILE
 from dsd_core.errors import UsageError
 from dsd_core.network import private_file
 from dsd_core.network.private_json import MAX_FILE_BYTES, write_json
+from dsd_core.system.data_dirs import SERVICE_ENVIRONMENT_FILE
 
 PREFIXES = ("DSD_", "HF_", "GGML_", "OMP_")
 NAMES = (

@@ -16,7 +16,7 @@ from importlib.metadata import Distribution, PackageNotFoundError, distribution,
 from pathlib import Path
 
 from dsd_core.errors import UsageError
-from dsd_core.file_lock import try_lock
+from dsd_core.system.file_lock import try_lock
 from dsd_launcher.upgrade.steps import run_step
 
 COPY_PREFIX = ".dsd-upgrade-"

@@ -17,7 +17,7 @@ from urllib.parse import unquote_to_bytes, urlsplit
 from urllib.request import url2pathname
 
 from dsd_core.errors import UsageError
-from dsd_core.proxies import without_credentials
+from dsd_core.system.proxies import without_credentials
 from dsd_launcher.upgrade.steps import run_step
 
 RECORD = "direct_url.json"

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from dsd_core.errors import DsdError
-from dsd_core.proxies import environment_for_tools, without_credentials
+from dsd_core.system.proxies import environment_for_tools, without_credentials
 
 STEP_SECONDS = 4 * 3600.0
 """Enough for PyTorch's GPU build at 2 Mbit/s."""

@@ -15,7 +15,7 @@ import click
 from dsd_core.address import Address
 from dsd_core.cli import command
 from dsd_core.errors import DsdError, ErrorText, UsageError
-from dsd_core.home_files import HomeFiles
+from dsd_core.local_state.home_files import HomeFiles
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.membership.relays import sole_relay

@@ -6,7 +6,7 @@ from importlib.metadata import PackageNotFoundError, version
 from google.protobuf.internal import api_implementation
 
 from dsd_core.errors import UnsoundLibrary
-from dsd_core.install_command import install_command
+from dsd_core.system.install_command import install_command
 
 MIN_VERSIONS = {
     "grpcio": (1, 85),  # before 1.82.3 a small compressed message can use 0.5 GiB; 1.85 exposes the TLS version

@@ -8,23 +8,23 @@ from pathlib import Path
 
 from huggingface_hub import constants
 
-from dsd_core import toy_model
-from dsd_core.backends.capabilities import gguf_architecture
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.gpu_check.serving_check import SAMPLE_GGUF
-from dsd_core.backends.llama_cpp.ipc.process import gpus_of, preferred_library
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.native.fallback import fallback_note
-from dsd_core.decoding.choice.audit import MIXTURE
 from dsd_core.errors import DsdError, InvalidSpan
-from dsd_core.hub.repository import one_line
-from dsd_core.install_command import install_command
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role
-from dsd_core.model.interface import Runtime
-from dsd_core.model.output_error import TOLERANCE
 from dsd_core.sizes import GIB
+from dsd_core.speculation.audit import MIXTURE
+from dsd_core.system.install_command import install_command
 from dsd_core.waiting import Reason, describe_problem
+from dsd_engine.gpu_check.serving_check import SAMPLE_GGUF
+from dsd_engine.llama_cpp.ipc.process import gpus_of, preferred_library
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.native.fallback import fallback_note
+from dsd_engine.loader.capabilities import gguf_architecture
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.interface import Runtime
+from dsd_engine.model.output_error import TOLERANCE
+from dsd_engine.weights import toy_model
+from dsd_engine.weights.hub.repository import one_line
 from dsd_node.commands.findings import Finding, Level, check_fallback, has_no_errors
 from dsd_node.commands.libraries import require_sound_libraries
 from dsd_node.cut_check import choose_cut, cut_error

@@ -5,9 +5,9 @@
 
 import click
 
-from dsd_core.backends.capabilities import require_device
-from dsd_core.backends.find import find_model
 from dsd_core.cli import command
+from dsd_engine.loader.capabilities import require_device
+from dsd_engine.loader.find import find_model
 
 
 @click.command()

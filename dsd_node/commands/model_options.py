@@ -27,7 +27,7 @@ def name_with_options(model: str | None, chat_template: str | None, yarn: str | 
     if factor not in ("", OFF) and not (parsed == factor and float(factor) <= MAX_YARN_FACTOR):
         raise UsageError(f"--yarn is {factor[:40]!r}", f"write a factor from 1 to {MAX_YARN_FACTOR}, such as 4, or `off`")
     if template not in ("", OFF):
-        from dsd_core.backends.given_template import read_template_file
+        from dsd_engine.chat.given_template import read_template_file
 
         template = store_template(read_template_file(Path(template)))
     name, earlier = split_name(model)

@@ -14,14 +14,14 @@ from functools import partial
 
 from dsd_core.address import Address
 from dsd_core.errors import StorageFull, UsageError
-from dsd_core.home_files import Phase
+from dsd_core.local_state.home_files import Phase
+from dsd_core.local_state.node_files import STATE_FILE, NodeState
+from dsd_core.local_state.totals import Totals
 from dsd_core.membership.record import PeerRecord, Role, State
 from dsd_core.network.private_json import write_json
-from dsd_core.node_files import STATE_FILE, NodeState
-from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
+from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS
 from dsd_core.reporting.missing_machines import machine_name, missed_machines
 from dsd_core.reporting.swarm_news import SwarmNews
-from dsd_core.totals import Totals
 from dsd_core.waiting import describe_problem
 from dsd_node.commands.standing import DRAFTING_MINUTES, with_drafter_standing, with_standing
 from dsd_node.node_config import NodeConfig

@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
-from dsd_core import data_dirs
 from dsd_core.membership.record import Role
-from dsd_core.model.memory_options import MemoryOptions
+from dsd_core.system import data_dirs
+from dsd_engine.model.memory_options import MemoryOptions
 from dsd_node.commands.option_table import NODE_OPTIONS
 from dsd_node.node_config import NodeConfig
 from dsd_node.reachability.hosts import default_listen

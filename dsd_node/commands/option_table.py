@@ -15,10 +15,10 @@ import click
 from dsd_core.address import Address
 from dsd_core.cli.option_types import MEMORY, MEMORY_OR_OFF, MODEL_NAME, MODEL_NAMES, MemoryOrOff, Number, TokenCount
 from dsd_core.errors import DsdError, ErrorText, UsageError
-from dsd_core.hub.names import absolute_name, expand_short_name, strip_hub_url
 from dsd_core.membership.record import Role
-from dsd_core.model.memory_options import AUTO_KV_TYPE, KV_CACHE_BITS
 from dsd_core.sizes import GIB
+from dsd_engine.model.memory_options import AUTO_KV_TYPE, KV_CACHE_BITS
+from dsd_engine.weights.hub.names import absolute_name, expand_short_name, strip_hub_url
 from dsd_node.limits.hours import Hours
 from dsd_node.relay.limits import parse_nodes
 from dsd_node.sizing import SESSIONS

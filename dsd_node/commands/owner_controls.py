@@ -14,10 +14,10 @@ from dsd_core.cli import log_file
 from dsd_core.cli.logs import ROUTINE
 from dsd_core.cli.stop_signals import stop_once
 from dsd_core.errors import DsdError, UsageError, without_codes
+from dsd_core.local_state.node_files import STATE_FILE
 from dsd_core.network import private_file
 from dsd_core.network.identity import KEY_FILE
-from dsd_core.node_files import STATE_FILE
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from dsd_node.control import AT_ONCE_FILE, PAUSE_FILE, STOP_FILE
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.node_config import NodeConfig

@@ -5,14 +5,14 @@ from collections.abc import Sequence, Set
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from dsd_core.backends.capabilities import gguf_architecture, with_draft_head
-from dsd_core.backends.find import find_pinned, find_wanted, left_out
-from dsd_core.backends.llama_cpp.projector.source import image_support
-from dsd_core.backends.model_checks import ModelChecks, check_model
-from dsd_core.chat.support import FormatSupport
 from dsd_core.errors import DsdError
-from dsd_core.model.interface import Model
 from dsd_core.sizes import format_bytes
+from dsd_engine.chat.support import FormatSupport
+from dsd_engine.llama_cpp.projector.source import image_support
+from dsd_engine.loader.capabilities import gguf_architecture, with_draft_head
+from dsd_engine.loader.find import find_pinned, find_wanted, left_out
+from dsd_engine.loader.model_checks import ModelChecks, check_model
+from dsd_engine.model.interface import Model
 from dsd_node.commands.plan_options import PlanningHome
 from dsd_node.draft_head import AUTO, OFF
 from dsd_node.forecast.expert_cache import expected_cache

@@ -15,12 +15,12 @@ import click
 from click.core import ParameterSource
 
 from dsd_core.cli.settings import settable
-from dsd_core.cli.shell import command_line
 from dsd_core.cli.unsaved_options import naming_unsaved
 from dsd_core.errors import StorageFull, UsageError
 from dsd_core.network import private_file
 from dsd_core.network.private_json import MAX_FILE_BYTES, write_json
-from dsd_core.written_text import SAVE_AS_UTF_8, NotText, decode, describe_fault
+from dsd_core.system.shell import command_line
+from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, decode, describe_fault
 from dsd_node.commands.model_options import name_with_options
 from dsd_node.commands.node_options import node_config
 from dsd_node.commands.option_table import NODE_OPTIONS, Kind, flags_of

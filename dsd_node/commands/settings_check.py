@@ -5,15 +5,15 @@ from pathlib import Path
 
 import click
 
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
-from dsd_core.backends.siblings import require_drafter
 from dsd_core.cli import command
 from dsd_core.cli.option_types import MEMORY
-from dsd_core.decoding.drafting.cache_file import MAX_DRAFT_CACHE_BYTES, from_bytes
 from dsd_core.errors import DsdError, OutOfCapacity, UsageError, VocabularyMismatch
-from dsd_core.model.tokenizer import vocabulary_hash
 from dsd_core.sizes import GIB, format_bytes
+from dsd_core.speculation.drafting.cache_file import MAX_DRAFT_CACHE_BYTES, from_bytes
+from dsd_engine.llama_cpp.planning.dry_run import require_loadable
+from dsd_engine.loader.find import find_model
+from dsd_engine.loader.siblings import require_drafter
+from dsd_engine.model.tokenizer import vocabulary_hash
 from dsd_node.placement.second_model import require_second_model, with_second_model
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 from dsd_node.sizing import Sizing

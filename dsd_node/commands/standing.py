@@ -3,13 +3,13 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+from dsd_core.local_state.node_files import NodeState
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import ModelIdentity, PeerRecord, Role, State, is_same_model
-from dsd_core.node_files import NodeState
-from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
-from dsd_core.pipelines.needs import SwarmModel, held_models
-from dsd_core.pipelines.partition.flow import Connections
-from dsd_core.pipelines.partition.leaving import can_do_without
+from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS
+from dsd_core.planning.needs import SwarmModel, held_models
+from dsd_core.planning.partition.flow import Connections
+from dsd_core.planning.partition.leaving import can_do_without
 from dsd_core.reporting.swarm_wait import wait_for
 
 DRAFTING_MINUTES = 10

@@ -8,17 +8,17 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from dsd_core.backends.capabilities import reporting_reads
 from dsd_core.errors import DsdError, UsageError
-from dsd_core.model.interface import Span
-from dsd_core.model.loading_bar import loading_bar
 from dsd_core.network.access.control import AccessControl
 from dsd_core.network.access.founder import PROOFS_FILE, create_swarm, saved_proof
 from dsd_core.network.access.swarm_secret import swarm_id
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure, transport
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
+from dsd_engine.loader.capabilities import reporting_reads
+from dsd_engine.model.interface import Span
+from dsd_engine.model.loading_bar import loading_bar
 from dsd_node.commands.libraries import require_sound_libraries
 from dsd_node.commands.node_news import follow_node, line_writer
 from dsd_node.commands.owner_controls import under_owners_control

@@ -9,9 +9,9 @@ from pathlib import Path
 import click
 
 from dsd_core.errors import NoPeers, UsageError
-from dsd_core.home_files import HomeFiles
-from dsd_core.node_files import NodeState, node_directories, running_nodes
-from dsd_core.totals import describe_saved_totals, read_totals
+from dsd_core.local_state.home_files import HomeFiles
+from dsd_core.local_state.node_files import NodeState, node_directories, running_nodes
+from dsd_core.local_state.totals import describe_saved_totals, read_totals
 from dsd_node.commands.findings import Finding, Level
 from dsd_node.commands.saved_options import as_flags, read_options
 

@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dsd_core.model.interface import Model
 from dsd_core.reporting.memory_advice import price_of_context
 from dsd_core.sizes import format_bytes
+from dsd_engine.model.interface import Model
 from dsd_node.forecast.faster_context import plan_with_faster_setting
 from dsd_node.forecast.longer_context import MIN_GAIN, Change, Remedy, SmallerFile, cheapest_remedy, smaller_file_remedy
 from dsd_node.forecast.machines import SwarmMachine

@@ -1,8 +1,8 @@
 """The expert cache that a node would add to a planned layout."""
 
-from dsd_core.backends.stated_machine import has_llama_cpp_1_0
-from dsd_core.pipelines.memory.expert_cache import NEEDS_1_0, ExpertCachePlan, plan_expert_cache
-from dsd_core.pipelines.memory.layout import MemoryLayout
+from dsd_core.planning.memory.expert_cache import NEEDS_1_0, ExpertCachePlan, plan_expert_cache
+from dsd_core.planning.memory.layout import MemoryLayout
+from dsd_engine.loader.stated_machine import has_llama_cpp_1_0
 from dsd_node.placement.serving_plan import ServingPlan
 
 

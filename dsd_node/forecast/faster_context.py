@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from dsd_core.model.interface import Model
-from dsd_core.pipelines.memory.objective import CONTEXT_SLACK, TARGET_CONTEXT
+from dsd_core.planning.memory.objective import CONTEXT_SLACK, TARGET_CONTEXT
+from dsd_engine.model.interface import Model
 from dsd_node.draft_head import AUTO
 from dsd_node.forecast.longer_context import MIN_GAIN
 from dsd_node.forecast.machines import SwarmMachine

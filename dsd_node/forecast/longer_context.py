@@ -3,13 +3,13 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from dsd_core.backends.find import find_model
 from dsd_core.errors import DsdError, UsageError
-from dsd_core.hub.catalogue import smaller_file_in
-from dsd_core.hub.listing import Listing
-from dsd_core.hub.names import HubName, expand_short_name
-from dsd_core.model.interface import Model
-from dsd_core.pipelines.partition.splits import MAX_SEARCHED
+from dsd_core.planning.partition.splits import MAX_SEARCHED
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.interface import Model
+from dsd_engine.weights.hub.catalogue import smaller_file_in
+from dsd_engine.weights.hub.listing import Listing
+from dsd_engine.weights.hub.names import HubName, expand_short_name
 from dsd_node.forecast.machines import SwarmMachine
 from dsd_node.forecast.swarm_plan import SwarmPlan, plan_swarm
 

@@ -4,17 +4,17 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from dsd_core.backends.llama_cpp.planning.devices import CPU, GPU, INTEGRATED, Device
-from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.membership.record import REQUEST_SHARE, Holding, PeerRecord, Role, State
 from dsd_core.membership.resources import Resources
-from dsd_core.model.host_memory import usable_bytes, without_headroom
-from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.pipelines.memory.hardware import Gpu, Hardware
-from dsd_core.pipelines.partition.splits import MAX_SEARCHED
-from dsd_core.pipelines.switch.switch_leader import machine_name
+from dsd_core.planning.memory.hardware import Gpu, Hardware
+from dsd_core.planning.partition.splits import MAX_SEARCHED
+from dsd_core.planning.switch.switch_leader import machine_name
 from dsd_core.sizes import GIB
+from dsd_engine.llama_cpp.planning.devices import CPU, GPU, INTEGRATED, Device
+from dsd_engine.llama_cpp.planning.machine import MachineMemory
+from dsd_engine.model.host_memory import usable_bytes, without_headroom
+from dsd_engine.model.memory_options import MemoryOptions
 from dsd_node.forecast.resources import DESKTOP_BYTES, DRIVER_BYTES, resources_for
 from dsd_node.sizing import Sizing
 

@@ -2,14 +2,14 @@
 
 from dataclasses import dataclass, field, replace
 
-from dsd_core.backends.capabilities import gguf_architecture
-from dsd_core.backends.shared_models import with_expected_head
-from dsd_core.backends.siblings import AUTO, NO_DRAFTER, DrafterSize, drafter_size
-from dsd_core.backends.stated_machine import runtime_on
 from dsd_core.errors import DsdError
 from dsd_core.membership.resources import Resources
-from dsd_core.model.interface import Model, Runtime
-from dsd_core.pipelines.memory.stage_plan import StagePlan
+from dsd_core.planning.memory.stage_plan import StagePlan
+from dsd_engine.loader.capabilities import gguf_architecture
+from dsd_engine.loader.shared_models import with_expected_head
+from dsd_engine.loader.siblings import AUTO, NO_DRAFTER, DrafterSize, drafter_size
+from dsd_engine.loader.stated_machine import runtime_on
+from dsd_engine.model.interface import Model, Runtime
 from dsd_node.draft_head import OFF
 from dsd_node.forecast.resources import hardware_of, sizing_of
 from dsd_node.placement.serving_plan import ServingPlan, workload_of

@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from dsd_core.backends.memory_planning import with_workload
-from dsd_core.pipelines.memory.stage_plan import StagePlan
+from dsd_core.planning.memory.stage_plan import StagePlan
 from dsd_core.sizes import format_bytes
+from dsd_engine.loader.memory_planning import with_workload
 from dsd_node.forecast.outline import has_drafter
 from dsd_node.forecast.wording import count_of
 from dsd_node.placement.serving_plan import ServingPlan

@@ -5,14 +5,14 @@ from pathlib import Path
 
 import numpy as np
 
-from dsd_core.backends.siblings import AUTO
-from dsd_core.backends.stated_machine import has_llama_cpp_1_0, machine_of
 from dsd_core.membership.record import REQUEST_SHARE
 from dsd_core.membership.resources import MAX_GPUS, GpuResources, Resources
-from dsd_core.model.memory_options import AUTO_KV_TYPE, KV_CACHE_BITS, MemoryOptions
-from dsd_core.pipelines.memory.hardware import CPU_BYTES_PER_SECOND, GPU_BYTES_PER_SECOND, Gpu, Hardware
-from dsd_core.pipelines.token_rate import ROUTING_SECONDS
+from dsd_core.planning.memory.hardware import CPU_BYTES_PER_SECOND, GPU_BYTES_PER_SECOND, Gpu, Hardware
+from dsd_core.planning.token_rate import ROUTING_SECONDS
 from dsd_core.sizes import GIB, MIB
+from dsd_engine.loader.siblings import AUTO
+from dsd_engine.loader.stated_machine import has_llama_cpp_1_0, machine_of
+from dsd_engine.model.memory_options import AUTO_KV_TYPE, KV_CACHE_BITS, MemoryOptions
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.sizing import Sizing
 

@@ -3,19 +3,19 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from dsd_core.backends.capabilities import drafted_vocabulary_share
-from dsd_core.backends.stated_machine import machine_of
-from dsd_core.pipelines.memory.layout import GpuShare, MemoryLayout
-from dsd_core.pipelines.memory.objective import SNAPSHOT_PRICES
-from dsd_core.pipelines.memory.stage_plan import StagePlan
-from dsd_core.pipelines.partition.forecast import LAN_ROUND_TRIP_SECONDS
-from dsd_core.pipelines.token_rate import (
+from dsd_core.planning.memory.layout import GpuShare, MemoryLayout
+from dsd_core.planning.memory.objective import SNAPSHOT_PRICES
+from dsd_core.planning.memory.stage_plan import StagePlan
+from dsd_core.planning.partition.forecast import LAN_ROUND_TRIP_SECONDS
+from dsd_core.planning.token_rate import (
     DRAFTER_STEP_SECONDS,
     HEAD_STEP_SECONDS,
     SHORT_CONVERSATION_TOKENS,
     StagePass,
     tokens_per_second,
 )
+from dsd_engine.loader.capabilities import drafted_vocabulary_share
+from dsd_engine.loader.stated_machine import machine_of
 from dsd_node.forecast.machines import SwarmMachine
 from dsd_node.forecast.resources import hardware_of
 from dsd_node.placement.serving_plan import ServingPlan

@@ -5,17 +5,17 @@ from dataclasses import dataclass, replace
 from functools import cache
 from statistics import median
 
-from dsd_core.backends.capabilities import with_head_of
-from dsd_core.backends.stated_machine import file_bytes, has_llama_cpp_1_0, head_kind_of
 from dsd_core.membership.record import is_same_model
 from dsd_core.membership.resources import Resources
-from dsd_core.model.interface import Model
-from dsd_core.pipelines.memory.stage_plan import StagePlan
-from dsd_core.pipelines.partition.forecast import LAN_ROUND_TRIP_SECONDS, Machine, forecast, nominal_speed
-from dsd_core.pipelines.partition.members import SpanHolder, Speed
-from dsd_core.pipelines.partition.splits import MAX_SEARCHED, SplitSearch
-from dsd_core.pipelines.switch.switching import can_hold
+from dsd_core.planning.memory.stage_plan import StagePlan
+from dsd_core.planning.partition.forecast import LAN_ROUND_TRIP_SECONDS, Machine, forecast, nominal_speed
+from dsd_core.planning.partition.members import SpanHolder, Speed
+from dsd_core.planning.partition.splits import MAX_SEARCHED, SplitSearch
+from dsd_core.planning.switch.switching import can_hold
 from dsd_core.wire.orders import MAX_REACH_LAYERS
+from dsd_engine.loader.capabilities import with_head_of
+from dsd_engine.loader.stated_machine import file_bytes, has_llama_cpp_1_0, head_kind_of
+from dsd_engine.model.interface import Model
 from dsd_node.draft_head import AUTO
 from dsd_node.forecast.expert_cache import expected_cache
 from dsd_node.forecast.machines import SwarmMachine

@@ -1,6 +1,6 @@
 """The words for a `SwarmPlan`: a few labelled lines for `dsd plan` and `dsd use`, and one line for lists of models."""
 
-from dsd_core.pipelines.partition.splits import MAX_SEARCHED
+from dsd_core.planning.partition.splits import MAX_SEARCHED
 from dsd_core.sizes import format_bytes
 from dsd_node.forecast.swarm_plan import StageReport, SwarmPlan
 

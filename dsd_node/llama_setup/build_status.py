@@ -6,12 +6,12 @@ from contextlib import closing, suppress
 from functools import cache
 from pathlib import Path
 
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess, gpus_of, preferred_library
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.native.backend_libraries import UNBLOCK, is_blocked
-from dsd_core.backends.llama_cpp.native.fallback import fallback_note
-from dsd_core.backends.llama_cpp.native.installed_build import RELEASE_TAGS, SETUP, read_record
 from dsd_core.errors import DsdError
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess, gpus_of, preferred_library
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.native.backend_libraries import UNBLOCK, is_blocked
+from dsd_engine.llama_cpp.native.fallback import fallback_note
+from dsd_engine.llama_cpp.native.installed_build import RELEASE_TAGS, SETUP, read_record
 from dsd_node.llama_setup.hardware import gpu_vendors
 
 NO_DEVICE = "the driver is missing, or lists no GPU"

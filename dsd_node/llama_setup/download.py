@@ -9,7 +9,7 @@ from typing import Any
 
 import truststore
 
-from dsd_core.hub.http import NetworkError, Obstacle, client, httpx
+from dsd_engine.weights.hub.http import NetworkError, Obstacle, client, httpx
 from dsd_node.llama_setup.errors import DownloadFailed, NotPublished, WrongContent
 from dsd_node.llama_setup.release import Asset, parse_assets
 

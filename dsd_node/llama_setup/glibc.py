@@ -3,9 +3,9 @@
 import sysconfig
 from pathlib import Path
 
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.native.installed_build import LIBRARY_NAME, SETUP
-from dsd_core.install_command import install_command
+from dsd_core.system.install_command import install_command
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.native.installed_build import LIBRARY_NAME, SETUP
 from dsd_node.llama_setup import hardware
 from dsd_node.llama_setup.errors import GlibcTooOld, NoArchiveLoads
 from dsd_node.llama_setup.release import Target

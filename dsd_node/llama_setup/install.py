@@ -14,12 +14,12 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TransferSpeedColumn
 
-from dsd_core.backends.llama_cpp.native import installed_build, library
-from dsd_core.backends.llama_cpp.native.backend_libraries import UNBLOCK, is_blocked, loader_message
-from dsd_core.backends.llama_cpp.native.installed_build import RELEASE_TAGS, SETUP, Record
 from dsd_core.errors import DsdError, ErrorText, StorageFull, UsageError
-from dsd_core.file_lock import try_lock
-from dsd_core.retention.deletion import Kind, delete_folder
+from dsd_core.system.file_lock import try_lock
+from dsd_engine.llama_cpp.native import installed_build, library
+from dsd_engine.llama_cpp.native.backend_libraries import UNBLOCK, is_blocked, loader_message
+from dsd_engine.llama_cpp.native.installed_build import RELEASE_TAGS, SETUP, Record
+from dsd_engine.weights.retention.deletion import Kind, delete_folder
 from dsd_node.llama_setup import archives, glibc, hardware, self_test, wheel_comparison
 from dsd_node.llama_setup.download import download, fetch_assets
 from dsd_node.llama_setup.errors import (

@@ -14,8 +14,8 @@ import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from dsd_core.backends.llama_cpp.native.release_lock import LOCK
 from dsd_core.errors import UsageError
+from dsd_engine.llama_cpp.native.release_lock import LOCK
 from dsd_node.llama_setup.errors import BuildUnusable, DownloadFailed, NotPublished
 from dsd_node.llama_setup.hardware import CudaDriver, Version
 

@@ -13,11 +13,11 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 import dsd_node
-from dsd_core.backends.llama_cpp.gpu_check.serving_check import DeviceFault, GraphFault, HeadFault, StepFault, check_serving
-from dsd_core.backends.llama_cpp.ipc.process import gpus_of, preferred_library
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.native.installed_build import SETUP
 from dsd_core.errors import DsdError, PeerLost
+from dsd_engine.gpu_check.serving_check import DeviceFault, GraphFault, HeadFault, StepFault, check_serving
+from dsd_engine.llama_cpp.ipc.process import gpus_of, preferred_library
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.native.installed_build import SETUP
 from dsd_node.llama_setup.build_status import NO_DEVICE, load_error
 
 TIMEOUT_SECONDS = 900.0

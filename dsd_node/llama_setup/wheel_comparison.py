@@ -17,14 +17,14 @@ import numpy as np
 from huggingface_hub import constants
 from numpy.typing import NDArray
 
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.ipc.process import gpus_of
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.planning.random_model import LAYERS, write_random_model
 from dsd_core.errors import DsdError
-from dsd_core.model.cpu_cores import THREADS_VARIABLE
-from dsd_core.model.interface import Model, Span, TreeRows, compute_alone
-from dsd_core.model.output_error import TOLERANCE, relative_error
+from dsd_engine.llama_cpp.ipc.process import gpus_of
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.planning.random_model import LAYERS, write_random_model
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.cpu_cores import THREADS_VARIABLE
+from dsd_engine.model.interface import Model, Span, TreeRows, compute_alone
+from dsd_engine.model.output_error import TOLERANCE, relative_error
 from dsd_node.cut_check import run_spans
 from dsd_node.llama_setup import self_test
 from dsd_node.llama_setup.build_status import kernels_in_use

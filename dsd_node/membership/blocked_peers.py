@@ -6,7 +6,7 @@ from dsd_core.address import Address, link_port
 from dsd_core.errors import DsdError
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.tls.certificates import peer_id_at
-from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.system.tasks import TaskSet, cancel_all
 
 ATTEMPTS, ATTEMPT_SECONDS = 2, 3.0
 """A node that is restarting, or a lost packet, fails only one attempt."""

@@ -48,9 +48,9 @@ from dsd_core.network.rpc.shared_channels import SharedChannel, SharedChannels
 from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
 from dsd_core.network.transport import Secure
-from dsd_core.pipelines.routes.round_trips import RoundTrips
+from dsd_core.planning.routes.round_trips import RoundTrips
 from dsd_core.release import PROTOCOL_VERSION, RELEASE
-from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.system.tasks import TaskSet, cancel_all
 from dsd_core.wire.gossip import request_to_wire, response_from_wire
 from dsd_core.wire.records import MAX_ROUND_TRIPS, signed_from_wire
 from dsd_core.wire.v1 import peer_pb2

@@ -6,7 +6,7 @@ import logging
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.seeds import Seeds
-from dsd_core.tasks import first_of
+from dsd_core.system.tasks import first_of
 from dsd_node.membership.blocked_peers import BlockedPeers
 from dsd_node.membership.gossip import Gossiper
 

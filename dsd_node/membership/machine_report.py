@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
 
+from dsd_core.local_state.totals import HOUR_SECONDS
 from dsd_core.membership.record import MachineInfo
 from dsd_core.membership.resources import Resources
-from dsd_core.totals import HOUR_SECONDS
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager, nullcontext
 
 from dsd_core.errors import UsageError
 from dsd_core.network.access.control import AccessControl, Right
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from dsd_node.node_status import NodeStatus
 
 

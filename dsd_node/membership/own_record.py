@@ -5,13 +5,13 @@ from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 from dsd_core.address import Address
-from dsd_core.hub.names import is_commit
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import NO_HOLDING, Capacity, Holding, PeerRecord, PlacementInfo, Reachability, Role, State
-from dsd_core.model.interface import Model, Runtime, tokens_within
-from dsd_core.pipelines.routes.ways import TYPICAL_FRAME_TOKENS
+from dsd_core.planning.routes.ways import TYPICAL_FRAME_TOKENS
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.records import MAX_MODEL_CHARACTERS
+from dsd_engine.model.interface import Model, Runtime, tokens_within
+from dsd_engine.weights.hub.names import is_commit
 from dsd_node.kv_capacity import cache_tokens, context_length
 from dsd_node.limits.quotas import Quotas
 from dsd_node.stage.scheduler import Scheduler

@@ -17,8 +17,8 @@ from dsd_core.network.access.exchange import answer_exchange
 from dsd_core.network.access.swarm_secret import PROOF_KEY
 from dsd_core.network.relaying.origins import origin_of
 from dsd_core.network.tls.certificates import caller, peer_id_at
-from dsd_core.pipelines.partition.sample import MAX_WANTED, WHOLE_LIST, sample_halves, sample_pipelines
-from dsd_core.pipelines.routes.nearby import MAX_LANDMARKS
+from dsd_core.planning.partition.sample import MAX_WANTED, WHOLE_LIST, sample_halves, sample_pipelines
+from dsd_core.planning.routes.nearby import MAX_LANDMARKS
 from dsd_core.wire.gossip import request_from_wire, response_to_wire
 from dsd_core.wire.records import MAX_LISTED_RELAYS, MAX_LISTED_SET_ASIDE, ROLE_TO_WIRE, signed_to_wire
 from dsd_core.wire.v1 import peer_pb2, peer_pb2_grpc

@@ -19,8 +19,8 @@ from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
 from dsd_core.network.tls.certificates import peer_id_at
 from dsd_core.network.transport import Secure
-from dsd_core.pipelines.model_mismatch import find_mismatch
-from dsd_core.tasks import in_background
+from dsd_core.planning.model_mismatch import find_mismatch
+from dsd_core.system.tasks import in_background
 from dsd_core.waiting import Reason
 from dsd_core.wire.gossip import request_to_wire
 from dsd_node.membership.swarm_membership import SwarmMembership

@@ -6,7 +6,7 @@ import time
 from contextlib import closing
 
 from dsd_core.errors import DsdError
-from dsd_core.model.interface import Runtime
+from dsd_engine.model.interface import Runtime
 from dsd_node.stage.synthetic_pass import time_synthetic_pass
 
 log = logging.getLogger(__name__)

@@ -8,8 +8,8 @@ from dsd_core.membership.ids import Handle, PeerId
 from dsd_core.membership.links import Adapter, are_neighbours
 from dsd_core.membership.record import PeerRecord
 from dsd_core.membership.traffic import MAX_DISTANT_PEERS
-from dsd_core.pipelines.partition.outlook import SLOWDOWN_ROUNDS
-from dsd_core.pipelines.partition.recent_minimum import RecentMinimum
+from dsd_core.planning.partition.outlook import SLOWDOWN_ROUNDS
+from dsd_core.planning.partition.recent_minimum import RecentMinimum
 
 BANDWIDTH_ROUNDS = 5400.0
 """How long a link's estimate must stay low to count. This outlasts one bad probe of an unused link, which is hourly."""

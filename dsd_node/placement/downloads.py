@@ -7,10 +7,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeAlias
 
-from dsd_core.backends.load_attempt import LoadAbandoned
 from dsd_core.errors import DsdError
-from dsd_core.model.interface import Progress
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
+from dsd_engine.model.interface import Progress
+from dsd_engine.model.load_attempt import LoadAbandoned
 
 log = logging.getLogger(__name__)
 

@@ -3,16 +3,16 @@
 import logging
 from collections.abc import Sequence
 
-from dsd_core import toy_model
-from dsd_core.backends.find import find_model, find_wanted
-from dsd_core.backends.siblings import find_siblings
 from dsd_core.errors import DsdError, ModelNotFound, ModelUnavailable, VocabularyMismatch
-from dsd_core.hub.names import HubName
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import PeerRecord
-from dsd_core.model.interface import Model
-from dsd_core.model.tokenizer import vocabulary_hash
-from dsd_core.pipelines.needs import wanted_model
+from dsd_core.planning.needs import wanted_model
+from dsd_engine.loader.find import find_model, find_wanted
+from dsd_engine.loader.siblings import find_siblings
+from dsd_engine.model.interface import Model
+from dsd_engine.model.tokenizer import vocabulary_hash
+from dsd_engine.weights import toy_model
+from dsd_engine.weights.hub.names import HubName
 from dsd_node.placement.serving_plan import PeerSource
 
 log = logging.getLogger(__name__)

@@ -5,7 +5,7 @@ import logging
 from dataclasses import replace
 
 from dsd_core.membership.record import PeerRecord
-from dsd_core.pipelines.partition.leaving import awaits_hand_over, is_waited_for
+from dsd_core.planning.partition.leaving import awaits_hand_over, is_waited_for
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
 

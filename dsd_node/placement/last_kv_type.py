@@ -6,11 +6,11 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from dsd_core.backends.llama_cpp.planning.shared_gpus import held_by_others, without_others
-from dsd_core.backends.memory_planning import machine_at_load, on_machine, with_workload
 from dsd_core.errors import StorageFull, UsageError
-from dsd_core.model.interface import Span
 from dsd_core.network.private_json import read_json, write_json
+from dsd_engine.llama_cpp.planning.shared_gpus import held_by_others, without_others
+from dsd_engine.loader.memory_planning import machine_at_load, on_machine, with_workload
+from dsd_engine.model.interface import Span
 from dsd_node.placement.serving_plan import ServingPlan
 
 log = logging.getLogger(__name__)

@@ -12,8 +12,8 @@ from typing import Any
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State
 from dsd_core.membership.traffic import Traffic
-from dsd_core.pipelines.absence import is_worth_waiting
-from dsd_core.pipelines.switch.switching import form_pipeline
+from dsd_core.planning.absence import is_worth_waiting
+from dsd_core.planning.switch.switching import form_pipeline
 from dsd_core.wire.records import with_listed_figures
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.membership.own_record import OwnRecord

@@ -5,9 +5,9 @@ import asyncio
 from dsd_core.errors import NoPeers
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.network.seeds import NOT_ON_LAN
-from dsd_core.pipelines.needs import wanted_model
+from dsd_core.planning.needs import wanted_model
 from dsd_core.reporting.missing_machines import describe_set_aside
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from dsd_core.waiting import Reason
 from dsd_node.membership.swarm_membership import SwarmMembership
 from dsd_node.node_config import NodeConfig

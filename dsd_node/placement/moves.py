@@ -13,10 +13,10 @@ from functools import partial
 from typing import Protocol
 
 from dsd_core.errors import DsdError
-from dsd_core.pipelines.partition.rebalancing import Decision
-from dsd_core.pipelines.switch.switching import followers_to_move
-from dsd_core.storage_errors import DiskShortage
-from dsd_core.tasks import first_of
+from dsd_core.planning.partition.rebalancing import Decision
+from dsd_core.planning.switch.switching import followers_to_move
+from dsd_core.system.storage_errors import DiskShortage
+from dsd_core.system.tasks import first_of
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
 from dsd_node.placement.downloads import Downloader, Fetch

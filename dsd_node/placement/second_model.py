@@ -8,15 +8,15 @@ import math
 from dataclasses import replace
 from functools import cache
 
-from dsd_core.backends.find import find_model, found_name
 from dsd_core.errors import DsdError, OutOfCapacity, UsageError
-from dsd_core.hub.names import announced_name
 from dsd_core.membership.record import REQUEST_SHARE, is_same_model
 from dsd_core.model_settings import split_name
-from dsd_core.pipelines.memory.layout import CACHE_STEP, PASS_ROWS
-from dsd_core.pipelines.memory.packing import Demand, Packer
+from dsd_core.planning.memory.layout import CACHE_STEP, PASS_ROWS
+from dsd_core.planning.memory.packing import Demand, Packer
 from dsd_core.reporting.memory_advice import more_memory
 from dsd_core.sizes import format_bytes
+from dsd_engine.loader.find import find_model, found_name
+from dsd_engine.weights.hub.names import announced_name
 from dsd_node.placement.serving_plan import SecondModel, ServingPlan
 from dsd_node.sizing import SECOND_CONTEXT_TOKENS, SESSIONS
 

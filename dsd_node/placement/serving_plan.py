@@ -6,11 +6,6 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Protocol
 
-from dsd_core.backends.capabilities import runtime_sending, with_head_of
-from dsd_core.backends.find import find_pinned, find_wanted
-from dsd_core.backends.memory_planning import filling_machine, planner_of, with_memory_of, with_workload
-from dsd_core.backends.siblings import AUTO, NO_DRAFTER, DrafterSize, can_give_way, drafter_size
-from dsd_core.backends.stated_machine import has_llama_cpp_1_0
 from dsd_core.errors import DsdError
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.names import clean_name
@@ -18,20 +13,25 @@ from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State, is_same_model
 from dsd_core.membership.releases import set_aside_with_missing_layers
 from dsd_core.membership.traffic import Traffic
-from dsd_core.model.interface import Model, Runtime, Span
-from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.pipelines.memory.layout import MemoryLayout
-from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
-from dsd_core.pipelines.memory.model_parts import ModelSize
-from dsd_core.pipelines.memory.stage_plan import StagePlanner
-from dsd_core.pipelines.memory.tiers import SpanEstimate
-from dsd_core.pipelines.memory.workload import Workload
-from dsd_core.pipelines.needs import SwarmModel, held_models, ordered_model
-from dsd_core.pipelines.partition.members import SpanHolder, Speed, median_speed, members_of
-from dsd_core.pipelines.partition.rebalancing import Rebalancer
+from dsd_core.planning.memory.layout import MemoryLayout
+from dsd_core.planning.memory.memory_plan import MemoryPlanner
+from dsd_core.planning.memory.model_parts import ModelSize
+from dsd_core.planning.memory.stage_plan import StagePlanner
+from dsd_core.planning.memory.tiers import SpanEstimate
+from dsd_core.planning.memory.workload import Workload
+from dsd_core.planning.needs import SwarmModel, held_models, ordered_model
+from dsd_core.planning.partition.members import SpanHolder, Speed, median_speed, members_of
+from dsd_core.planning.partition.rebalancing import Rebalancer
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.orders import MAX_REACH_LAYERS
+from dsd_engine.loader.capabilities import runtime_sending, with_head_of
+from dsd_engine.loader.find import find_pinned, find_wanted
+from dsd_engine.loader.memory_planning import filling_machine, planner_of, with_memory_of, with_workload
+from dsd_engine.loader.siblings import AUTO, NO_DRAFTER, DrafterSize, can_give_way, drafter_size
+from dsd_engine.loader.stated_machine import has_llama_cpp_1_0
+from dsd_engine.model.interface import Model, Runtime, Span
+from dsd_engine.model.shape import ModelShape
 from dsd_node.membership.machine_report import describe_gpus
 from dsd_node.placement.blank_timing import time_blank_layers
 from dsd_node.sizing import DEFAULT_SIZING, SESSION_POSITIONS, SESSIONS, Sizing

@@ -4,10 +4,10 @@ import logging
 from collections.abc import Sequence
 
 from dsd_core.membership.record import PeerRecord
-from dsd_core.pipelines.memory.model_parts import ModelSize
-from dsd_core.pipelines.partition.members import SpanHolder
-from dsd_core.pipelines.partition.shortfall import missing_memory
-from dsd_core.pipelines.switch.switching import layers_held
+from dsd_core.planning.memory.model_parts import ModelSize
+from dsd_core.planning.partition.members import SpanHolder
+from dsd_core.planning.partition.shortfall import missing_memory
+from dsd_core.planning.switch.switching import layers_held
 from dsd_core.sizes import GIB, format_bytes
 from dsd_node.placement.serving_plan import ServingPlan
 

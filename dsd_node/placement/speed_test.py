@@ -3,7 +3,7 @@
 import logging
 
 from dsd_core.errors import DsdError
-from dsd_core.pipelines.partition.members import Speed
+from dsd_core.planning.partition.members import Speed
 from dsd_node.placement.blank_timing import time_blank_layers
 from dsd_node.placement.second_model import GPU_PROCESS_BYTES
 from dsd_node.placement.serving_plan import ServingPlan

@@ -1,6 +1,6 @@
 """Keeps the speed in a node's record current, and says whether it rests on the passes of requests."""
 
-from dsd_core.pipelines.partition.own_speed import OwnSpeed
+from dsd_core.planning.partition.own_speed import OwnSpeed
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.stage.pass_costs import RECENT_PASSES, PassCosts

@@ -11,12 +11,12 @@ from dsd_core.activations.choice import HOPS_PER_BIT, LAN_ROUND_TRIP, likely_ban
 from dsd_core.membership.ids import PeerId, handle_of
 from dsd_core.membership.record import Role, is_same_model
 from dsd_core.membership.traffic import Traffic
-from dsd_core.model.shape import ModelShape
 from dsd_core.network.links.paths import Paths, advertised_paths
 from dsd_core.network.relaying.origins import Origin
 from dsd_core.network.transport import Secure
-from dsd_core.pipelines.memory.layout import PASS_ROWS
-from dsd_core.tasks import cancel_all, first_of
+from dsd_core.planning.memory.layout import PASS_ROWS
+from dsd_core.system.tasks import cancel_all, first_of
+from dsd_engine.model.shape import ModelShape
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.node_config import NodeConfig
 from dsd_node.placement.distant_links import DistantLink, DistantLinks

@@ -13,7 +13,7 @@ from dsd_core.membership.record import NOT_DIALLABLE, PeerRecord, Reachability
 from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.network.seeds import addresses_by_peer
 from dsd_core.network.transport import Secure
-from dsd_core.tasks import TaskSet, cancel_all, first_of, run_shielded
+from dsd_core.system.tasks import TaskSet, cancel_all, first_of, run_shielded
 from dsd_node.membership.endpoints import Endpoints
 from dsd_node.membership.swarm_membership import SwarmMembership
 from dsd_node.node_config import NodeConfig

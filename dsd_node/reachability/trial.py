@@ -6,7 +6,7 @@ from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.status import errors_of
 from dsd_core.network.transport import Secure
-from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.system.tasks import TaskSet, cancel_all
 from dsd_core.wire.records import record_from_wire
 from dsd_core.wire.v1 import peer_pb2
 from dsd_node.membership.endpoints import Endpoints

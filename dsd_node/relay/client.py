@@ -26,8 +26,8 @@ from dsd_core.network.status import errors_of
 from dsd_core.network.tls.certificates import peer_id_at
 from dsd_core.network.tls.leaf import relayed_name
 from dsd_core.network.transport import Secure
-from dsd_core.pipelines.routes.nearby import AS_NEAR_SECONDS
-from dsd_core.tasks import TaskSet, cancel_all, first_of
+from dsd_core.planning.routes.nearby import AS_NEAR_SECONDS
+from dsd_core.system.tasks import TaskSet, cancel_all, first_of
 from dsd_core.wire.records import MAX_RELAYS
 from dsd_core.wire.v1 import relay_pb2
 from dsd_node.relay.limits import MAX_CONNECTIONS_PER_NODE, Slots

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from dsd_core.errors import OutOfCapacity, UsageError
-from dsd_core.open_files import allow_open_files
+from dsd_core.system.open_files import allow_open_files
 
 DEFAULT_NODES = 16
 MAX_CONNECTIONS = 4096

@@ -22,7 +22,7 @@ from dsd_core.network.relaying.origins import Origin, origin_of
 from dsd_core.network.relaying.token_bucket import Bandwidth
 from dsd_core.network.tls.leaf import SERVER_NAME, relayed_name
 from dsd_core.network.transport import Transport
-from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.system.tasks import TaskSet, cancel_all
 from dsd_core.wire.v1 import relay_pb2, relay_pb2_grpc
 from dsd_node.metrics import Metrics
 from dsd_node.relay.client_hello import server_name

@@ -1,12 +1,6 @@
 """The part of a stage's description that follows from its model, its span and this release."""
 
 from dsd_core.activations.choice import weight_bits
-from dsd_core.grammar import RELEASE
-from dsd_core.hub.weights_id import weights_id_to_wire
-from dsd_core.model.draft_head import head_of, passes_taps
-from dsd_core.model.images import image_support_of
-from dsd_core.model.interface import Model
-from dsd_core.model.replay import CheckpointingSpan, ReplayingSpan
 from dsd_core.network.cpu_tag import cpu_tag, gpu_tags
 from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.activations import Activations, activations_to_wire
@@ -15,6 +9,12 @@ from dsd_core.wire.heads import head_info_to_wire
 from dsd_core.wire.hidden import dtype_to_wire
 from dsd_core.wire.images import image_support_to_wire
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.grammar import RELEASE
+from dsd_engine.model.draft_head import head_of, passes_taps
+from dsd_engine.model.images import image_support_of
+from dsd_engine.model.interface import Model
+from dsd_engine.model.replay import CheckpointingSpan, ReplayingSpan
+from dsd_engine.weights.hub.weights_id import weights_id_to_wire
 from dsd_node.stage.scheduler import Scheduler
 
 

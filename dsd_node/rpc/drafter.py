@@ -8,22 +8,22 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeAlias
 
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.drafting.belief import Sharpness
-from dsd_core.decoding.drafting.contexts import Drafter
-from dsd_core.decoding.drafting.guessers import MultiStep, WithNgrams
 from dsd_core.errors import DsdError, ProtocolError, Refused, TimedOut
 from dsd_core.membership.ids import PeerId
-from dsd_core.model.drafter import ModelDrafter
-from dsd_core.model.drafter_memory import DrafterMemory
-from dsd_core.model.interface import Model
-from dsd_core.model.tokenizer import vocabulary_hash
 from dsd_core.network.transport import Transport
 from dsd_core.release import PROTOCOL_VERSION
+from dsd_core.speculation.drafting.belief import Sharpness
+from dsd_core.speculation.drafting.contexts import Drafter
+from dsd_core.speculation.drafting.guessers import MultiStep, WithNgrams
+from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.wire.codec import SESSION_ID_BYTES, rule_from_wire
 from dsd_core.wire.drafts import TrunkReceiver, proposals_to_wire
 from dsd_core.wire.v1 import drafter_pb2, drafter_pb2_grpc
 from dsd_core.wire.versions import require_current_caller
+from dsd_engine.model.drafter import ModelDrafter
+from dsd_engine.model.drafter_memory import DrafterMemory
+from dsd_engine.model.interface import Model
+from dsd_engine.model.tokenizer import vocabulary_hash
 from dsd_node.limits.quotas import Quotas
 from dsd_node.metrics import Metrics
 from dsd_node.rpc.open_request import MAX_IDLE_SECONDS

@@ -5,18 +5,18 @@ from dataclasses import replace
 
 from dsd_core.activations.choice import HOME_BANDWIDTH
 from dsd_core.address import Address
-from dsd_core.decoding.prefix_hashes import MAX_BOUNDARIES
 from dsd_core.errors import Code, ErrorText, ProtocolError, Refused, UsageError
 from dsd_core.membership.ids import PeerId, peer_id_of
-from dsd_core.model.images import image_support_of
-from dsd_core.model.interface import Span
 from dsd_core.network.links.paths import Paths, paths_of
 from dsd_core.network.status import LOADING
+from dsd_core.speculation.prefix_hashes import MAX_BOUNDARIES
 from dsd_core.wire.activations import Activations, activations_from_wire
 from dsd_core.wire.codec import rule_from_wire
 from dsd_core.wire.images import images_from_wire
 from dsd_core.wire.records import MAX_ADDRESSES, MAX_RELAYS
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.model.images import image_support_of
+from dsd_engine.model.interface import Span
 from dsd_node.stage.chunk_sizes import Route
 from dsd_node.stage.session_options import Ring, SessionOptions
 from dsd_node.stage.session_taps import SessionTaps

@@ -9,12 +9,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from dsd_core.decoding.round_clock import MAX_CAPACITY_WAIT_SECONDS
 from dsd_core.errors import DsdError, PeerLost, Refused
-from dsd_core.grammar.grammars import COMPILE_SECONDS
 from dsd_core.membership.ids import PeerId
-from dsd_core.tasks import cancel_all
+from dsd_core.speculation.round_clock import MAX_CAPACITY_WAIT_SECONDS
+from dsd_core.system.tasks import cancel_all
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.grammar.grammars import COMPILE_SECONDS
 from dsd_node.stage.downstream import Downstream
 from dsd_node.stage.kv_allocator import KvClaim, KvRequest
 from dsd_node.stage.scheduler import Scheduler

@@ -4,15 +4,15 @@ import asyncio
 from contextlib import ExitStack
 from functools import partial
 
-from dsd_core.decoding.prefix_hashes import BLOCK, PrefixHashes
 from dsd_core.errors import OutOfCapacity
-from dsd_core.grammar.grammars import Grammars
 from dsd_core.membership.ids import PeerId
-from dsd_core.model.interface import Model, SessionKvCache
-from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.network.links.paths import Paths
 from dsd_core.network.rpc.shared_channels import SharedChannels
+from dsd_core.speculation.prefix_hashes import BLOCK, PrefixHashes
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.grammar.grammars import Grammars
+from dsd_engine.model.interface import Model, SessionKvCache
+from dsd_engine.model.swapping import LONG_PREFIX_TOKENS
 from dsd_node.limits.retry_hints import RETRY_SECONDS
 from dsd_node.metrics import Metrics
 from dsd_node.rpc.promised_sessions import Opening

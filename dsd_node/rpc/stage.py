@@ -9,27 +9,27 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
-from dsd_core.decoding.ids import TreeTokenId
 from dsd_core.errors import Code, DsdError, OutOfCapacity, PeerLost, Refused, TimedOut
-from dsd_core.hub.weights_id import weights_id_to_wire
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import State
-from dsd_core.model.host_memory import trim_heap
-from dsd_core.model.interface import Model, Span, tokens_within
-from dsd_core.model.worker_link import linking_worker
 from dsd_core.network.access.control import Right
 from dsd_core.network.links.paths import Paths
 from dsd_core.network.relaying.origins import origin_of
 from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.status import LOADING
 from dsd_core.network.transport import PLAINTEXT_PEER_ID, Transport
-from dsd_core.tasks import cancel_all, first_of
+from dsd_core.speculation.ids import TreeTokenId
+from dsd_core.system.tasks import cancel_all, first_of
 from dsd_core.wire.activations import Activations
 from dsd_core.wire.bandwidth import bandwidths_to_wire
 from dsd_core.wire.codec import caller_tag_from_wire, prefix_from_wire, session_id_from_wire
 from dsd_core.wire.profile import profile_to_wire
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
 from dsd_core.wire.versions import require_current_caller
+from dsd_engine.model.host_memory import trim_heap
+from dsd_engine.model.interface import Model, Span, tokens_within
+from dsd_engine.model.worker_link import linking_worker
+from dsd_engine.weights.hub.weights_id import weights_id_to_wire
 from dsd_node.limits.admission import AdmissionPhase
 from dsd_node.limits.quotas import MAX_SESSIONS, Quotas
 from dsd_node.metrics import Metrics

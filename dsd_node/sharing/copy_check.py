@@ -4,10 +4,10 @@ import asyncio
 import logging
 import time
 
-from dsd_core.backends.find import with_settings
-from dsd_core.backends.shared_models import PeerModels, is_complete, local_identity, require_same_weights
 from dsd_core.errors import InvalidWeights, NoPeers, PeerLost
-from dsd_core.model.interface import Model
+from dsd_engine.loader.find import with_settings
+from dsd_engine.loader.shared_models import PeerModels, is_complete, local_identity, require_same_weights
+from dsd_engine.model.interface import Model
 
 log = logging.getLogger(__name__)
 

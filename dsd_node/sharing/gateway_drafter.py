@@ -14,24 +14,24 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path, PureWindowsPath
 
-from dsd_core.backends.draft_vocabulary import can_draft
-from dsd_core.backends.drafter_cache import MAX_DRAFTER_BYTES, cached_drafter
-from dsd_core.backends.find import find_model, pinnable
-from dsd_core.backends.shared_models import PeerModels, root_of
-from dsd_core.backends.siblings import AUTO, can_give_way, drafter_cache_bytes, drafter_for, vocabulary_of
 from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, UsageError, VocabularyMismatch, cause_of
-from dsd_core.fetched_drafter import FetchedDrafter
-from dsd_core.hub.names import HubName, is_hub_name
+from dsd_core.local_state.fetched_drafter import FetchedDrafter
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import ModelIdentity, PeerRecord, SharingInfo, State, is_same_model
-from dsd_core.model.interface import Model
-from dsd_core.retention.in_use import FileClaim, LastServed
-from dsd_core.sharing.fetcher import result_of
-from dsd_core.sharing.peer_files import cache_path
 from dsd_core.sizes import format_bytes
-from dsd_core.tasks import first_of
+from dsd_core.system.tasks import first_of
+from dsd_engine.loader.draft_vocabulary import can_draft
+from dsd_engine.loader.drafter_cache import MAX_DRAFTER_BYTES, cached_drafter
+from dsd_engine.loader.find import find_model, pinnable
+from dsd_engine.loader.shared_models import PeerModels, root_of
+from dsd_engine.loader.siblings import AUTO, can_give_way, drafter_cache_bytes, drafter_for, vocabulary_of
+from dsd_engine.model.interface import Model
+from dsd_engine.weights.hub.names import HubName, is_hub_name
+from dsd_engine.weights.retention.in_use import FileClaim, LastServed
+from dsd_engine.weights.sharing.fetcher import result_of
+from dsd_engine.weights.sharing.peer_files import cache_path
 from dsd_node.sharing.drafter_cancellation import last_cancellation
 from dsd_node.sharing.offers import Offers
 

@@ -9,11 +9,11 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from dsd_core.backends.shared_models import can_share, is_local_file, make_offer
 from dsd_core.errors import DsdError, PeerLost
 from dsd_core.membership.record import ModelIdentity, SharingInfo
-from dsd_core.model.interface import Model
-from dsd_core.sharing.offer import FileRange, Offer
+from dsd_engine.loader.shared_models import can_share, is_local_file, make_offer
+from dsd_engine.model.interface import Model
+from dsd_engine.weights.sharing.offer import FileRange, Offer
 from dsd_node.draft_head import AUTO, OFF
 
 log = logging.getLogger(__name__)

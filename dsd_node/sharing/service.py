@@ -10,9 +10,9 @@ from typing import Any
 from dsd_core.errors import InvalidWeights, ProtocolError
 from dsd_core.network.relaying.token_bucket import Bandwidth
 from dsd_core.network.transport import Transport
-from dsd_core.sharing.hash_list import CHUNK_BYTES, HASH_BYTES
-from dsd_core.sharing.offer import FileRange
 from dsd_core.wire.v1 import weights_pb2, weights_pb2_grpc
+from dsd_engine.weights.sharing.hash_list import CHUNK_BYTES, HASH_BYTES
+from dsd_engine.weights.sharing.offer import FileRange
 from dsd_node.sharing.offers import Offers
 
 log = logging.getLogger(__name__)

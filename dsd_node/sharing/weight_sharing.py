@@ -7,23 +7,23 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
-from dsd_core.backends.find import by_precedence, find_pinned, find_wanted, with_settings
-from dsd_core.backends.shared_models import PeerModels, root_of, served_as
-from dsd_core.backends.siblings import AUTO
 from dsd_core.cli.events import Events
 from dsd_core.errors import ModelNotFound
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import Holding, PeerRecord, Role, SharingInfo
-from dsd_core.model.interface import Model, Span
 from dsd_core.model_settings import read_template, split_name
 from dsd_core.network.access.founder import latest_order
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Transport
-from dsd_core.pipelines.needs import SwarmModel, held_models, ordered_model
-from dsd_core.sharing.peer_weights import PeerWeights
-from dsd_core.tasks import in_background
+from dsd_core.planning.needs import SwarmModel, held_models, ordered_model
+from dsd_core.system.tasks import in_background
 from dsd_core.wire.v1 import weights_pb2_grpc
+from dsd_engine.loader.find import by_precedence, find_pinned, find_wanted, with_settings
+from dsd_engine.loader.shared_models import PeerModels, root_of, served_as
+from dsd_engine.loader.siblings import AUTO
+from dsd_engine.model.interface import Model, Span
+from dsd_engine.weights.sharing.peer_weights import PeerWeights
 from dsd_node.node_config import NodeConfig
 from dsd_node.placement.last_stage import expects_head
 from dsd_node.placement.serving_plan import ServingPlan

@@ -22,7 +22,7 @@ from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
 from dsd_core.network.transport import Transport
-from dsd_core.tasks import first_of
+from dsd_core.system.tasks import first_of
 from dsd_core.wire.bandwidth import MAX_LINKS
 from dsd_core.wire.versions import describe_request
 from dsd_node.uplink.links import Uplink

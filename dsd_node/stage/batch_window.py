@@ -2,7 +2,7 @@
 
 from weakref import ReferenceType, WeakSet, ref
 
-from dsd_core.decoding.stage_tree import StageTree
+from dsd_core.speculation.stage_tree import StageTree
 
 
 class BatchWindow:

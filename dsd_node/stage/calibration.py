@@ -7,11 +7,11 @@ import random
 from collections.abc import AsyncIterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, nullcontext, suppress
 
-from dsd_core.decoding.costs import CostCurve
 from dsd_core.errors import DsdError, OutOfCapacity
-from dsd_core.file_lock import lock_file
-from dsd_core.model.expert_cache import expert_cache_of
 from dsd_core.network.cpu_tag import machine_secret_file
+from dsd_core.speculation.costs import CostCurve
+from dsd_core.system.file_lock import lock_file
+from dsd_engine.model.expert_cache import expert_cache_of
 from dsd_node.stage.pass_costs import COARSE_ROW_COUNTS, STEP_ROW_COUNTS
 from dsd_node.stage.scheduler import Scheduler
 

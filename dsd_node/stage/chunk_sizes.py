@@ -11,7 +11,7 @@ The size of a frame plays no part: a stage merges and splits them.
 import math
 from dataclasses import dataclass
 
-from dsd_core.pipelines.memory.layout import TILE_ROWS
+from dsd_core.planning.memory.layout import TILE_ROWS
 from dsd_node.stage.prefill_costs import MIN_UPLOAD_ROWS, PrefillCosts
 
 CHUNK_SECONDS = 0.1

@@ -2,7 +2,7 @@
 
 from weakref import WeakKeyDictionary
 
-from dsd_core.decoding.stage_tree import StageTree
+from dsd_core.speculation.stage_tree import StageTree
 
 DECODING_SECONDS = 2.0
 """A session counts as decoding for this many seconds after it opened or last asked for a token."""

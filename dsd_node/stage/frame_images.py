@@ -5,13 +5,13 @@ import asyncio
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.decoding.frames import Frame
-from dsd_core.decoding.images import is_image_token
 from dsd_core.errors import ProtocolError
-from dsd_core.model.images import image_support_of
-from dsd_core.model.interface import Span
+from dsd_core.speculation.frames import Frame
+from dsd_core.speculation.images import is_image_token
 from dsd_core.wire.images import image_rows_from_wire, image_values
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.model.images import image_support_of
+from dsd_engine.model.interface import Span
 from dsd_node.stage.compression import MAX_INLINE_VALUES
 
 

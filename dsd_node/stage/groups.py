@@ -23,7 +23,7 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from statistics import fmean, median_high
 
-from dsd_core.decoding.frames import MAX_GROUPS, Frame, Sharing
+from dsd_core.speculation.frames import MAX_GROUPS, Frame, Sharing
 from dsd_node.stage.decoding_sessions import DECODING_SECONDS
 
 ABSENT_PASSES = 8

@@ -14,8 +14,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from dsd_core.errors import DsdError, OutOfCapacity
-from dsd_core.model.interface import SessionKvCache
-from dsd_core.model.swapping import Allocation, SwappingSpan
+from dsd_engine.model.interface import SessionKvCache
+from dsd_engine.model.swapping import Allocation, SwappingSpan
 from dsd_node.stage.prefix_cache import CachedPrefix
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.swaps import swap_out

@@ -7,10 +7,10 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain
 
-from dsd_core.decoding.frames import ComputeTime, Frame
-from dsd_core.decoding.ids import ROOT, TreeTokenId
-from dsd_core.model.interface import Taps
+from dsd_core.speculation.frames import ComputeTime, Frame
+from dsd_core.speculation.ids import ROOT, TreeTokenId
 from dsd_core.wire.hidden import HiddenStates, concatenated
+from dsd_engine.model.interface import Taps
 
 MAX_QUEUED_ROWS = 8192
 """The maximum number of queued rows per session: two of the largest passes. Beyond any limit, the sender is blocked."""

@@ -20,12 +20,12 @@ from weakref import WeakKeyDictionary
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.decoding.prefix_hashes import BLOCK, GENERATION_PROMPT_TOKENS, HashedTokens, PrefixHashes
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost
 from dsd_core.membership.ids import PeerId
-from dsd_core.model.draft_head import head_of
-from dsd_core.model.interface import SessionKvCache
-from dsd_core.model.swapping import LONG_PREFIX_TOKENS, PREFILL_COST, Allocation, SwappingSpan
+from dsd_core.speculation.prefix_hashes import BLOCK, GENERATION_PROMPT_TOKENS, HashedTokens, PrefixHashes
+from dsd_engine.model.draft_head import head_of
+from dsd_engine.model.interface import SessionKvCache
+from dsd_engine.model.swapping import LONG_PREFIX_TOKENS, PREFILL_COST, Allocation, SwappingSpan
 from dsd_node.limits.admission import SessionAdmission
 from dsd_node.limits.kv_budget import KvAllocation
 from dsd_node.limits.quotas import Quotas

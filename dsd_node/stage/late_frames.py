@@ -3,7 +3,7 @@
     announcement --> planned, and the worker waits --inputs from a link--> computing --the frame, with those inputs--> result
                                    \\--any other job, or the frame itself--> nothing computed --> the ordinary path
 
-So a link only ever saves time. The client's side is in `dsd_core/decoding/send_ahead.py`.
+So a link only ever saves time. The client's side is in `dsd_core/speculation/send_ahead.py`.
 """
 
 import asyncio
@@ -12,14 +12,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from dsd_core.decoding.frames import Frame, FrameAhead, Lateness
-from dsd_core.decoding.stage_tree import StageTree
-from dsd_core.grammar.matcher import Matcher
-from dsd_core.model.interface import SessionKvCache
-from dsd_core.model.late_inputs import LinkedSession
-from dsd_core.model.replay import to_replay
+from dsd_core.speculation.frames import Frame, FrameAhead, Lateness
+from dsd_core.speculation.stage_tree import StageTree
 from dsd_core.wire.hidden import HiddenStates
 from dsd_core.wire.v1.stage_pb2 import LateInputsReport
+from dsd_engine.grammar.matcher import Matcher
+from dsd_engine.model.interface import SessionKvCache
+from dsd_engine.model.late_inputs import LinkedSession
+from dsd_engine.model.replay import to_replay
 from dsd_node.stage.batch import Awaited, Computed, QueuedFrame
 from dsd_node.stage.late_tally import LateTally, Obstacle
 from dsd_node.stage.scheduler import Scheduler

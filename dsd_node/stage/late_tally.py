@@ -3,7 +3,7 @@
 from collections import Counter
 from typing import TypeAlias
 
-from dsd_core.decoding.send_ahead import MAX_MISSES
+from dsd_core.speculation.send_ahead import MAX_MISSES
 from dsd_core.wire.v1.stage_pb2 import LateInputsReport
 
 Obstacle: TypeAlias = LateInputsReport.Obstacle.ValueType

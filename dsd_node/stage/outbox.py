@@ -5,9 +5,9 @@ from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from dsd_core.decoding.frames import ComputeTime, Frame
-from dsd_core.decoding.stage_tree import StageTree
-from dsd_core.tasks import cancel_all
+from dsd_core.speculation.frames import ComputeTime, Frame
+from dsd_core.speculation.stage_tree import StageTree
+from dsd_core.system.tasks import cancel_all
 from dsd_core.wire.activations import Activations
 from dsd_core.wire.codec import MAX_FRAME_ROWS, frame_to_wire
 from dsd_core.wire.heads import tap_format

@@ -4,7 +4,7 @@ import math
 from collections import deque
 from collections.abc import Sequence
 
-from dsd_core.decoding.costs import MAX_PASS_SECONDS, CostCurve
+from dsd_core.speculation.costs import MAX_PASS_SECONDS, CostCurve
 
 COARSE_ROW_COUNTS = (1, 2, 3, 4, 6, 8, 16, 32)
 """The points that give the curve its range. They are dense where CPU kernels change."""

@@ -7,7 +7,7 @@ memory for each pass.
 import math
 from dataclasses import dataclass
 
-from dsd_core.pipelines.memory.layout import TILE_ROWS
+from dsd_core.planning.memory.layout import TILE_ROWS
 
 MIN_UPLOAD_ROWS = 32
 """The rows from which llama.cpp uploads weights in host memory to the GPU for a pass."""

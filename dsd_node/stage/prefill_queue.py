@@ -5,8 +5,8 @@ from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from dsd_core.decoding.frames import Frame
-from dsd_core.decoding.round_clock import MIN_ROUND_TIMEOUT_SECONDS, PREFILL_TURN_SECONDS, SHORT_PROMPT_ROWS
+from dsd_core.speculation.frames import Frame
+from dsd_core.speculation.round_clock import MIN_ROUND_TIMEOUT_SECONDS, PREFILL_TURN_SECONDS, SHORT_PROMPT_ROWS
 from dsd_node.stage.chunk_sizes import WHOLE_MODEL, Route
 
 Chunk = TypeVar("Chunk")

@@ -10,14 +10,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
 
-from dsd_core.decoding.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
-from dsd_core.decoding.prefix_tree import HashedPrefixTree, Tokens
 from dsd_core.membership.ids import PeerId
-from dsd_core.model.interface import SessionKvCache
-from dsd_core.model.replay import to_replay
-from dsd_core.model.swapping import usable_length
 from dsd_core.prefix_cache.eviction import EvictionOrder, Reuse, Usage
 from dsd_core.prefix_cache.history import PromptHistory
+from dsd_core.speculation.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
+from dsd_core.speculation.prefix_tree import HashedPrefixTree, Tokens
+from dsd_engine.model.interface import SessionKvCache
+from dsd_engine.model.replay import to_replay
+from dsd_engine.model.swapping import usable_length
 
 MAX_CACHED_PREFIXES = 256
 """The maximum number of cached prefixes on a node. Beyond it, the caller with the most entries loses one."""

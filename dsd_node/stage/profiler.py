@@ -5,9 +5,9 @@ import math
 from collections import deque
 from dataclasses import replace
 
-from dsd_core.model.expert_cache import expert_cache_of
-from dsd_core.model.profile import ProfiledSpan
 from dsd_core.wire.profile import ExpertCacheStats, GraphCounts, PlainTimes
+from dsd_engine.model.expert_cache import expert_cache_of
+from dsd_engine.model.profile import ProfiledSpan
 from dsd_node.stage.scheduler import Scheduler
 
 REPEAT_SECONDS = 600.0

@@ -8,12 +8,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from dsd_core.decoding.frames import Frame
-from dsd_core.decoding.ids import TreeTokenId
-from dsd_core.decoding.stage_tree import StageTree
-from dsd_core.model.interface import SessionKvCache
-from dsd_core.model.replay import CheckpointingCache, ReplayingCache, ReplayingSpan, to_replay
+from dsd_core.speculation.frames import Frame
+from dsd_core.speculation.ids import TreeTokenId
+from dsd_core.speculation.stage_tree import StageTree
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.model.interface import SessionKvCache
+from dsd_engine.model.replay import CheckpointingCache, ReplayingCache, ReplayingSpan, to_replay
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.session_options import SessionOptions
 

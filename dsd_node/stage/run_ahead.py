@@ -7,13 +7,13 @@ on it early hides any round trip that is shorter than a forward pass, and does n
 import asyncio
 from collections.abc import Sequence
 
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.frames import Frame, FrameRow, Verdict
-from dsd_core.decoding.ids import TreeTokenId
-from dsd_core.decoding.stage_tree import StageTree
-from dsd_core.grammar.matcher import Matcher
-from dsd_core.model.interface import SessionKvCache
-from dsd_core.tasks import cancel_all
+from dsd_core.speculation.frames import Frame, FrameRow, Verdict
+from dsd_core.speculation.ids import TreeTokenId
+from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_core.speculation.stage_tree import StageTree
+from dsd_core.system.tasks import cancel_all
+from dsd_engine.grammar.matcher import Matcher
+from dsd_engine.model.interface import SessionKvCache
 from dsd_node.stage.batch import Computed
 from dsd_node.stage.scheduler import Scheduler
 

@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass
 
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.images import Image
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.links.paths import Paths
+from dsd_core.speculation.images import Image
+from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.wire.activations import Activations
 from dsd_node.stage.chunk_sizes import WHOLE_MODEL, Route
 from dsd_node.stage.session_taps import NO_TAPS, SessionTaps

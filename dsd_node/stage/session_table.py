@@ -3,12 +3,12 @@
 import asyncio
 import logging
 
-from dsd_core.decoding.ids import ROOT
 from dsd_core.errors import Code, DsdError, OutOfCapacity, Refused
 from dsd_core.membership.record import State
-from dsd_core.model.interface import tokens_within
 from dsd_core.network.status import LOADING
+from dsd_core.speculation.ids import ROOT
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.model.interface import tokens_within
 from dsd_node.limits.admission import AdmissionPhase, preemption
 from dsd_node.limits.quotas import Quotas
 from dsd_node.stage.disk.cache import DiskPrefixCache

@@ -3,12 +3,12 @@
 from bisect import bisect_left
 from dataclasses import dataclass, replace
 
-from dsd_core.decoding.frames import MAX_HEAD_DEPTH, Frame
-from dsd_core.model.draft_head import head_of, passes_taps
-from dsd_core.model.interface import Span, Taps
+from dsd_core.speculation.frames import MAX_HEAD_DEPTH, Frame
 from dsd_core.wire.activations import Activations
 from dsd_core.wire.heads import TAP_DTYPE, tap_format, tap_layers_from_wire
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.model.draft_head import head_of, passes_taps
+from dsd_engine.model.interface import Span, Taps
 from dsd_node.stage.compression import decode_hidden
 
 

@@ -4,8 +4,8 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from dsd_core.model.interface import SessionKvCache
-from dsd_core.model.swapping import SwappingSpan
+from dsd_engine.model.interface import SessionKvCache
+from dsd_engine.model.swapping import SwappingSpan
 from dsd_node.stage.scheduler import Scheduler
 
 

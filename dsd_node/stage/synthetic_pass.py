@@ -8,14 +8,14 @@ import time
 
 import numpy as np
 
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import NO_HISTORY, ChoiceRule
 from dsd_core.errors import OutOfCapacity
-from dsd_core.model.cpu_cores import uncontended_seconds
-from dsd_core.model.interface import Span, TreeRows, compute_alone, core_times
-from dsd_core.model.sampler import Sampler, SampleRequest
-from dsd_core.model.swapping import Allocation, SwappingSpan
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import NO_HISTORY, ChoiceRule
 from dsd_core.wire.hidden import DType, HiddenStates
+from dsd_engine.model.cpu_cores import uncontended_seconds
+from dsd_engine.model.interface import Span, TreeRows, compute_alone, core_times
+from dsd_engine.model.sampler import Sampler, SampleRequest
+from dsd_engine.model.swapping import Allocation, SwappingSpan
 
 GREEDY = Sampler(ChoiceRule(SamplingParams()))
 

@@ -19,7 +19,6 @@ from typing import Any
 from dsd_core.address import Address, link_port
 from dsd_core.errors import AddressInUse, DsdError, NoPeers, ProtocolError, Refused, StorageFull, TimedOut
 from dsd_core.membership.ids import PeerId, public_bytes_of
-from dsd_core.model.worker_link import LinkingWorker, LinkKeys
 from dsd_core.network.links.paths import Paths, PunchedAddress, RelayAddress
 from dsd_core.network.links.scopes import is_on_lan
 from dsd_core.network.relaying.origins import Origin
@@ -29,8 +28,9 @@ from dsd_core.network.status import errors_of
 from dsd_core.network.tls.leaf import MAX_CERTIFICATE_BYTES
 from dsd_core.network.tls.link_keys import LinkKey, new_link_key
 from dsd_core.network.transport import Transport
-from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.system.tasks import TaskSet, cancel_all
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.model.worker_link import LinkingWorker, LinkKeys
 from dsd_node.stage.late_tally import LateTally
 
 log = logging.getLogger(__name__)

@@ -7,22 +7,22 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from dsd_core.backends.find import find_model, with_settings, without_settings
-from dsd_core.backends.model_list import LocalModel, local_models
-from dsd_core.backends.siblings import AUTO, short_title
-from dsd_core.backends.stored_headers import open_hub_model
 from dsd_core.errors import DsdError, NoPeers
-from dsd_core.hub.catalogue import CATALOGUE, entry_in
-from dsd_core.hub.names import SHORT_NAMES, HubName
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import PeerRecord, is_same_model
-from dsd_core.model.interface import Model
 from dsd_core.model_settings import ModelSettings
 from dsd_core.network.access.founder import latest_order
 from dsd_core.network.access.invitation import Anchor
-from dsd_core.pipelines.needs import SwarmModel, held_models, second_models
-from dsd_core.pipelines.partition.shortfall import missing_memory
-from dsd_core.pipelines.switch.switching import holders
+from dsd_core.planning.needs import SwarmModel, held_models, second_models
+from dsd_core.planning.partition.shortfall import missing_memory
+from dsd_core.planning.switch.switching import holders
+from dsd_engine.loader.find import find_model, with_settings, without_settings
+from dsd_engine.loader.model_list import LocalModel, local_models
+from dsd_engine.loader.siblings import AUTO, short_title
+from dsd_engine.loader.stored_headers import open_hub_model
+from dsd_engine.model.interface import Model
+from dsd_engine.weights.hub.catalogue import CATALOGUE, entry_in
+from dsd_engine.weights.hub.names import SHORT_NAMES, HubName
 from dsd_node.forecast.machines import SwarmMachine
 from dsd_node.forecast.swarm_plan import SwarmPlan, plan_swarm
 from dsd_node.forecast.wording import plan_summary

@@ -7,18 +7,18 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from dsd_core.backends.capabilities import gguf_architecture
-from dsd_core.backends.model_files import are_copies
-from dsd_core.backends.shared_models import is_local_file
 from dsd_core.errors import DsdError, InvalidWeights, OutOfCapacity, StorageFull, UsageError
 from dsd_core.membership.orders import Order, OrderedModel
 from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
-from dsd_core.model.interface import Model
 from dsd_core.model_settings import split_name
 from dsd_core.network.access.founder import next_sequence, sign_order
 from dsd_core.network.identity import Identity
-from dsd_core.pipelines.switch.switch_leader import Downloads, SwitchLeader, TooLarge, Turn, machine_name
-from dsd_core.tasks import first_of, in_background
+from dsd_core.planning.switch.switch_leader import Downloads, SwitchLeader, TooLarge, Turn, machine_name
+from dsd_core.system.tasks import first_of, in_background
+from dsd_engine.loader.capabilities import gguf_architecture
+from dsd_engine.loader.model_files import are_copies
+from dsd_engine.loader.shared_models import is_local_file
+from dsd_engine.model.interface import Model
 from dsd_node.forecast.machines import machines_in
 from dsd_node.forecast.swarm_plan import plan_swarm
 from dsd_node.forecast.wording import plan_lines

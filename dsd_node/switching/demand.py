@@ -8,8 +8,8 @@ from typing import Any
 from dsd_core.errors import Refused
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
-from dsd_core.pipelines.switch.stored import MAX_STORED_MODELS
-from dsd_core.pipelines.switch.turns import Turns
+from dsd_core.planning.switch.stored import MAX_STORED_MODELS
+from dsd_core.planning.switch.turns import Turns
 from dsd_core.wire.stored_spans import stored_to_wire
 from dsd_core.wire.v1 import switch_pb2, switch_pb2_grpc
 from dsd_node.serving_history import read_stored_spans

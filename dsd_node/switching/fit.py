@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from dsd_core.backends.model_list import LocalModel
-from dsd_core.hub.catalogue import Entry
+from dsd_engine.loader.model_list import LocalModel
+from dsd_engine.weights.hub.catalogue import Entry
 from dsd_node.forecast.machines import SwarmMachine
 from dsd_node.forecast.resources import hardware_of
 from dsd_node.sizing import SESSION_POSITIONS

@@ -9,9 +9,9 @@ from functools import partial
 
 from dsd_core.errors import DsdError
 from dsd_core.membership.orders import OrderedModel, SwitchInfo
-from dsd_core.pipelines.partition.members import Speed
-from dsd_core.pipelines.switch.switch_follower import OUTAGE_RETRY_ROUNDS, Actions, Failure, Offer, Situation, SwitchFollower
-from dsd_core.tasks import cancel_all, first_of
+from dsd_core.planning.partition.members import Speed
+from dsd_core.planning.switch.switch_follower import OUTAGE_RETRY_ROUNDS, Actions, Failure, Offer, Situation, SwitchFollower
+from dsd_core.system.tasks import cancel_all, first_of
 from dsd_core.waiting import reason_to_wait
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.placement.current_model import Cause, CurrentModel, Move

@@ -6,10 +6,10 @@ hash list changes.
 
 from collections.abc import Sequence
 
-from dsd_core.backends.shared_models import peer_file_of
 from dsd_core.membership.record import PeerRecord
-from dsd_core.model.interface import Model
-from dsd_core.sharing.peer_weights import vouched_for
+from dsd_engine.loader.shared_models import peer_file_of
+from dsd_engine.model.interface import Model
+from dsd_engine.weights.sharing.peer_weights import vouched_for
 
 
 def newer_root(model: Model, records: Sequence[PeerRecord], secret: bytes) -> str | None:

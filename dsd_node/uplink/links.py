@@ -14,7 +14,7 @@ from dsd_core.network.rpc.shared_channels import SharedChannel, SharedChannels
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
 from dsd_core.network.transport import Transport
-from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.system.tasks import TaskSet, cancel_all
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.uplink.striped_link import CONNECTIONS, StripedLink
 from dsd_node.uplink.window import SLOW_BYTES_PER_SECOND, CongestionWindow

@@ -15,7 +15,7 @@ from dsd_core.network.links.paths import RACE_SECONDS
 from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
-from dsd_core.tasks import cancel_all, first_of
+from dsd_core.system.tasks import cancel_all, first_of
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.uplink.schedule import Connection, Flow, Schedule
 

@@ -8,7 +8,7 @@ connection which is recovering from a loss does not look like a queue. This modu
 import math
 from dataclasses import dataclass
 
-from dsd_core.pipelines.partition.recent_minimum import RecentMinimum
+from dsd_core.planning.partition.recent_minimum import RecentMinimum
 
 MIN_WINDOW_BYTES, FIRST_WINDOW_BYTES, MAX_WINDOW_BYTES = 16 << 10, 112 << 10, 4 << 20
 """The limits of the window. It starts at what eight TCP connections send without waiting for an acknowledgement."""

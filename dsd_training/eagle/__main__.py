@@ -13,7 +13,7 @@ from random import Random
 import torch
 from torch import Tensor
 
-from dsd_core.toy_model import DRAFTER, HEAD, TARGET
+from dsd_engine.weights.toy_model import DRAFTER, HEAD, TARGET
 from dsd_training.corpus import Difficulty, gsm8k, library_functions, made_up
 from dsd_training.eagle.export import export_head
 from dsd_training.eagle.head import EagleHead

@@ -5,8 +5,8 @@ from typing import Final
 
 import numpy as np
 
-from dsd_core.gguf.conversion.numbers import to_type, type_for
-from dsd_core.gguf.format import TensorShape, Value, encode, lay_out
+from dsd_engine.weights.gguf.conversion.numbers import to_type, type_for
+from dsd_engine.weights.gguf.format import TensorShape, Value, encode, lay_out
 from dsd_training.eagle.head import ROPE_BASE, EagleHead
 from dsd_training.eagle.traces import TAPS
 

@@ -5,11 +5,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from dsd_core.decoding.costs import CostCurve, PipelineCosts
-from dsd_core.decoding.events import Draft, Drafted
-from dsd_core.decoding.frames import ComputeTime, Frame
-from dsd_core.decoding.ids import LaneId
-from dsd_core.decoding.lookahead.policy import Lookahead
+from dsd_core.speculation.costs import CostCurve, PipelineCosts
+from dsd_core.speculation.events import Draft, Drafted
+from dsd_core.speculation.frames import ComputeTime, Frame
+from dsd_core.speculation.ids import LaneId
+from dsd_core.speculation.schedules.policy import Lookahead
 from testbed.emulation.cores import Cores
 from testbed.emulation.run_ahead import RunAhead
 from testbed.emulation.virtual_time import CALM, RIGHT, Acceptance, Cell, Weather, World

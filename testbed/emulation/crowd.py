@@ -2,10 +2,10 @@
 
 from collections.abc import Sequence
 
-from dsd_core.decoding.events import Ask
-from dsd_core.decoding.frames import ComputeTime, Frame
-from dsd_core.decoding.ids import LaneId
-from dsd_core.decoding.lookahead.streaming import Streaming
+from dsd_core.speculation.events import Ask
+from dsd_core.speculation.frames import ComputeTime, Frame
+from dsd_core.speculation.ids import LaneId
+from dsd_core.speculation.schedules.streaming import Streaming
 from testbed.emulation.cpu_world import PROMPT, CpuWorld, Machines
 from testbed.emulation.virtual_time import RIGHT, Acceptance
 

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.speculation.sampling.sampling import SamplingParams
 from testbed.emulation.internet import HOME_UPLINK, Uplink
 
 PassTimes = Mapping[int, float]

@@ -12,13 +12,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from dsd_core.decoding.costs import CostCurve, PipelineCosts
-from dsd_core.decoding.drafting.contexts import Candidates, Contexts
-from dsd_core.decoding.drafting.guessers import Growth, still_growing
-from dsd_core.decoding.events import Ask, Draft, Tick
-from dsd_core.decoding.frames import UNSHARED, ComputeTime, Frame
-from dsd_core.decoding.ids import LaneId
-from dsd_core.decoding.lookahead.policy import Lookahead
+from dsd_core.speculation.costs import CostCurve, PipelineCosts
+from dsd_core.speculation.drafting.contexts import Candidates, Contexts
+from dsd_core.speculation.drafting.guessers import Growth, still_growing
+from dsd_core.speculation.events import Ask, Draft, Tick
+from dsd_core.speculation.frames import UNSHARED, ComputeTime, Frame
+from dsd_core.speculation.ids import LaneId
+from dsd_core.speculation.schedules.policy import Lookahead
 from dsd_node.stage.groups import Groups
 from dsd_node.stage.pass_costs import PassCosts
 from testbed.emulation.cores import Cores

@@ -5,14 +5,14 @@ from collections import Counter, deque
 from dataclasses import dataclass, replace
 from functools import partial
 
-from dsd_core.decoding.costs import CostCurve, PipelineCosts
-from dsd_core.decoding.drafting.contexts import CANDIDATES
-from dsd_core.decoding.events import HeadDrafted, LaneEvent, VerdictsArrived
-from dsd_core.decoding.frames import ComputeTime, Frame, HeadDrafts, Verdict
-from dsd_core.decoding.ids import ROOT, LaneId, TokenId
-from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
-from dsd_core.decoding.lookahead.with_head import WithHead
-from dsd_core.decoding.session import Session
+from dsd_core.speculation.costs import CostCurve, PipelineCosts
+from dsd_core.speculation.drafting.contexts import CANDIDATES
+from dsd_core.speculation.events import HeadDrafted, LaneEvent, VerdictsArrived
+from dsd_core.speculation.frames import ComputeTime, Frame, HeadDrafts, Verdict
+from dsd_core.speculation.ids import ROOT, LaneId, TokenId
+from dsd_core.speculation.schedules.streaming import Streaming, WarmState
+from dsd_core.speculation.schedules.with_head import WithHead
+from dsd_core.speculation.session import Session
 from testbed.emulation.gpu_world import GpuWorld, Rig
 from testbed.emulation.virtual_time import MISSES, RIGHT, Acceptance, Cell, World, acceptance
 

@@ -6,14 +6,14 @@ from functools import partial
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp.ipc.cache_copies import FIRST_HOST_SEQUENCE
-from dsd_core.backends.llama_cpp.kv_cache.branches import NewTokens
-from dsd_core.backends.llama_cpp.kv_cache.sequences import Copy, Pass
-from dsd_core.backends.llama_cpp.recurrent.planner import StatePlanner
-from dsd_core.backends.llama_cpp.recurrent.states import StateTree
-from dsd_core.decoding.costs import PipelineCosts
-from dsd_core.decoding.frames import Frame
-from dsd_core.pipelines.memory.layout import PASS_ROWS
+from dsd_core.planning.memory.layout import PASS_ROWS
+from dsd_core.speculation.costs import PipelineCosts
+from dsd_core.speculation.frames import Frame
+from dsd_engine.llama_cpp.ipc.cache_copies import FIRST_HOST_SEQUENCE
+from dsd_engine.llama_cpp.kv_cache.branches import NewTokens
+from dsd_engine.llama_cpp.kv_cache.sequences import Copy, Pass
+from dsd_engine.llama_cpp.recurrent.planner import StatePlanner
+from dsd_engine.llama_cpp.recurrent.states import StateTree
 from testbed.emulation.gpu_profiles import HOST_BYTES_PER_SECOND, STATE_BYTES
 from testbed.emulation.gpu_world import Gpus, GpuWorld, Rig, SimulatedStage
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from dsd_client.bench.comparison import MODES, Comparison, Mode, compare
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
-from dsd_core import toy_model
-from dsd_core.backends.find import find_model
-from dsd_core.backends.pytorch.model import resolve
+from dsd_engine.loader.find import find_model
+from dsd_engine.pytorch.model import resolve
+from dsd_engine.weights import toy_model
 from testbed.emulation.link_process import LinkProcess
 from testbed.emulation.sleeping_drafter import SleepingDrafts
 from testbed.emulation.sleeping_model import Agreement, SleepingModel

@@ -11,8 +11,8 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.backends.llama_cpp.native.library import Library, OnLog, find, open_library
-from dsd_core.gguf.format import TensorShape, Value, encode, lay_out
+from dsd_engine.llama_cpp.native.library import Library, OnLog, find, open_library
+from dsd_engine.weights.gguf.format import TensorShape, Value, encode, lay_out
 
 CHAT_TEMPLATE = (
     "{% for message in messages %}<|im_start|>{{ message.role }}\n{{ message.content }}<|im_end|>\n{% endfor %}"

@@ -10,10 +10,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from dsd_core.decoding.drafting.contexts import Candidates
-from dsd_core.decoding.events import DraftedToken
-from dsd_core.decoding.frames import Candidate, Verdict
-from dsd_core.decoding.ids import ROOT, TokenId
+from dsd_core.speculation.drafting.contexts import Candidates
+from dsd_core.speculation.events import DraftedToken
+from dsd_core.speculation.frames import Candidate, Verdict
+from dsd_core.speculation.ids import ROOT, TokenId
 
 
 @dataclass(frozen=True)

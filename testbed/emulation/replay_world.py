@@ -8,15 +8,15 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import cycle
 
-from dsd_core.decoding.drafting.contexts import Candidates, Contexts
-from dsd_core.decoding.drafting.guessers import Growth, WithNgrams
-from dsd_core.decoding.drafting.recall import DraftCache, DraftCacheMerger, Recall
-from dsd_core.decoding.events import Draft
-from dsd_core.decoding.frames import Frame, Verdict
-from dsd_core.decoding.ids import ROOT, LaneId, TokenId
-from dsd_core.decoding.lookahead.policy import Lookahead, Plain
-from dsd_core.decoding.lookahead.streaming import Streaming, WarmState
-from dsd_core.decoding.session import Session
+from dsd_core.speculation.drafting.contexts import Candidates, Contexts
+from dsd_core.speculation.drafting.guessers import Growth, WithNgrams
+from dsd_core.speculation.drafting.recall import DraftCache, DraftCacheMerger, Recall
+from dsd_core.speculation.events import Draft
+from dsd_core.speculation.frames import Frame, Verdict
+from dsd_core.speculation.ids import ROOT, LaneId, TokenId
+from dsd_core.speculation.schedules.policy import Lookahead, Plain
+from dsd_core.speculation.schedules.streaming import Streaming, WarmState
+from dsd_core.speculation.session import Session
 from testbed.emulation.cores import CoresInTurn
 from testbed.emulation.gpu_profiles import Profile
 from testbed.emulation.gpu_world import Gpus, GpuWorld, SimulatedDrafter

@@ -1,7 +1,7 @@
 """A model of the lone node that computes the next row at once while its client sends no drafts."""
 
-from dsd_core.decoding.frames import Frame
-from dsd_core.decoding.lookahead.in_flight import PLAIN_FRAMES_TO_RUN_AHEAD
+from dsd_core.speculation.frames import Frame
+from dsd_core.speculation.schedules.in_flight import PLAIN_FRAMES_TO_RUN_AHEAD
 
 
 class RunAhead:

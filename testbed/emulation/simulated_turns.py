@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
 
-from dsd_core.decoding.drafting.contexts import CANDIDATES
-from dsd_core.decoding.lookahead.streaming import WarmState
-from dsd_core.gguf.recurrent import MAX_SNAPSHOTS
+from dsd_core.speculation.drafting.contexts import CANDIDATES
+from dsd_core.speculation.schedules.streaming import WarmState
+from dsd_engine.weights.gguf.recurrent import MAX_SNAPSHOTS
 from testbed.emulation.gpu_world import Gpus, Rig
 from testbed.emulation.head_world import GpuHeadWorld
 from testbed.emulation.hybrid_world import hybrid_rig

@@ -37,9 +37,9 @@ def start(
     text_seed: int,
 ) -> None:
     """Serve a span that takes FRAME_MS + NODE_MS * n milliseconds for a frame of n rows."""
-    from dsd_core import toy_model
     from dsd_core.address import Address
     from dsd_core.cli import command, logs
+    from dsd_engine.weights import toy_model
     from dsd_node.commands.start import serve
     from dsd_node.node_config import NodeConfig
     from dsd_node.placement.serving_plan import ServingPlan

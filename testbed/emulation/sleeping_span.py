@@ -11,9 +11,9 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
-from dsd_core.backends.pytorch.kv_cache import KvLayout, KvStore
-from dsd_core.backends.pytorch.span import Span, SpanInput
-from dsd_core.model.interface import Model
+from dsd_engine.model.interface import Model
+from dsd_engine.pytorch.kv_cache import KvLayout, KvStore
+from dsd_engine.pytorch.span import Span, SpanInput
 from testbed.emulation.sleeping_model import Path, SleepingModel
 
 HIDDEN_SIZE = 4

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, cast
 from unittest import mock
 
-from dsd_core.model.interface import Output, Progress, Runtime, Span, TreeRows
+from dsd_engine.model.interface import Output, Progress, Runtime, Span, TreeRows
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 
 EMULATED = "emulated:"

@@ -14,8 +14,8 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.gguf.conversion.numbers import F32, Q8_0, to_type
-from dsd_core.gguf.format import TensorShape, Value, encode, lay_out
+from dsd_engine.weights.gguf.conversion.numbers import F32, Q8_0, to_type
+from dsd_engine.weights.gguf.format import TensorShape, Value, encode, lay_out
 
 LLAMA_VOCAB_SIZE, QWEN_VOCAB_SIZE, GEMMA_VOCAB_SIZE = 128_256, 151_936, 262_144
 LAYERS = 6

@@ -3,14 +3,14 @@
 from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass, field
 
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule, verdict
-from dsd_core.decoding.drafting.successors import WIDTH
-from dsd_core.decoding.frames import Frame, FrameRow, Verdict
-from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
-from dsd_core.decoding.prefix import common_prefix
-from dsd_core.decoding.stage_tree import StageTree
-from dsd_core.model.interface import Output, Span, TreeRows
+from dsd_core.speculation.drafting.successors import WIDTH
+from dsd_core.speculation.frames import Frame, FrameRow, Verdict
+from dsd_core.speculation.ids import ROOT, TokenId, TreeTokenId
+from dsd_core.speculation.prefix import common_prefix
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule, verdict
+from dsd_core.speculation.stage_tree import StageTree
+from dsd_engine.model.interface import Output, Span, TreeRows
 from testbed.emulation.recorded import Trace
 
 

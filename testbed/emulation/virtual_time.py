@@ -18,8 +18,8 @@ from functools import cache, partial
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.decoding.costs import UNKNOWN_COSTS, PipelineCosts
-from dsd_core.decoding.events import (
+from dsd_core.speculation.costs import UNKNOWN_COSTS, PipelineCosts
+from dsd_core.speculation.events import (
     Ask,
     Branch,
     CommittedToken,
@@ -36,11 +36,11 @@ from dsd_core.decoding.events import (
     Tick,
     VerdictsArrived,
 )
-from dsd_core.decoding.frames import NO_TIME, ComputeTime, Frame, Verdict
-from dsd_core.decoding.ids import ROOT, LaneId, TokenId, TreeTokenId
-from dsd_core.decoding.lookahead.policy import Lookahead
-from dsd_core.decoding.session import Session, SessionConfig
-from dsd_core.decoding.stage_tree import StageTree
+from dsd_core.speculation.frames import NO_TIME, ComputeTime, Frame, Verdict
+from dsd_core.speculation.ids import ROOT, LaneId, TokenId, TreeTokenId
+from dsd_core.speculation.schedules.policy import Lookahead
+from dsd_core.speculation.session import Session, SessionConfig
+from dsd_core.speculation.stage_tree import StageTree
 
 RIGHT = TokenId(0)
 OFF_THE_PATH = TokenId(99)

@@ -21,8 +21,8 @@ from packaging.requirements import Requirement
 
 from dsd_core.cli.child_process import SUPERVISED_VARIABLE
 from dsd_core.errors import DsdError, UsageError
-from dsd_core.retention.lease import Lease
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
+from dsd_engine.weights.retention.lease import Lease
 from testbed.processes import spawn_async
 
 ROOT = Path(__file__).parents[2]

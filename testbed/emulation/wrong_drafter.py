@@ -3,10 +3,10 @@
 from dataclasses import dataclass, replace
 
 from dsd_client.drafters.local import DrafterSource, SessionDrafter
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.drafting.contexts import Contexts, Proposal, TimedProposals, compute_seconds
-from dsd_core.decoding.events import DraftedToken
-from dsd_core.decoding.ids import TokenId
+from dsd_core.speculation.drafting.contexts import Contexts, Proposal, TimedProposals, compute_seconds
+from dsd_core.speculation.events import DraftedToken
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.sampling.target import ChoiceRule
 
 
 @dataclass(frozen=True, slots=True)

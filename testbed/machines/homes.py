@@ -16,7 +16,7 @@ from pathlib import Path
 import httpx
 import psutil
 
-from dsd_core.home_files import Phase
+from dsd_core.local_state.home_files import Phase
 from dsd_launcher.home import Home
 from testbed.processes import run_to_end, spawn_async
 

@@ -16,7 +16,7 @@ from dsd_core.membership.record import NO_HOLDING, Capacity, PeerRecord, Reachab
 from dsd_core.network.channels import RELAYED_SERVER_OPTIONS
 from dsd_core.network.transport import Secure
 from dsd_core.release import PROTOCOL_VERSION
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
 from dsd_node.commands.relay import serve_relay
 from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig

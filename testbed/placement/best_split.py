@@ -5,10 +5,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise, permutations
 
-from dsd_core.pipelines.memory.model_parts import ModelSize
-from dsd_core.pipelines.partition.members import Speed
-from dsd_core.pipelines.routes.routing import ROWS_PER_ROUND
-from dsd_core.pipelines.token_rate import STAGE_SECONDS
+from dsd_core.planning.memory.model_parts import ModelSize
+from dsd_core.planning.partition.members import Speed
+from dsd_core.planning.routes.routing import ROWS_PER_ROUND
+from dsd_core.planning.token_rate import STAGE_SECONDS
 
 USUAL_ROW_SECONDS = 0.002
 """What a node assumes of its uplink before it has measured it."""

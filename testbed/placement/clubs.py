@@ -5,11 +5,11 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dsd_core.pipelines.memory.model_parts import Ends, ModelSize
-from dsd_core.pipelines.partition.disjoint import DisjointPipelines
-from dsd_core.pipelines.partition.flow import Connections
-from dsd_core.pipelines.partition.members import SpanHolder, Speed
-from dsd_core.pipelines.partition.placement import throughput
+from dsd_core.planning.memory.model_parts import Ends, ModelSize
+from dsd_core.planning.partition.disjoint import DisjointPipelines
+from dsd_core.planning.partition.flow import Connections
+from dsd_core.planning.partition.members import SpanHolder, Speed
+from dsd_core.planning.partition.placement import throughput
 from testbed.placement.best_split import ROW_BYTES, Host
 
 LAYER_MB, HEAD_MB = 1030, 860

@@ -9,23 +9,23 @@ from dataclasses import dataclass, replace
 from itertools import permutations
 from pathlib import Path
 
-from dsd_core.backends.llama_cpp.planning.devices import CPU, GPU, Device
-from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.backends.siblings import AUTO, drafter_size
-from dsd_core.gguf.draft_heads import plan_head
-from dsd_core.gguf.local_file import LocalFile
-from dsd_core.gguf.weights import Weights
-from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.pipelines.memory.hardware import CPU_BYTES_PER_SECOND
-from dsd_core.pipelines.memory.layout import PASS_ROWS
-from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, AGENT_SLOWDOWN, TARGET_CONTEXT, UPLOAD_PASS_ROWS
-from dsd_core.pipelines.memory.packing import Demand, Packer
-from dsd_core.pipelines.memory.stage_plan import StagePlanner
-from dsd_core.pipelines.partition.forecast import LAN_ROUND_TRIP_SECONDS, Forecast, Machine, forecast, nominal_speed
-from dsd_core.pipelines.token_rate import STAGE_SECONDS
+from dsd_core.planning.memory.hardware import CPU_BYTES_PER_SECOND
+from dsd_core.planning.memory.layout import PASS_ROWS
+from dsd_core.planning.memory.objective import AGENT_CONTEXT, AGENT_SLOWDOWN, TARGET_CONTEXT, UPLOAD_PASS_ROWS
+from dsd_core.planning.memory.packing import Demand, Packer
+from dsd_core.planning.memory.stage_plan import StagePlanner
+from dsd_core.planning.partition.forecast import LAN_ROUND_TRIP_SECONDS, Forecast, Machine, forecast, nominal_speed
+from dsd_core.planning.token_rate import STAGE_SECONDS
 from dsd_core.sizes import GIB
+from dsd_engine.llama_cpp.planning.devices import CPU, GPU, Device
+from dsd_engine.llama_cpp.planning.machine import MachineMemory
+from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.loader.siblings import AUTO, drafter_size
+from dsd_engine.model.memory_options import MemoryOptions
+from dsd_engine.weights.gguf.draft_heads import plan_head
+from dsd_engine.weights.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.weights import Weights
 from dsd_node.placement.serving_plan import workload_of
 from dsd_node.sizing import Sizing
 from testbed.emulation.virtual_gpu.hollow_catalogue import GEMMA, GPT_OSS, QWEN_MOE, files_of

@@ -3,8 +3,8 @@
 import math
 import random
 
-from dsd_core.pipelines.memory.model_parts import Ends, ModelSize
-from dsd_core.pipelines.partition.members import Speed
+from dsd_core.planning.memory.model_parts import Ends, ModelSize
+from dsd_core.planning.partition.members import Speed
 from testbed.placement.best_split import Host, best_seconds
 
 LAYER_MB = 1000

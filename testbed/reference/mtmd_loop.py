@@ -17,10 +17,10 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-from dsd_core.backends.llama_cpp.native.layouts import Batch
-from dsd_core.backends.llama_cpp.native.library import find, open_library
-from dsd_core.backends.llama_cpp.worker.error_log import on_log
-from dsd_core.backends.llama_cpp.worker.mtmd import BOOL, I32, InputText, P, open_mtmd
+from dsd_engine.llama_cpp.native.layouts import Batch
+from dsd_engine.llama_cpp.native.library import find, open_library
+from dsd_engine.llama_cpp.worker.error_log import on_log
+from dsd_engine.llama_cpp.worker.mtmd import BOOL, I32, InputText, P, open_mtmd
 from testbed.processes import JsonProcess
 
 MARKER = "<__media__>"

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import gguf
 
-from dsd_core.gguf.embedding_file import TOKENIZER_JSON
+from dsd_engine.weights.gguf.embedding_file import TOKENIZER_JSON
 
 SPECIAL_TOKENS = {"unknown": "[UNK]", "bos": "[CLS]", "seperator": "[SEP]", "padding": "[PAD]"}
 """The tokens of GGUF's keys, in GGUF's spelling."""

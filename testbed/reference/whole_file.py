@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from pathlib import Path
 
-from dsd_core.backends.llama_cpp.model import WEIGHT_LAYOUT_KEYS, GgufModel
-from dsd_core.gguf.format import Value, encode, lay_out
+from dsd_engine.llama_cpp.model import WEIGHT_LAYOUT_KEYS, GgufModel
+from dsd_engine.weights.gguf.format import Value, encode, lay_out
 
 
 def file_of(model: GgufModel, folder: Path) -> Path:

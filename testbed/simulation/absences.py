@@ -15,8 +15,8 @@ from typing import Literal
 
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
-from dsd_core.pipelines.partition.reliability import FLAP_OUTAGES, FLAP_WINDOW_ROUNDS
-from dsd_core.tasks import TaskSet, in_background
+from dsd_core.planning.partition.reliability import FLAP_OUTAGES, FLAP_WINDOW_ROUNDS
+from dsd_core.system.tasks import TaskSet, in_background
 from testbed.simulation.agent import CARD, MODEL, Agent, Turn, add_machine, settle
 from testbed.simulation.machine import Machine
 from testbed.simulation.model import GIB

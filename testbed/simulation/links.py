@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 
 from dsd_core.address import Address
 from dsd_core.errors import NoPeers, TimedOut
-from dsd_core.model.interface import TreeRows
-from dsd_core.model.late_inputs import MAX_WAIT_SECONDS, InputsMissing, LinkedSession
-from dsd_core.model.worker_link import CONNECT_SECONDS, LISTEN_SECONDS, LinkKeys
 from dsd_core.wire.hidden import HiddenStates
+from dsd_engine.model.interface import TreeRows
+from dsd_engine.model.late_inputs import MAX_WAIT_SECONDS, InputsMissing, LinkedSession
+from dsd_engine.model.worker_link import CONNECT_SECONDS, LISTEN_SECONDS, LinkKeys
 from testbed.simulation.loop import PROCESS, Blocked
 from testbed.simulation.network import Socket
 

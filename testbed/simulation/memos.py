@@ -21,9 +21,9 @@ from dsd_core.network.identity import Identity, verify
 from dsd_core.network.links.paths import advertised_paths
 from dsd_core.network.links.scopes import scope_of
 from dsd_core.network.rpc.stubs import peer_stub, stage_stub
-from dsd_core.pipelines.partition.members import _member_of, members_of
-from dsd_core.pipelines.partition.overlap import draft_seconds
-from dsd_core.pipelines.partition.splits import SplitSearch
+from dsd_core.planning.partition.members import _member_of, members_of
+from dsd_core.planning.partition.overlap import draft_seconds
+from dsd_core.planning.partition.splits import SplitSearch
 from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
 from dsd_core.wire.records import signed_from_wire
 from dsd_node.stage.bandwidth import successors_of

@@ -11,10 +11,10 @@ from functools import cached_property, partial, reduce
 from typing import Any
 
 from dsd_core.errors import OutOfCapacity
-from dsd_core.model.shape import ModelShape
-from dsd_core.pipelines.memory.model_parts import Ends, LayerParts, ModelParts, ModelSize
-from dsd_core.retention.in_use import FileClaim
+from dsd_core.planning.memory.model_parts import Ends, LayerParts, ModelParts, ModelSize
 from dsd_core.wire.hidden import DType
+from dsd_engine.model.shape import ModelShape
+from dsd_engine.weights.retention.in_use import FileClaim
 from testbed.simulation.loop import PROCESS
 from testbed.simulation.span import VOCAB_SIZE, FakeSpan, extend, next_token, state_at
 

@@ -25,17 +25,8 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from huggingface_hub import constants
 
-from dsd_core import wake_lock
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.ipc.process import SPIN_SHARED, SPIN_VARIABLE
-from dsd_core.backends.model_files import source_files
 from dsd_core.cli import stop_signals
 from dsd_core.membership.links import Adapter, Link, LinkKind
-from dsd_core.model.block_files import Background
-from dsd_core.model.compute_thread import ComputeThread
-from dsd_core.model.host_memory import trim_heap
-from dsd_core.model.loading_bar import loading_bar
-from dsd_core.model.platform_info import describe_platform
 from dsd_core.network import cpu_tag
 from dsd_core.network.channels import CLIENT_OPTIONS
 from dsd_core.network.joining import mdns
@@ -45,7 +36,16 @@ from dsd_core.network.tls import certificates
 from dsd_core.network.tls.leaf import server_leaf
 from dsd_core.network.tls.link_keys import LinkKey, new_link_key
 from dsd_core.network.transport import Plaintext, Secure
+from dsd_core.system import wake_lock
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.llama_cpp.ipc.process import SPIN_SHARED, SPIN_VARIABLE
+from dsd_engine.loader.find import find_model
+from dsd_engine.loader.model_files import source_files
+from dsd_engine.model.block_files import Background
+from dsd_engine.model.compute_thread import ComputeThread
+from dsd_engine.model.host_memory import trim_heap
+from dsd_engine.model.loading_bar import loading_bar
+from dsd_engine.model.platform_info import describe_platform
 from dsd_node.commands.libraries import require_sound_libraries
 from dsd_node.llama_setup.build_status import warn_about_gpu
 from dsd_node.stage import worker_links
@@ -107,7 +107,7 @@ class Patches(pytest.MonkeyPatch):
 
 @contextmanager
 def virtualised(world: Any, loop: VirtualLoop) -> Iterator[Patches]:
-    for name in ("numpy.random", "dsd_core.hub.listing"):
+    for name in ("numpy.random", "dsd_engine.weights.hub.listing"):
         import_module(name)  # An import may draw random numbers, which only a process's first seed would then lack.
     random_state = random.getstate()
     gc.collect(1)
@@ -151,7 +151,7 @@ def _patch_clocks(patches: Patches, loop: VirtualLoop) -> None:
     patches.function(os, "utime", utime)
     patches.function(os, "fsync", utime)  # DSD syncs each file that it writes, which so gets the virtual time.
     patches.function(Path, "touch", touch)
-    if pytorch := sys.modules.get("dsd_core.backends.pytorch.span"):
+    if pytorch := sys.modules.get("dsd_engine.pytorch.span"):
         real_compute = pytorch.Span.compute
 
         def compute(span, batch):

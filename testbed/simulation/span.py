@@ -11,11 +11,11 @@ from typing import Any
 import numpy as np
 
 from dsd_core.errors import OutOfCapacity
-from dsd_core.model.block_files import BlockFile, read_blocks, write_blocks
-from dsd_core.model.interface import Output, TreeRows
-from dsd_core.model.late_inputs import InputsMissing
-from dsd_core.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_core.wire.hidden import DType, HiddenStates
+from dsd_engine.model.block_files import BlockFile, read_blocks, write_blocks
+from dsd_engine.model.interface import Output, TreeRows
+from dsd_engine.model.late_inputs import InputsMissing
+from dsd_engine.model.prefix_archive import Block, SavedPrefix, block_ranges
 from testbed.simulation.links import FakeLinks
 
 VOCAB_SIZE = 128

@@ -11,7 +11,7 @@ from benchmarks.eviction import replay
 from benchmarks.overhead import relay, row_coding, torch_paths
 from benchmarks.papers import communication, law, table1
 from benchmarks.serving import disk_prefixes, fairness, memory, prefill_passes, streams, visitors
-from dsd_core import toy_model
+from dsd_engine.weights import toy_model
 
 pytestmark = pytest.mark.faults("benchmarks")
 

@@ -11,8 +11,8 @@ from benchmarks.devices.agent_models import TARGET_LAYERS, cached_models
 from benchmarks.devices.as_gpu import PlannedCache, held_to
 from benchmarks.devices.cards import MODEL, PROFILE, README_CARDS, Cards, Demand
 from benchmarks.placement.what_fits import plan_for
-from dsd_core.backends.llama_cpp.native import library
 from dsd_core.errors import OutOfCapacity, UsageError
+from dsd_engine.llama_cpp.native import library
 from testbed.emulation.device_time import Gpus
 from testbed.emulation.gpu_profiles import KV_VALUES, PROFILES
 from testbed.emulation.virtual_gpu.hollow_hub import hub_of_this_process
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.faults("benchmarks")
 ONE_PASS = """
 import sys
 from contextlib import closing
-from dsd_core.backends.find import find_model
+from dsd_engine.loader.find import find_model
 from dsd_node.stage.synthetic_pass import time_synthetic_pass
 
 runtime = find_model(sys.argv[1]).runtime("cpu")._with_kv_type(sys.argv[2])

@@ -22,7 +22,7 @@ from benchmarks.devices.requests import passes, random_prompt
 from benchmarks.devices.settings import Setting, selected
 from benchmarks.devices.swarm import swarm
 from benchmarks.serving import big_moe
-from dsd_core import toy_model
+from dsd_engine.weights import toy_model
 from testbed.emulation.device_time import Gpus, Piece
 from testbed.emulation.gpu_profiles import Profile
 from testbed.emulation.internet import Internet, Nat, Uplink, unavailable
@@ -135,7 +135,7 @@ async def test_a_client_on_a_stages_machine_knows_that_they_share_a_gpu(tmp_path
 
 LLAMA_LOOP_WITH_BACKEND = """
 import ctypes, os, runpy
-from dsd_core.backends.llama_cpp.native.library import find
+from dsd_engine.llama_cpp.native.library import find
 library = ctypes.CDLL(str(find()), ctypes.RTLD_GLOBAL)
 if "GGML_BACKEND_PATH" in os.environ:
     assert library.ggml_backend_load(os.environb[b"GGML_BACKEND_PATH"])

@@ -5,8 +5,8 @@ import re
 import pytest
 
 from benchmarks.serving import expert_cache
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.gguf.llama_version import V1_0, LlamaVersion
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.weights.gguf.llama_version import V1_0, LlamaVersion
 from testbed.emulation.virtual_gpu.swarm import dsd_up_computing
 from tests.faults.depth import tiny_mixtures
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.drafts import fit_ranking, record
-from dsd_core import toy_model
-from dsd_core.decoding.drafting.ranking import INITIAL_WEIGHTS
+from dsd_core.speculation.drafting.ranking import INITIAL_WEIGHTS
+from dsd_engine.weights import toy_model
 from testbed.emulation.recorded import read_recording
 
 

@@ -10,8 +10,8 @@ import pytest
 
 from benchmarks.devices import agent_models
 from benchmarks.drafts import heads, trimming
-from dsd_core.decoding.drafting.vocabulary_ranges import PREFIXES
-from dsd_core.gguf.format import encode, lay_out
+from dsd_core.speculation.drafting.vocabulary_ranges import PREFIXES
+from dsd_engine.weights.gguf.format import encode, lay_out
 from testbed.emulation.virtual_gpu.vocabulary import QWEN3, QWEN35, words
 
 pytestmark = pytest.mark.faults("gguf")

@@ -4,7 +4,7 @@ import pytest
 
 from benchmarks.overhead import hub_start
 from tests.benchmarks.test_benchmarks import table_rows
-from tests.core.gguf import tiny_models
+from tests.engine.weights.gguf import tiny_models
 from tests.faults.home.machines import MODEL, lan  # noqa: F401
 
 pytestmark = pytest.mark.faults("home")

@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from benchmarks.acceptance import margins
-from dsd_core import toy_model
-from dsd_core.backends.pytorch.model import resolve
-from dsd_core.decoding.choice.audit import AUDIT_TOLERANCE_NATS, Severity
+from dsd_core.speculation.audit import AUDIT_TOLERANCE_NATS, Severity
+from dsd_engine.pytorch.model import resolve
+from dsd_engine.weights import toy_model
 from tests.scale import count
 
 DEVICES = [("cpu", "cpu")] + [("cuda", "cpu"), ("cpu", "cuda"), ("cuda", "cuda")] * torch.cuda.is_available()

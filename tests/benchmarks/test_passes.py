@@ -3,9 +3,9 @@
 import pytest
 
 from benchmarks.serving import passes
-from dsd_core.backends.find import find_model
-from dsd_core.gguf import span_files
-from tests.core.backends.llama_cpp.tiny_models import write_model
+from dsd_engine.loader.find import find_model
+from dsd_engine.weights.gguf import span_files
+from tests.engine.llama_cpp.tiny_models import write_model
 
 
 @pytest.mark.faults("benchmarks")

@@ -24,15 +24,15 @@ from benchmarks.real_models.recording import Position, Recording, finish_all
 from benchmarks.real_models.replay import replayed_seconds
 from dsd_client.bench.acceptance_report import PairedLoss
 from dsd_client.drafters.local import load_drafter
+from dsd_client.session.token_classes import token_texts
 from dsd_client.target_model import TargetModel
-from dsd_core import toy_model
-from dsd_core.decoding.choice.acceptance import Exact
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.choice.zones import Zones
-from dsd_core.decoding.drafting.contexts import Contexts
-from dsd_core.decoding.events import DraftedToken
-from dsd_core.model.compute_thread import ComputeThread
-from dsd_core.model.token_classes import token_texts
+from dsd_core.speculation.acceptance.acceptance import Exact
+from dsd_core.speculation.acceptance.zones import Zones
+from dsd_core.speculation.drafting.contexts import Contexts
+from dsd_core.speculation.events import DraftedToken
+from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_engine.model.compute_thread import ComputeThread
+from dsd_engine.weights import toy_model
 from testbed.emulation.verdicts import generate
 from tests.client.drafters.test_translated_drafter import foreign  # noqa: F401
 

@@ -11,8 +11,8 @@ from benchmarks.real_models import main
 from benchmarks.real_models.model_files import model_file
 from benchmarks.real_models.prompts import read_texts
 from benchmarks.real_models.results import OFF, Measurement, Mode, Timing, divergences, read_measurements, summarise
-from dsd_core import toy_model
 from dsd_core.errors import DsdError, UsageError
+from dsd_engine.weights import toy_model
 
 pytestmark = pytest.mark.faults("benchmarks")
 

@@ -7,13 +7,13 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from dsd_core import toy_model
-from dsd_core.backends.pytorch.model import resolve
-from dsd_core.decoding.drafting.contexts import Contexts
-from dsd_core.decoding.frames import Frame, FrameRow
-from dsd_core.decoding.ids import ROOT, TokenId, TreeTokenId
-from dsd_core.decoding.stage_tree import StageTree
-from dsd_core.model.interface import Output, TreeRows, compute_alone
+from dsd_core.speculation.drafting.contexts import Contexts
+from dsd_core.speculation.frames import Frame, FrameRow
+from dsd_core.speculation.ids import ROOT, TokenId, TreeTokenId
+from dsd_core.speculation.stage_tree import StageTree
+from dsd_engine.model.interface import Output, TreeRows, compute_alone
+from dsd_engine.pytorch.model import resolve
+from dsd_engine.weights import toy_model
 from testbed.emulation.sleeping_drafter import SleepingDrafts, SleepingGuesser
 from testbed.emulation.sleeping_model import Agreement, SleepingModel
 from testbed.emulation.sleeping_span import SleepingSpan, StageTime

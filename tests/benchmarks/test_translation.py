@@ -7,7 +7,7 @@ import pytest
 from benchmarks.drafts import translation
 from tests.benchmarks.test_devices import rows_of
 from tests.client.drafters.test_translated_drafter import foreign  # noqa: F401
-from tests.core.gguf.twin import Twin
+from tests.engine.weights.gguf.twin import Twin
 
 pytestmark = pytest.mark.faults("benchmarks")
 

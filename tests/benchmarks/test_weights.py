@@ -5,7 +5,7 @@ import re
 import pytest
 
 from benchmarks.weights import transfer
-from tests.core.gguf import tiny_models
+from tests.engine.weights.gguf import tiny_models
 
 pytestmark = pytest.mark.faults("benchmarks")
 

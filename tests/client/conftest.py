@@ -11,9 +11,9 @@ import pytest_asyncio
 
 from dsd_client.client import Client
 from dsd_client.peers import stage
-from dsd_core.decoding.costs import PipelineCosts
-from dsd_core.decoding.lookahead import schedule
-from dsd_core.decoding.lookahead.estimates import Estimates
+from dsd_core.speculation.costs import PipelineCosts
+from dsd_core.speculation.schedules import schedule
+from dsd_core.speculation.schedules.estimates import Estimates
 from tests.conftest import InProcessSwarm, TinyModel
 
 PROMPT = "question: how many shells does mia have? answer: the quick"

@@ -8,7 +8,7 @@ from dsd_client.gateway.protocol.events import Finished
 from dsd_client.gateway.protocol.telemetry import telemetry
 from dsd_client.results import Result
 from dsd_client.terminal.screen import TerminalScreen
-from dsd_core.decoding.events import FinishReason
+from dsd_core.speculation.events import FinishReason
 from tests.client.bench.test_comparison import answer
 
 

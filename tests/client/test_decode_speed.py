@@ -14,7 +14,7 @@ from dsd_client.gateway.protocol.telemetry import telemetry
 from dsd_client.results import Chunk, FinishReason, Result, Stats
 from dsd_client.session.output_stream import _RequestMeter
 from dsd_client.terminal import screen
-from dsd_core.decoding.events import Origin
+from dsd_core.speculation.events import Origin
 
 TOKEN = SimpleNamespace(origin=Origin.BONUS)
 NOTHING = Stats(**dict.fromkeys(Stats.__slots__, 0) | {"acceptance_mode": "exact", "activations": (), "seen_by": ()})

@@ -6,8 +6,8 @@ import pytest
 
 from dsd_client import NoPeers
 from dsd_client.client import Client
-from dsd_core import data_dirs
-from dsd_core.home_files import Setup, State
+from dsd_core.local_state.home_files import Setup, State
+from dsd_core.system import data_dirs
 from dsd_launcher.home import Home
 from dsd_node.directory_lock import DirectoryLock
 

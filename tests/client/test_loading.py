@@ -13,10 +13,10 @@ import pytest_asyncio
 from dsd_client.client import Client
 from dsd_client.peers.swarm import Swarm
 from dsd_core.address import Address
-from dsd_core.backends.pytorch.span import Span
 from dsd_core.errors import NoPeers, NotCovered, Refused
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
+from dsd_engine.pytorch.span import Span
 from dsd_node.commands import start
 from dsd_node.commands.health import require_healthy
 from dsd_node.commands.start import serve

@@ -14,6 +14,7 @@ from tokenizers import Tokenizer, models
 
 from dsd_client import SamplingParams
 from dsd_client.client import Client
+from dsd_client.failover.timers import CAPACITY_RETRY_SECONDS
 from dsd_client.session import setup
 from dsd_core.address import Address
 from dsd_core.errors import (
@@ -34,7 +35,6 @@ from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure
-from dsd_core.pipelines.failover.timers import CAPACITY_RETRY_SECONDS
 from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
 from dsd_node.limits import retry_hints
@@ -138,7 +138,7 @@ async def test_a_swarm_of_another_model_is_refused(two_stages: InProcessSwarm, s
 async def test_uncovered_layers_raise_not_covered_with_the_layers_to_serve(
     four_stages: InProcessSwarm, target: TinyModel, held: list[int], missing: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dsd_core.pipelines.failover.waits.DISCOVERY_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr("dsd_client.failover.waits.DISCOVERY_WAIT_SECONDS", 0.0)
     error = await opening([four_stages.addresses[index] for index in held], target)
     assert type(error) is NotCovered
     assert error.remedy == f"add a machine for layers {missing} with `dsd-node start --join {four_stages.addresses[held[0]]}`"

@@ -12,12 +12,12 @@ import pytest
 from dsd_client import FinishReason, SamplingParams
 from dsd_client.client import Client
 from dsd_client.session import lane_link
-from dsd_core.decoding.drafting.guide import Guide
 from dsd_core.errors import Refused, UsageError
-from dsd_core.grammar import grammars
-from dsd_core.grammar.matcher import Matcher
-from dsd_core.grammar.schema import joined_grammar
+from dsd_core.speculation.drafting.guide import Guide
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.grammar import grammars
+from dsd_engine.grammar.matcher import Matcher
+from dsd_engine.grammar.schema import joined_grammar
 from dsd_node.rpc import promised_sessions
 from dsd_node.rpc.stage import StageService
 from dsd_node.stage.session_options import SessionOptions

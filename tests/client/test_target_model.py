@@ -11,8 +11,8 @@ import pytest
 from tokenizers import processors
 
 from dsd_client.target_model import TargetModel, _end_tokens
-from dsd_core.decoding.choice.sampling import MAX_LOGIT_BIAS, SamplingParams
 from dsd_core.errors import UsageError
+from dsd_core.speculation.sampling.sampling import MAX_LOGIT_BIAS, SamplingParams
 from dsd_core.wire.codec import MAX_BIASES
 from tests.conftest import END, TinyModel, build_tokenizer
 

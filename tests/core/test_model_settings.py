@@ -9,21 +9,21 @@ from types import SimpleNamespace
 import pytest
 
 from dsd_core.address import Address
-from dsd_core.backends.find import by_precedence, find_model, find_wanted, with_settings
-from dsd_core.backends.shared_models import PeerModels
-from dsd_core.chat.template import apply_template
 from dsd_core.errors import ModelNotFound, UnsupportedModel, UsageError
 from dsd_core.membership.record import is_same_model
-from dsd_core.model.memory_options import MemoryOptions
 from dsd_core.model_settings import MAX_TEMPLATE_BYTES, ModelSettings, split_name, store_template
-from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.planning.needs import SwarmModel
 from dsd_core.wire.orders import settings_from_wire
+from dsd_engine.chat.template import apply_template
+from dsd_engine.loader.find import by_precedence, find_model, find_wanted, with_settings
+from dsd_engine.loader.shared_models import PeerModels
+from dsd_engine.model.memory_options import MemoryOptions
 from dsd_launcher.saved_setup import updated
 from dsd_node.commands.model_options import name_with_options
 from dsd_node.model_warnings import warn_about_model
 from dsd_node.node_config import NodeConfig
 from dsd_node.sizing import Sizing
-from tests.core.gguf.small_model import write_model
+from tests.engine.weights.gguf.small_model import write_model
 
 
 @pytest.fixture(autouse=True)

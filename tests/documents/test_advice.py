@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_core.backends.llama_cpp.ipc.worker_warnings import WARNING_MARK, log_warning
+from dsd_engine.llama_cpp.ipc.worker_warnings import WARNING_MARK, log_warning
 
 ROOT = Path(__file__).parents[2]
 FLAG = re.compile(r"(?<= )--[a-z][a-z0-9-]+")

@@ -32,8 +32,8 @@ from tests.zygote import ONLINE_PYTHON
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = (
-    "README.md", "CONTRIBUTING.md", "ARCHITECTURE.md", "BENCHMARKS.md", "SECURITY.md", "dsd_core/toy_model/README.md",
-    "dsd_core/draft_caches/README.md", "tests/faults/README.md",
+    "README.md", "CONTRIBUTING.md", "ARCHITECTURE.md", "BENCHMARKS.md", "SECURITY.md", "dsd_engine/weights/toy_model/README.md",
+    "dsd_client/drafters/caches/README.md", "tests/faults/README.md",
     *sorted(f"docs/{page.name}" for page in ROOT.glob("docs/*.md")),
 )  # fmt: skip
 ELSEWHERE = {"ssh", "docker", "systemctl", "journalctl"}
@@ -155,9 +155,10 @@ def anchors(page: Path) -> list[str]:
 
 @pytest.mark.parametrize("document", DOCUMENTS)
 def test_named_files_exist(document: str) -> None:
-    """Pages say `decoding/tree.py` for dsd_core/decoding/tree.py, and may leave out tests/ too."""
+    """Pages say `speculation/tree.py` for dsd_core/speculation/tree.py, and may leave out tests/ too."""
+    roots = ".", "dsd_core", "dsd_engine", "tests"
     for path in re.findall(r"`(?!path/)((?:[\w.]+/)+(?:\w+\.\w+)?)`", (ROOT / document).read_text()):
-        assert any((ROOT / folder / path).exists() for folder in (".", "dsd_core", "tests")), f"{document} names {path}"
+        assert any((ROOT / folder / path).exists() for folder in roots), f"{document} names {path}"
 
 
 def test_the_pages_that_code_and_messages_name_exist() -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dsd_client.conversation_options import SPECULATIONS
-from dsd_core import toy_model
+from dsd_engine.weights import toy_model
 from tests.end_to_end.conftest import SECONDS, Commands, ended
 
 

@@ -14,9 +14,9 @@ from huggingface_hub import constants
 
 from dsd_client.commands.drafter_offer import FILE, offer_drafter, read_answers
 from dsd_core.network import private_file
-from tests.core.gguf.hub import CHECKPOINT, serving
 from tests.end_to_end.conftest import SECONDS
 from tests.end_to_end.test_chat import Terminal
+from tests.engine.weights.gguf.hub import CHECKPOINT, serving
 from tests.node.placement.test_newcomers import Nodes, config, stopped
 
 QUESTION = rf"Download {CHECKPOINT} \(recommended by the swarm, at most 6 GB\)\? \[y/N\]: "

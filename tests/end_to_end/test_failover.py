@@ -42,7 +42,7 @@ async def test_requests_fail_over_from_killed_and_terminated_nodes_until_none_is
                 assert watched.result.stats.reroutes == 1
             assert await stopping[0] == 0
 
-        monkeypatch.setattr("dsd_core.pipelines.absence.MAX_ABSENCE_SECONDS", 0.01)
+        monkeypatch.setattr("dsd_core.planning.absence.MAX_ABSENCE_SECONDS", 0.01)
         async with Client(swarm.joins, str(target), "none") as client:
             reader = Reader(client, pace_seconds=0.01)
 

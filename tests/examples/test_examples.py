@@ -13,8 +13,8 @@ import pytest
 import pytest_asyncio
 
 from dsd_client.emulation.local_swarm import LocalSwarm
-from dsd_core import toy_model
 from dsd_core.network.http_server import listen
+from dsd_engine.weights import toy_model
 from testbed.processes import spawn
 from tests.client.gateway.scripted import events_in
 from tests.zygote import ONLINE_PYTHON

@@ -23,7 +23,7 @@ def test_the_example_stays_under_a_hundred_lines():
 
 
 def test_the_papers_are_mapped_to_methods_that_exist():
-    sources = [path.read_text("utf-8") for path in (ROOT / "dsd_core/decoding").rglob("*.py")]
+    sources = [path.read_text("utf-8") for path in (ROOT / "dsd_core/speculation").rglob("*.py")]
     named = set(re.findall(r"`([A-Z]\w+)\.(\w+)", PAGE))
     assert len(named) >= 10
     for owner, method in named:

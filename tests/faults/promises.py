@@ -2,9 +2,9 @@
 
 import secrets
 
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.round_clock import MIN_ROUND_TIMEOUT_SECONDS
+from dsd_core.speculation.round_clock import MIN_ROUND_TIMEOUT_SECONDS
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.wire.codec import SESSION_ID_BYTES, rule_to_wire
 from dsd_core.wire.v1 import stage_pb2
 

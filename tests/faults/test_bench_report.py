@@ -19,7 +19,7 @@ from dsd_client.commands.options import GenerationOptions
 from dsd_client.emulation.local_swarm import LocalSwarm
 from testbed.emulation.thin_model import write_pair
 from testbed.processes import run_to_end
-from tests.core.gguf import tiny_models
+from tests.engine.weights.gguf import tiny_models
 
 pytestmark = pytest.mark.faults("commands")
 

@@ -7,8 +7,8 @@ import pytest
 
 from dsd_client import SamplingParams
 from dsd_client.client import Client
-from dsd_core import toy_model
-from dsd_core.backends.pytorch.model import resolve
+from dsd_engine.pytorch.model import resolve
+from dsd_engine.weights import toy_model
 from tests.client.session.test_auditing import heard
 from tests.conftest import InProcessSwarm
 

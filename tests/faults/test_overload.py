@@ -14,9 +14,6 @@ import pytest
 
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
-from dsd_core import toy_model
-from dsd_core.backends.pytorch.model import resolve
-from dsd_core.backends.pytorch.span import Span
 from dsd_core.errors import OutOfCapacity
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.rpc.stubs import stage_stub
@@ -24,6 +21,9 @@ from dsd_core.network.status import error_of
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import stage_pb2
 from dsd_core.wire.versions import describe_request
+from dsd_engine.pytorch.model import resolve
+from dsd_engine.pytorch.span import Span
+from dsd_engine.weights import toy_model
 from tests.faults.promises import REFUSAL_SECONDS, open_request
 from tests.faulty_swarm import PROMPT
 from tests.scale import count

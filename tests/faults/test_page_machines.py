@@ -14,16 +14,16 @@ import pytest
 from dsd_client.peers.peer_view import PeerView, Survey, listing
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
-from dsd_core.backends.pytorch.runtime import TorchRuntime
 from dsd_core.errors import AddressInUse, NoPeers, TimedOut
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import Capacity, MachineInfo, PlacementInfo, State
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.reporting.swarm_wait import SwarmWait, what_is_missing
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
 from dsd_core.waiting import Reason
 from dsd_core.wire.records import record_from_wire, record_to_wire
+from dsd_engine.pytorch.runtime import TorchRuntime
 from dsd_launcher.progress import HANDING_OVER
 from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig

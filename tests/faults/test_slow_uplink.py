@@ -9,9 +9,9 @@ import pytest
 from dsd_client.client import Client
 from dsd_client.emulation.link import Link
 from dsd_client.emulation.local_swarm import LocalSwarm
-from dsd_core import toy_model
 from dsd_core.address import Address
 from dsd_core.wire.activations import Activations
+from dsd_engine.weights import toy_model
 
 pytestmark = [pytest.mark.faults("sessions"), pytest.mark.rotating]
 

@@ -15,16 +15,16 @@ from dsd_client.chat.output_format import OutputFormat, tag_ids
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.detokenizer import Detokenizer
-from dsd_core.chat import tool_formats as formats
-from dsd_core.chat.python_calls import Pythonic
-from dsd_core.chat.tool_formats import QUOTE, TEMPLATES, Braced, Keyed, Nested
-from dsd_core.decoding.choice.target import Grammar
 from dsd_core.errors import UsageError
-from dsd_core.grammar.matcher import Matcher
-from dsd_core.grammar.schema import is_valid
+from dsd_core.speculation.sampling.target import Grammar
+from dsd_engine.chat import tool_formats as formats
+from dsd_engine.chat.python_calls import Pythonic
+from dsd_engine.chat.tool_formats import QUOTE, TEMPLATES, Braced, Keyed, Nested
+from dsd_engine.grammar.matcher import Matcher
+from dsd_engine.grammar.schema import is_valid
 from tests.client.chat.test_call_formats import tokenizer_of, tokens_of
 from tests.client.chat.test_calls import read
-from tests.core.grammar.masks import allowed_ids
+from tests.engine.grammar.masks import allowed_ids
 from tests.fuzz.examples import example
 from tests.scale import count
 

@@ -13,16 +13,16 @@ import grpc.aio
 import pytest
 from google.protobuf.message import DecodeError, Message
 
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.frames import Candidate, Frame, FrameRow, Verdict
-from dsd_core.decoding.ids import TokenId, TreeTokenId
-from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.errors import DsdError
 from dsd_core.membership.ids import public_bytes_of
 from dsd_core.network.identity import Identity
 from dsd_core.network.status import ERROR_KEY
 from dsd_core.release import PROTOCOL_VERSION
+from dsd_core.speculation.frames import Candidate, Frame, FrameRow, Verdict
+from dsd_core.speculation.ids import TokenId, TreeTokenId
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_core.speculation.stage_tree import StageTree
 from dsd_core.wire.codec import (
     ComputeTime,
     frame_from_wire,

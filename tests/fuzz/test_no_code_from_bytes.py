@@ -13,19 +13,19 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from dsd_core.backends.pytorch import model as source
-from dsd_core.backends.pytorch.weight_file import read_header
 from dsd_core.errors import DsdError
-from dsd_core.hub.names import is_hub_id
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.pytorch import model as source
+from dsd_engine.pytorch.weight_file import read_header
+from dsd_engine.weights.hub.names import is_hub_id
 from tests.scale import count
 
 pytestmark = pytest.mark.scaled("core")
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = ("dsd_core", "dsd_node", "dsd_client", "dsd_training", "benchmarks")
+PACKAGES = ("dsd_core", "dsd_engine", "dsd_node", "dsd_client", "dsd_training", "benchmarks")
 
 MODULES = {"pickle", "cPickle", "_pickle", "marshal", "shelve", "dill", "cloudpickle", "joblib", "yaml", "jsonpickle"}
 CALLS = {"eval", "exec", "compile", "__import__"}
@@ -173,7 +173,7 @@ class Cache:
 def test_a_hub_id_never_resolves_outside_the_cache(model: str) -> None:
     import os
 
-    from dsd_core.hub import remote
+    from dsd_engine.weights.hub import remote
 
     cache, found = Cache(), None
     with pytest.MonkeyPatch.context() as patch:

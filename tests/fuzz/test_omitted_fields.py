@@ -11,9 +11,9 @@ from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.record import Capacity, PlacementInfo
 from dsd_core.network.identity import Identity
 from dsd_core.network.status import CODE_KEY, ERROR_KEY, LOADING, error_of
-from dsd_core.pipelines.memory.tiers import SpanEstimate, profile_of
-from dsd_core.pipelines.partition.members import members_of
-from dsd_core.pipelines.partition.shortfall import missing_memory
+from dsd_core.planning.memory.tiers import SpanEstimate, profile_of
+from dsd_core.planning.partition.members import members_of
+from dsd_core.planning.partition.shortfall import missing_memory
 from dsd_core.reporting.swarm_wait import what_is_missing
 from dsd_core.wire.orders import switch_from_bytes, switch_to_bytes
 from dsd_core.wire.records import record_from_wire, record_to_wire

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from dsd_core.decoding.prefix_hashes import BLOCK
-from dsd_core.gguf import span_files
+from dsd_core.speculation.prefix_hashes import BLOCK
+from dsd_engine.weights.gguf import span_files
 from tests.client.conftest import far, prompt  # noqa: F401  # fixtures
 from tests.conftest import InProcessSwarm, TinyModel, one_stage  # noqa: F401  # anew, with the target below
-from tests.core.gguf.twin import Twin
+from tests.engine.weights.gguf.twin import Twin
 
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
 

@@ -8,10 +8,10 @@ import pytest
 from dsd_client.client import Client
 from dsd_client.session.lane_link import LaneLink
 from dsd_core.address import Address
-from dsd_core.decoding.choice.sampling import SamplingParams
+from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_node.uplink import links
 from tests.conftest import InProcessSwarm, eventually
-from tests.core.backends.llama_cpp.heads.tiny_heads import LAYERS, TEXT, headed_model
+from tests.engine.llama_cpp.heads.tiny_heads import LAYERS, TEXT, headed_model
 from tests.gguf_swarm.test_heads import SCHEMA
 
 PLAIN = {"speculation": "off"}

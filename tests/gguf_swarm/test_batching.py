@@ -6,11 +6,11 @@ from itertools import groupby
 import pytest
 
 from dsd_core.address import Address
-from dsd_core.backends.llama_cpp.kv_cache.sequences import Pass
-from dsd_core.backends.llama_cpp.planning import offload
-from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import OutOfCapacity
 from dsd_core.membership.record import Role, State
+from dsd_engine.llama_cpp.kv_cache.sequences import Pass
+from dsd_engine.llama_cpp.planning import offload
+from dsd_engine.llama_cpp.span import LlamaSpan
 from dsd_node.limits.quotas import Limits
 from dsd_node.membership.own_record import serving_record
 from dsd_node.rpc.stage import kv_budget_bytes
@@ -18,7 +18,7 @@ from dsd_node.stage import decoding_sessions, scheduler
 from dsd_node.stage.pass_costs import PassCosts
 from dsd_node.stage.prefill_queue import PrefillQueue
 from tests.conftest import InProcessSwarm, eventually, time_limit
-from tests.core.gguf.twin import Twin
+from tests.engine.weights.gguf.twin import Twin
 from tests.node.conftest import open_raw, refusal
 
 PROMPT = [5, 6, 7, 40, 41]

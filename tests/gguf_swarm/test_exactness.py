@@ -7,7 +7,7 @@ import pytest
 from dsd_client import SamplingParams
 from dsd_client.client import Client
 from tests.conftest import InProcessSwarm, TinyModel
-from tests.core.gguf.twin import Twin
+from tests.engine.weights.gguf.twin import Twin
 
 NEW = 24
 SAMPLINGS = SamplingParams(), SamplingParams(temperature=0.9, top_p=0.95, repetition_penalty=1.1, seed=2**63 + 5)

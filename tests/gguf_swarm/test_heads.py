@@ -8,14 +8,14 @@ import pytest_asyncio
 
 from dsd_client.client import Client
 from dsd_client.commands import remember
-from dsd_core.backends.llama_cpp.worker.heads.drafter import SHORTLIST
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.events import Prune
-from dsd_core.decoding.session import Session
+from dsd_core.speculation.events import Prune
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.session import Session
+from dsd_engine.llama_cpp.worker.heads.drafter import SHORTLIST
 from dsd_node.stage.session import ServedSession
 from tests.conftest import InProcessSwarm, eventually
-from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
-from tests.core.grammar.masks import allowed_ids
+from tests.engine.grammar.masks import allowed_ids
+from tests.engine.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
 from tests.scale import count
 
 pytestmark = pytest.mark.scaled("gguf")
@@ -194,5 +194,5 @@ async def test_taps_cross_the_network_only_for_sessions_that_use_them(client, st
     assert await bytes_per_value(**FIXED) == pytest.approx(tapped, abs=0.2)
     assert await bytes_per_value(speculation="off") == pytest.approx([4, 4], abs=0.2)
     assert await bytes_per_value(speculation="blocking", head_drafts="off") == pytest.approx([4, 4], abs=0.2)
-    monkeypatch.setattr("dsd_core.decoding.lookahead.head_depth.HeadDepth.asked", 0)  # paused
+    monkeypatch.setattr("dsd_core.speculation.schedules.head_depth.HeadDepth.asked", 0)  # paused
     assert await bytes_per_value(speculation="blocking") == pytest.approx([4, 4], abs=0.2)

@@ -8,10 +8,10 @@ from collections import Counter
 import pytest
 
 from dsd_client.session import prefix_lookup
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import DsdError
-from dsd_core.model import block_files
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.span import LlamaSpan
+from dsd_engine.model import block_files
 from dsd_node.stage.calibration import calibrate
 from dsd_node.stage.disk import cache
 from tests.node.stage.disk.restarts import Machines

@@ -8,15 +8,15 @@ import pytest
 
 from dsd_client.client import Client
 from dsd_core.address import Address
-from dsd_core.backends.llama_cpp.ipc import process
-from dsd_core.backends.llama_cpp.span import LlamaSpan
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
+from dsd_engine.llama_cpp.ipc import process
+from dsd_engine.llama_cpp.span import LlamaSpan
 from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig
 from dsd_node.rpc.health import HealthService
 from dsd_node.stage.scheduler import Scheduler
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, eventually
-from tests.core.gguf.twin import Twin
+from tests.engine.weights.gguf.twin import Twin
 from tests.ports import free_port
 
 PROMPT = [5, 6, 7, 40, 41]

@@ -1,6 +1,6 @@
 """Frames travel ahead of their inputs between real workers. tests/faults/gguf/test_late_inputs.py disturbs them."""
 
-from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS
+from tests.engine.llama_cpp.heads.tiny_heads import SPANS
 from tests.gguf_swarm.linked_swarm import HEAD, PLAIN, SAMPLED, linked
 
 

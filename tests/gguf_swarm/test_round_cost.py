@@ -16,12 +16,12 @@ import pytest_asyncio
 
 import dsd_core
 from dsd_client.client import Client
-from dsd_core.backends.llama_cpp.ipc import process
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.lookahead import replanning
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.schedules import replanning
+from dsd_engine.llama_cpp.ipc import process
 from dsd_node.uplink import links
 from tests.conftest import InProcessSwarm
-from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
+from tests.engine.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
 
 SOURCE = str(Path(dsd_core.__file__).parents[1] / "dsd_")
 WARM_UP_ROUNDS, ROUNDS = 6, 16

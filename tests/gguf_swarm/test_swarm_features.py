@@ -13,7 +13,7 @@ from tests.client.session import test_auditing as audits
 from tests.client.session import test_failover as failover
 from tests.client.session.test_failover import replicas  # noqa: F401  # a fixture
 from tests.conftest import InProcessSwarm
-from tests.core.gguf.twin import Twin
+from tests.engine.weights.gguf.twin import Twin
 from tests.node.stage import test_run_ahead as run_ahead
 
 

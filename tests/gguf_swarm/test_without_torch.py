@@ -9,8 +9,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.core.gguf.twin import Twin
 from tests.end_to_end.conftest import Commands, commands, ended  # noqa: F401  # a fixture
+from tests.engine.weights.gguf.twin import Twin
 from tests.ports import free_port
 
 PROMPT = "question: how many shells"

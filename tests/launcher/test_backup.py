@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 from dsd_core.address import Address
 from dsd_core.errors import UsageError
-from dsd_core.home_files import Setup
+from dsd_core.local_state.home_files import Setup
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.last_swarm import FILE, LastSwarm
 from dsd_launcher.__main__ import cli

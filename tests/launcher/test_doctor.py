@@ -8,11 +8,11 @@ import pytest
 from click.testing import CliRunner
 
 from dsd_core.address import Address
-from dsd_core.home_files import Setup, State
+from dsd_core.local_state.home_files import Setup, State
+from dsd_core.local_state.node_files import running_nodes
 from dsd_core.membership.departures import Departure
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode
-from dsd_core.node_files import running_nodes
 from dsd_launcher.__main__ import cli
 from dsd_launcher.doctor.diagnosis import diagnose
 from dsd_launcher.doctor.facts import Facts

@@ -8,7 +8,7 @@ import pytest
 
 from dsd_client.client import Client
 from dsd_core.errors import ModelNotFound, NoPeers, Refused, UsageError
-from dsd_core.home_files import Setup, State
+from dsd_core.local_state.home_files import Setup, State
 from dsd_launcher.agents import claude_files, launch
 from dsd_launcher.agents.claude_effort import EFFORT_VARIABLE, effort_settings
 from dsd_launcher.agents.settings import AGENTS, OPENCODE_VARIABLE, Endpoint

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from dsd_core.address import Address
 from dsd_core.errors import ModelNotFound, ModelUnavailable, ProcessFailed
-from dsd_core.home_files import Setup, State
+from dsd_core.local_state.home_files import Setup, State
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_launcher import clients, live_settings, preflight, up
 from dsd_launcher.__main__ import cli

@@ -11,20 +11,20 @@ import pytest
 from click.testing import CliRunner
 from huggingface_hub import constants
 
-from dsd_core import toy_model
-from dsd_core.backends import model_list, siblings
-from dsd_core.backends.find import find_model
-from dsd_core.backends.siblings import choose_among_known, short_title
 from dsd_core.errors import ModelNotFound, UsageError
-from dsd_core.hub import local_models
-from dsd_core.hub.catalogue import CATALOGUE
-from dsd_core.hub.names import HubName, announced_name, expand_short_name
-from dsd_core.hub.ollama import LAYER_TYPE
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.record import MachineInfo, PlacementInfo, SharingInfo
 from dsd_core.network.identity import Identity
-from dsd_core.pipelines.partition.members import SpanHolder, Speed
-from dsd_core.pipelines.switch.switching import can_hold
+from dsd_core.planning.partition.members import SpanHolder, Speed
+from dsd_core.planning.switch.switching import can_hold
+from dsd_engine.loader import model_list, siblings
+from dsd_engine.loader.find import find_model
+from dsd_engine.loader.siblings import choose_among_known, short_title
+from dsd_engine.weights import toy_model
+from dsd_engine.weights.hub import local_models
+from dsd_engine.weights.hub.catalogue import CATALOGUE
+from dsd_engine.weights.hub.names import HubName, announced_name, expand_short_name
+from dsd_engine.weights.hub.ollama import LAYER_TYPE
 from dsd_launcher.__main__ import cli
 from dsd_launcher.gateway import HomeControls
 from dsd_launcher.home import Home, Wish
@@ -36,9 +36,9 @@ from dsd_node.sizing import Sizing
 from dsd_node.switching import requests
 from dsd_node.switching.choices import list_choices
 from dsd_node.switching.fit import total_budgets
-from tests.core.backends.llama_cpp.heads.tiny_heads import eagle3_for, header_only_target
-from tests.core.gguf.small_model import write_model
 from tests.core.membership.conftest import HOLDING, record_of
+from tests.engine.llama_cpp.heads.tiny_heads import eagle3_for, header_only_target
+from tests.engine.weights.gguf.small_model import write_model
 
 DIGEST, COMMIT = "ab" * 32, "c" * 40
 MANIFEST = json.dumps({"layers": [{"mediaType": f"{LAYER_TYPE}model", "digest": f"sha256:{DIGEST}"}]})
@@ -56,7 +56,7 @@ def user(tmp_path, monkeypatch):
     for name in ("HOME", "USERPROFILE"):
         monkeypatch.setenv(name, str(tmp_path))
     monkeypatch.delenv("OLLAMA_MODELS", raising=False)
-    monkeypatch.setattr("dsd_core.hub.ollama.SERVICE_FOLDERS", ())
+    monkeypatch.setattr("dsd_engine.weights.hub.ollama.SERVICE_FOLDERS", ())
     monkeypatch.setattr(constants, "HF_HOME", str(tmp_path / "hf"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hf" / "hub"))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)

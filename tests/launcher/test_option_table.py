@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.address import Address
 from dsd_core.cli.settings import key_of
-from dsd_core.home_files import Setup
+from dsd_core.local_state.home_files import Setup
 from dsd_core.network import private_file
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_launcher.__main__ import cli

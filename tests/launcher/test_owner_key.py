@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from dsd_core.errors import Refused, UsageError
-from dsd_core.home_files import Setup
+from dsd_core.local_state.home_files import Setup
 from dsd_core.network import private_file
 from dsd_core.network.access import control, owner_key
 from dsd_launcher.backup import read_backup

@@ -10,7 +10,7 @@ import pytest
 from click.shell_completion import ShellComplete
 from click.testing import CliRunner
 
-from dsd_core.home_files import Setup
+from dsd_core.local_state.home_files import Setup
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_launcher.__main__ import cli
 from dsd_launcher.clients import with_report

@@ -10,18 +10,18 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner
 
-from dsd_core import data_dirs
 from dsd_core.address import Address
 from dsd_core.errors import NoPeers, UsageError
-from dsd_core.home_files import Phase, Setup
+from dsd_core.local_state.home_files import Phase, Setup
+from dsd_core.local_state.node_files import STATE_FILE, NodeState
+from dsd_core.local_state.totals import Totals, write_totals
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.private_json import write_json
 from dsd_core.network.seeds import Seeds
-from dsd_core.node_files import STATE_FILE, NodeState
-from dsd_core.totals import Totals, write_totals
+from dsd_core.system import data_dirs
 from dsd_launcher import clients, node_commands, owner
 from dsd_launcher.__main__ import cli
 from dsd_launcher.home import Home

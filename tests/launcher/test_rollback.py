@@ -9,7 +9,7 @@ import pytest
 
 from dsd_core.cli import command
 from dsd_core.errors import AddressInUse, DsdError, ProcessFailed, Refused, StorageFull, UsageError, flags_in
-from dsd_core.home_files import Setup
+from dsd_core.local_state.home_files import Setup
 from dsd_core.network.access.invitation import Invitation
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_token import JoinToken

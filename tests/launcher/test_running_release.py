@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from click.testing import CliRunner
 
-from dsd_core.home_files import State
+from dsd_core.local_state.home_files import State
 from dsd_core.release import RELEASE
 from dsd_launcher import __main__ as main
 from dsd_launcher.home import Home

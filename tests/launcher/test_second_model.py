@@ -8,10 +8,10 @@ from click.testing import CliRunner
 
 from dsd_core.address import Address
 from dsd_core.errors import UsageError
-from dsd_core.home_files import State
-from dsd_core.model.memory_options import MemoryOptions
+from dsd_core.local_state.home_files import State
 from dsd_core.network.access.invitation import Invitation
 from dsd_core.network.joining.join_token import JoinToken
+from dsd_engine.model.memory_options import MemoryOptions
 from dsd_launcher import supervisor
 from dsd_launcher.child import Exit
 from dsd_launcher.ports import Ports

@@ -10,7 +10,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from dsd_core.home_files import Setup
+from dsd_core.local_state.home_files import Setup
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_launcher.home import Home
 from dsd_launcher.service.environment import restore_environment

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.address import Address
 from dsd_core.errors import UsageError
-from dsd_core.home_files import Setup
+from dsd_core.local_state.home_files import Setup
 from dsd_core.membership.ids import peer_id_of
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.joining.join_token import JoinToken

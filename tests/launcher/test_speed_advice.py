@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 from click.testing import CliRunner
 
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from dsd_launcher import context_advice, speed_advice
 from dsd_launcher.speed_advice import SpeedAdvice
 from dsd_node.forecast.context_advice import ContextAdvisor

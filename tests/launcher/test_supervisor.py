@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from dsd_core.errors import ProcessFailed
-from dsd_core.home_files import State
-from dsd_core.tasks import first_of
+from dsd_core.local_state.home_files import State
+from dsd_core.system.tasks import first_of
 from dsd_launcher import supervisor
 from dsd_launcher.child import Exit, Program
 from dsd_launcher.gateway import HomeControls

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 from click.testing import CliRunner
 
-from dsd_core.home_files import State
+from dsd_core.local_state.home_files import State
 from dsd_core.reporting.swarm_news import SETTLED_SECONDS, UNSPLIT, SwarmNews
 from dsd_launcher import logs, progress
 from dsd_launcher.__main__ import cli

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.errors import UsageError
-from dsd_core.home_files import Setup
+from dsd_core.local_state.home_files import Setup
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_launcher import up
 from dsd_launcher.__main__ import cli

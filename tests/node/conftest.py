@@ -9,13 +9,13 @@ from typing import Any
 
 import grpc.aio
 
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.frames import Verdict
 from dsd_core.errors import DsdError
 from dsd_core.membership.ids import public_bytes_of
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import error_of
+from dsd_core.speculation.frames import Verdict
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.wire.codec import rule_to_wire, verdicts_from_wire
 from dsd_core.wire.v1 import stage_pb2
 from tests.conftest import InProcessNode, dial, time_limit

@@ -5,14 +5,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from dsd_core.backends.llama_cpp.heads import source as head_source
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import InvalidSpan, OutOfCapacity
+from dsd_engine.llama_cpp.heads import source as head_source
+from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.llama_cpp.source import find
 from dsd_node.draft_head import load_with_head
 from dsd_node.placement.serving_plan import ServingPlan
-from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, eagle3_for, header_only_target
-from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
+from tests.engine.llama_cpp.heads.tiny_heads import SPANS, eagle3_for, header_only_target
+from tests.engine.llama_cpp.tiny_models import PROCESSOR
 
 TARGET = header_only_target()
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from dsd_core.address import Address
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from dsd_core.waiting import Reason
 from dsd_node.membership import blocked_peers
 from dsd_node.membership.blocked_peers import BlockedPeers

@@ -11,12 +11,12 @@ from huggingface_hub import constants
 from dsd_client.gateway.models.waiting import ClientOpener
 from dsd_core.address import Address
 from dsd_core.errors import ModelUnavailable
-from dsd_core.hub.remote import HubRepository
+from dsd_engine.weights.hub.remote import HubRepository
 from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
 from tests.conftest import eventually
-from tests.core.gguf.hub import CHECKPOINT, serving
+from tests.engine.weights.gguf.hub import CHECKPOINT, serving
 from tests.ports import free_port
 
 pytestmark = pytest.mark.faults("home")
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.faults("home")
 
 @pytest.fixture
 def hub(target, tmp_path, monkeypatch):
-    monkeypatch.setattr("dsd_core.hub.errors.PAUSES", ())
+    monkeypatch.setattr("dsd_engine.weights.hub.errors.PAUSES", ())
     monkeypatch.setattr("dsd_core.waiting.FIRST_PAUSE_SECONDS", 0.02)
     monkeypatch.setattr("dsd_node.node.stop_signal", asyncio.Event)
     with serving(shutil.copytree(target.directory, tmp_path / "repository"), tmp_path / "home", monkeypatch) as hub:
@@ -56,7 +56,7 @@ async def test_node_survives_hub_outages_at_startup_and_in_mid_download(hub, cap
         return [each["event"] for each in events].count(event)
 
     monkeypatch.setattr(NodeStatus, "report_progress", fail_once_after_the_first_bytes)
-    monkeypatch.setattr("dsd_core.hub.remote_file.MAX_RANGE_BYTES", 2048)
+    monkeypatch.setattr("dsd_engine.weights.hub.remote_file.MAX_RANGE_BYTES", 2048)
     hub.status = 503
     node = asyncio.create_task(serve(config(f"{CHECKPOINT}:F16", wait=True)))
     try:

@@ -10,10 +10,10 @@ import torch
 from prometheus_client.parser import text_string_to_metric_families
 
 from dsd_core.address import Address
-from dsd_core.backends.pytorch.span import Span, SpanInput
 from dsd_core.errors import AddressInUse
 from dsd_core.membership.record import State
 from dsd_core.network.identity import Identity
+from dsd_engine.pytorch.span import Span, SpanInput
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.metrics import Metrics
 from tests.conftest import InProcessSwarm, TinyModel, eventually

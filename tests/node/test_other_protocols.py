@@ -11,7 +11,7 @@ from dsd_client.gateway.models.waiting import ClientOpener
 from dsd_client.peers.peer_list import PeerList
 from dsd_core.errors import DsdError
 from dsd_core.release import PROTOCOL_VERSION
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from dsd_core.waiting import Reason
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.rpc.stage import StageService

@@ -8,8 +8,8 @@ import pytest
 
 from dsd_core.cli.stop_signals import DRAIN_SECONDS
 from dsd_core.errors import DsdError
-from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
-from dsd_core.tasks import cancel_all
+from dsd_core.planning.absence import MAX_ABSENCE_SECONDS
+from dsd_core.system.tasks import cancel_all
 from dsd_core.wire.v1.stage_pb2 import Load
 from dsd_launcher.supervisor import STOP_HAND_OVER_SECONDS
 from dsd_node import control

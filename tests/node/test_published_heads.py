@@ -7,19 +7,19 @@ from unittest.mock import Mock
 import pytest
 from huggingface_hub import constants
 
-from dsd_core.backends.llama_cpp.heads import source as head_source
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.backends.shared_models import make_offer
-from dsd_core.gguf import span_files
-from dsd_core.gguf.weights import Weights
-from dsd_core.hub import catalogue, listing
+from dsd_engine.llama_cpp.heads import source as head_source
+from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.loader.shared_models import make_offer
+from dsd_engine.weights.gguf import span_files
+from dsd_engine.weights.gguf.weights import Weights
+from dsd_engine.weights.hub import catalogue, listing
 from dsd_node import draft_head
 from dsd_node.draft_head import load_with_head, planned_for_head
 from dsd_node.placement.serving_plan import ServingPlan
-from tests.core.backends.llama_cpp.heads.tiny_heads import LAYERS, SPANS, block_head_for, eagle3_for, header_only_target
-from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
-from tests.core.gguf.hub import REPOSITORY, serving
+from tests.engine.llama_cpp.heads.tiny_heads import LAYERS, SPANS, block_head_for, eagle3_for, header_only_target
+from tests.engine.llama_cpp.tiny_models import PROCESSOR
+from tests.engine.weights.gguf.hub import REPOSITORY, serving
 
 pytestmark = pytest.mark.sampled("weights")
 
@@ -103,7 +103,8 @@ def test_without_the_hub_a_stored_span_serves_after_one_attempt(hub, fetched, ou
         assert planned_for_head(plan, "auto").with_head
     monkeypatch.setattr(listing, "OPTIONAL_SECONDS", 0.2)
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", outage == "offline")
-    monkeypatch.setattr("dsd_core.hub.errors.time", Mock(wraps=time, sleep=Mock(side_effect=AssertionError("a retry"))))
+    without_retries = Mock(wraps=time, sleep=Mock(side_effect=AssertionError("a retry")))
+    monkeypatch.setattr("dsd_engine.weights.hub.errors.time", without_retries)
     hub.status, hub.is_silent, hub.lookups = 503, outage == "silent", []
     assert head_stored(plan) is None
     assert (len(hub.lookups) <= 1, fetched) == (True, [])
@@ -114,7 +115,7 @@ def test_without_the_hub_a_stored_span_serves_after_one_attempt(hub, fetched, ou
 @pytest.mark.parametrize("trouble", ["slow", "busy"])
 def test_a_node_waits_for_the_head_as_for_any_file(hub, kind, trouble, monkeypatch, caplog):
     plan = plan_of(REPOSITORY)
-    monkeypatch.setattr("dsd_core.hub.errors.PAUSES", (0.0, 0.0))
+    monkeypatch.setattr("dsd_engine.weights.hub.errors.PAUSES", (0.0, 0.0))
     if trouble == "slow":
         monkeypatch.setattr(listing, "OPTIONAL_SECONDS", 1e-9)
     hub.refusals = [(503, {})] * 2 * (trouble == "busy")
@@ -126,7 +127,7 @@ def test_a_node_waits_for_the_head_as_for_any_file(hub, kind, trouble, monkeypat
 
 def test_a_head_that_cannot_be_planned_is_reported(hub, monkeypatch, caplog):
     plan = plan_of(REPOSITORY)
-    monkeypatch.setattr("dsd_core.hub.errors.PAUSES", (0.0, 0.0))
+    monkeypatch.setattr("dsd_engine.weights.hub.errors.PAUSES", (0.0, 0.0))
     hub.status, hub.lookups = 503, []
     assert (planned_for_head(plan, "auto").with_head, len(hub.lookups)) == (None, 3)
     [line] = caplog.messages
@@ -135,7 +136,7 @@ def test_a_head_that_cannot_be_planned_is_reported(hub, monkeypatch, caplog):
 
 def test_a_head_whose_download_breaks_is_left_out(hub, fetched, monkeypatch, caplog):
     plan = planned_for_head(plan_of(REPOSITORY), "auto")
-    monkeypatch.setattr("dsd_core.hub.errors.PAUSES", ())
+    monkeypatch.setattr("dsd_engine.weights.hub.errors.PAUSES", ())
     hub.tears = [100] * 10
     assert head_stored(plan) is None
     assert not [name for name in fetched if name.startswith(f"blk.{LAST.start}.")]

@@ -5,15 +5,15 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_core.backends.find import find_model
-from dsd_core.backends.siblings import DrafterSize, require_drafter
 from dsd_core.errors import OutOfCapacity, VocabularyMismatch
+from dsd_engine.loader.find import find_model
+from dsd_engine.loader.siblings import DrafterSize, require_drafter
 from dsd_node import control, reloading
 from dsd_node.placement import serving_plan
 from dsd_node.sizing import Sizing
 from testbed.simulation.model import SMALL
 from testbed.simulation.world import simulated
-from tests.core.gguf.small_model import VOCABULARY, write_model
+from tests.engine.weights.gguf.small_model import VOCABULARY, write_model
 from tests.node.placement.home_models import qwen3_8b
 from tests.node.placement.test_homes import GIB, pc, plan_of
 

@@ -10,12 +10,12 @@ import pytest
 
 from dsd_client.client import Client
 from dsd_client.session.lane_source import LaneSource
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.disk import sweeping
-from dsd_core.disk.stored_models import remove_model, root, stored_models
 from dsd_core.errors import DsdError, OutOfCapacity, Refused, StorageFull, UsageError
-from dsd_core.gguf import span_files
 from dsd_core.network.status import LOADING
+from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.weights.disk import sweeping
+from dsd_engine.weights.disk.stored_models import remove_model, root, stored_models
+from dsd_engine.weights.gguf import span_files
 from dsd_node import control, node
 from dsd_node.rpc.stage import StageService
 from dsd_node.switching.requests import Step
@@ -183,7 +183,7 @@ async def test_a_session_that_races_a_reload_is_told_to_wait(new_swarm, target):
 
 @pytest.mark.faults("sessions")
 async def test_where_spans_are_copied_a_move_leaves_no_second_copy_of_a_layer(started, monkeypatch):
-    monkeypatch.setattr("dsd_core.backends.llama_cpp.runtime.can_stream", lambda: False)
+    monkeypatch.setattr("dsd_engine.llama_cpp.runtime.can_stream", lambda: False)
 
     def stored_layers():
         with suppress(OSError, DsdError):  # deleted meanwhile

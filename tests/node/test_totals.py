@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from dsd_core.address import Address
+from dsd_core.local_state.totals import FILE, HOUR_SECONDS, Totals, describe_saved_totals, read_totals, write_totals
 from dsd_core.network import private_file
-from dsd_core.tasks import in_background
-from dsd_core.totals import FILE, HOUR_SECONDS, Totals, describe_saved_totals, read_totals, write_totals
+from dsd_core.system.tasks import in_background
 from dsd_node.membership.machine_report import MachineReport
 from dsd_node.metrics import Metrics
 from dsd_node.node_config import NodeConfig

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from dsd_core.membership.record import Capacity, PlacementInfo, State
-from dsd_core.model.memory_options import MemoryOptions
+from dsd_engine.model.memory_options import MemoryOptions
 from dsd_node.serving_history import SPANS_FILE, write_placed_span
 from dsd_node.sizing import Sizing
 from dsd_node.upgraded_context import WATCHED_SECONDS, announce_price_of_head, contexts_of_other_stages

@@ -8,7 +8,7 @@ import logging
 from collections import Counter
 from random import Random
 
-from dsd_core.model.prefix_archive import BLOCK_TOKENS
+from dsd_engine.model.prefix_archive import BLOCK_TOKENS
 from testbed.simulation.absences import REST_SECONDS, WEEK, Absence, Homes, Spare
 from testbed.simulation.world import World
 

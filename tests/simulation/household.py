@@ -14,7 +14,7 @@ from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
-from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
+from dsd_core.planning.absence import MAX_ABSENCE_SECONDS
 from dsd_launcher.backup_file import Backup
 from dsd_node.sizing import Sizing
 from testbed.simulation.machine import Computer, Load, Machine

@@ -9,8 +9,8 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from random import Random
 
-from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
-from dsd_core.tasks import in_background
+from dsd_core.planning.absence import MAX_ABSENCE_SECONDS
+from dsd_core.system.tasks import in_background
 from testbed.simulation.world import Violation, World, simulate
 from tests.simulation.absence_mix import take_absences
 from tests.simulation.household import Household

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from dsd_core.model.prefix_archive import BLOCK_TOKENS
+from dsd_engine.model.prefix_archive import BLOCK_TOKENS
 from testbed.simulation.absences import Absence, cost_absences, live_week, serve_with_volunteers
 from testbed.simulation.world import simulate
 

@@ -11,7 +11,7 @@ import pytest
 from dsd_client.commands.status import status
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
-from dsd_core.home_files import Phase, Setup, State
+from dsd_core.local_state.home_files import Phase, Setup, State
 from dsd_core.membership.record import Reachability
 from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds

@@ -17,7 +17,7 @@ from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from dsd_launcher.backup_file import Backup
 from dsd_node.placement import distant_links
 from dsd_node.stage import bandwidth

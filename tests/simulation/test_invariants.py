@@ -11,12 +11,12 @@ from random import Random
 import pytest
 
 from dsd_client.client import Client
-from dsd_core.decoding.costs import PipelineCosts
+from dsd_client.failover.search import PipelineSearch
 from dsd_core.errors import Refused
 from dsd_core.network.access.control import AccessControl
-from dsd_core.pipelines.absence import patience_seconds
-from dsd_core.pipelines.failover.search import PipelineSearch
-from dsd_core.tasks import in_background
+from dsd_core.planning.absence import patience_seconds
+from dsd_core.speculation.costs import PipelineCosts
+from dsd_core.system.tasks import in_background
 from dsd_node.limits.admission import SessionAdmission
 from testbed.simulation.links import FakeLinks
 from testbed.simulation.span import FakeKvCache, FakeSpan
@@ -118,7 +118,7 @@ def test_a_node_that_serves_a_revoked_guest_is_noticed(monkeypatch):
 
 
 def test_a_repair_after_30_seconds_at_any_price_is_noticed(monkeypatch):
-    monkeypatch.setattr("dsd_core.pipelines.partition.absent_stages.is_worth_waiting", lambda away, price=math.inf: away < 30)
+    monkeypatch.setattr("dsd_core.planning.partition.absent_stages.is_worth_waiting", lambda away, price=math.inf: away < 30)
     assert "layers have moved" in first_violation("absences")
 
 
@@ -144,7 +144,7 @@ def test_a_request_that_floods_its_stages_with_lanes_is_noticed(monkeypatch):
 
 
 def wait_at_most(monkeypatch, seconds):
-    patience = "dsd_core.pipelines.failover.budget.patience_seconds"
+    patience = "dsd_client.failover.budget.patience_seconds"
     monkeypatch.setattr(patience, lambda price=math.inf: min(seconds, patience_seconds(price)))
 
 

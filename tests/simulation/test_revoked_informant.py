@@ -12,7 +12,7 @@ from dsd_core.address import Address
 from dsd_core.errors import DsdError
 from dsd_core.network.access.control import AccessControl
 from dsd_core.network.joining.join_token import JoinToken
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from dsd_node.membership.list_version import ListVersion
 from testbed.simulation.loop import PROCESS
 from testbed.simulation.model import MIB

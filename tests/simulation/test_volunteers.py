@@ -9,8 +9,8 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_core.pipelines.partition.lone_move import REBALANCE_ROUNDS
-from dsd_core.tasks import in_background
+from dsd_core.planning.partition.lone_move import REBALANCE_ROUNDS
+from dsd_core.system.tasks import in_background
 from testbed.simulation.machine import Computer, Machine
 from testbed.simulation.model import GIB, MIB, FakeModel
 from testbed.simulation.world import World, simulated

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from dsd_client.client import Client
 from dsd_core.errors import DsdError, PromptTooLong
-from dsd_core.tasks import TaskSet
+from dsd_core.system.tasks import TaskSet
 from testbed.simulation.machine import Load, Machine
 from testbed.simulation.model import FakeModel
 from testbed.simulation.rows import TurnCost

@@ -6,17 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from dsd_core.backends.llama_cpp.native import installed_build
-from dsd_core.gguf.local_file import LocalFile
-from dsd_core.gguf.weights import Weights
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.network import private_file
 from dsd_core.network.access.founder import saved_proof, verified_order
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode
-from dsd_core.sharing.hash_list import decode_list
-from dsd_core.sharing.offer import OwnFiles, hash_and_offer
-from dsd_core.sharing.peer_files import MODEL
+from dsd_engine.llama_cpp.native import installed_build
+from dsd_engine.weights.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.weights import Weights
+from dsd_engine.weights.sharing.hash_list import decode_list
+from dsd_engine.weights.sharing.offer import OwnFiles, hash_and_offer
+from dsd_engine.weights.sharing.peer_files import MODEL
 from dsd_launcher.home import Home
 from dsd_launcher.service.environment import restore_environment
 from dsd_node.membership.swarm_membership import find_seeds

@@ -14,7 +14,7 @@ from dsd_core.network import private_file
 from dsd_core.network.access.founder import founders_key, verified_order
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.seeds import Seeds
-from dsd_core.retention.in_use import unused_spans
+from dsd_engine.weights.retention.in_use import unused_spans
 from dsd_launcher.backup import read_backup
 from dsd_launcher.home import Home
 from dsd_launcher.pairing import read_pairing

@@ -6,11 +6,11 @@ import pytest
 
 from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.terminal.keyboard import _file_history
-from dsd_core.decoding.drafting.cache_file import from_bytes
 from dsd_core.network import private_file
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
+from dsd_core.speculation.drafting.cache_file import from_bytes
 from dsd_node.serving_history import read_pin
-from tests.core.decoding.drafting.test_cache_file import remembered
+from tests.core.speculation.drafting.test_cache_file import remembered
 from tests.stored_formats.test_0d49802 import NAME, PEER
 
 pytestmark = pytest.mark.quick

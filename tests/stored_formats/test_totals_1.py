@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_core.totals import FILE, Totals, read_totals, write_totals
+from dsd_core.local_state.totals import FILE, Totals, read_totals, write_totals
 from tests.stored_formats.test_187da2ea import private_copy
 
 pytestmark = pytest.mark.quick

@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 
 from dsd_client.commands.drafter_offer import read_answers
-from dsd_core.gguf.format import encode
-from dsd_core.gguf.local_file import LocalFile
-from dsd_core.gguf.weights import Weights
-from dsd_core.home_files import Setup
+from dsd_core.local_state.home_files import Setup
 from dsd_core.network import private_file
-from dsd_core.sharing.hash_list import decode_list
-from dsd_core.sharing.offer import OwnFiles, hash_and_offer
-from dsd_core.sharing.overrides import overrides_to_offer
-from dsd_core.sharing.peer_files import MODEL
+from dsd_engine.weights.gguf.format import encode
+from dsd_engine.weights.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.weights import Weights
+from dsd_engine.weights.sharing.hash_list import decode_list
+from dsd_engine.weights.sharing.offer import OwnFiles, hash_and_offer
+from dsd_engine.weights.sharing.overrides import overrides_to_offer
+from dsd_engine.weights.sharing.peer_files import MODEL
 from dsd_launcher.home import Home
 from dsd_launcher.pairing import read_pairing
 from dsd_node import control

@@ -3,7 +3,7 @@ from pathlib import Path
 
 import torch
 
-from dsd_core.toy_model import DRAFTER
+from dsd_engine.weights.toy_model import DRAFTER
 from dsd_training.continuations import continuations, read_texts
 from dsd_training.shapes import load_model
 from dsd_training.vocabulary import END_ID, load_tokenizer

@@ -5,8 +5,8 @@ from random import Random
 import pytest
 import torch
 
-from dsd_core.toy_model import TARGET
-from dsd_core.toy_model.word_problems import DataSplit, draw
+from dsd_engine.weights.toy_model import TARGET
+from dsd_engine.weights.toy_model.word_problems import DataSplit, draw
 from dsd_training.continuations import continuations
 from dsd_training.eagle.head import EagleHead
 from dsd_training.eagle.traces import TAPS, generate_traces, load_traces, save_traces

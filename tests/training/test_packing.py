@@ -2,7 +2,7 @@ from itertools import islice
 
 from tokenizers import Tokenizer
 
-from dsd_core.toy_model import TARGET
+from dsd_engine.weights.toy_model import TARGET
 from dsd_training.corpus import Document
 from dsd_training.packing import Row, batches, encode, rows
 from dsd_training.vocabulary import END_ID, load_tokenizer

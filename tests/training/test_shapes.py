@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from dsd_core.toy_model import TARGET
+from dsd_engine.weights.toy_model import TARGET
 from dsd_training.shapes import drafter_config, export, load_model, narrowed, new_model, target_config
 from dsd_training.vocabulary import load_tokenizer
 

@@ -12,21 +12,21 @@ import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from dsd_core.backends.llama_cpp.native import library, release_lock
-from dsd_core.backends.llama_cpp.native.layouts import RELEASES
 from dsd_core.errors import DsdError, UsageError
-from dsd_core.gguf.families import FAMILIES
-from tests.core.gguf.tiny_models import ALL, LARGE
+from dsd_engine.llama_cpp.native import library, release_lock
+from dsd_engine.llama_cpp.native.layouts import RELEASES
+from dsd_engine.weights.gguf.families import FAMILIES
+from tests.engine.weights.gguf.tiny_models import ALL, LARGE
 from tests.releases import ROOT
 from tests.upstream.archives import PublishedRelease, download_library, lock_conflicts, missing_builds
 from tests.upstream.cuda import cuda_failures, why_not_tried
 from tests.upstream.probes import layout_failures
 from tests.upstream.source import Source, architecture_of
 
-LAYOUTS = "dsd_core/backends/llama_cpp/native/layouts.py"
+LAYOUTS = "dsd_engine/llama_cpp/native/layouts.py"
 ADMIT_RELEASE = """
 from dataclasses import replace
-from dsd_core.backends.llama_cpp.native import layouts
+from dsd_engine.llama_cpp.native import layouts
 layouts.RELEASES += (replace(layouts.RELEASES[-1], llama={!r}, ggml={!r}),)
 """
 """A `sitecustomize` module. The product has no switch that lets a worker load an unlisted release."""

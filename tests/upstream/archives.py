@@ -14,10 +14,10 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path
 
-from dsd_core import atomic_file
-from dsd_core.backends.llama_cpp.native.installed_build import LIBRARY_NAME, RELEASE_TAGS
-from dsd_core.backends.llama_cpp.native.release_lock import LOCK, ReleaseLock
 from dsd_core.errors import DsdError, UsageError
+from dsd_core.system import atomic_file
+from dsd_engine.llama_cpp.native.installed_build import LIBRARY_NAME, RELEASE_TAGS
+from dsd_engine.llama_cpp.native.release_lock import LOCK, ReleaseLock
 from dsd_node.llama_setup import archives
 from dsd_node.llama_setup.download import MAX_RELEASE_BYTES, download, fetch
 from dsd_node.llama_setup.errors import BuildUnusable, DownloadFailed, NotPublished

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from dsd_core.backends.llama_cpp.native import library
+from dsd_engine.llama_cpp.native import library
 from dsd_node.llama_setup import self_test
 from testbed.emulation.cuda import build
 from tests.releases import ROOT

@@ -6,7 +6,7 @@ import re
 from functools import cache
 from pathlib import Path
 
-from dsd_core.backends import llama_cpp
+from dsd_engine import llama_cpp
 
 FUNCTION_NAME = re.compile(r"(llama|ggml|gguf|mtmd)_\w+")
 SINCE_1_0 = ("llama_set_embeddings_layer_inp",)

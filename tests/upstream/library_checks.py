@@ -17,21 +17,21 @@ from unittest.mock import patch
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp.ipc.messages import Message
-from dsd_core.backends.llama_cpp.ipc.pass_plan import REMOVE, pack_plan
-from dsd_core.backends.llama_cpp.native.library import CPP_NAMES, SUFFIX, Library, find, open_library
-from dsd_core.backends.llama_cpp.recurrent.pool import SequencePool
-from dsd_core.backends.llama_cpp.source import find as find_model
-from dsd_core.backends.llama_cpp.worker import error_log, fused_ops
 from dsd_core.errors import DsdError, UnsupportedModel
-from dsd_core.gguf import span_files
-from dsd_core.gguf.families import FAMILIES
-from dsd_core.gguf.format import encode, lay_out
-from tests.core.backends.llama_cpp.recurrent.random_trees import chain_errors
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import TinyHybrid
-from tests.core.gguf.chain_process import Comparison, Stage, whole
-from tests.core.gguf.tiny_models import ALL, VOCABULARY, make
-from tests.core.gguf.try_cuts import isolated
+from dsd_engine.llama_cpp.ipc.messages import Message
+from dsd_engine.llama_cpp.ipc.pass_plan import REMOVE, pack_plan
+from dsd_engine.llama_cpp.native.library import CPP_NAMES, SUFFIX, Library, find, open_library
+from dsd_engine.llama_cpp.recurrent.pool import SequencePool
+from dsd_engine.llama_cpp.source import find as find_model
+from dsd_engine.llama_cpp.worker import error_log, fused_ops
+from dsd_engine.weights.gguf import span_files
+from dsd_engine.weights.gguf.families import FAMILIES
+from dsd_engine.weights.gguf.format import encode, lay_out
+from tests.engine.llama_cpp.recurrent.random_trees import chain_errors
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import TinyHybrid
+from tests.engine.weights.gguf.chain_process import Comparison, Stage, whole
+from tests.engine.weights.gguf.tiny_models import ALL, VOCABULARY, make
+from tests.engine.weights.gguf.try_cuts import isolated
 from tests.faults.gguf.test_architectures import ROUNDING
 from tests.faults.gguf.test_decode_work import NEVER_REUSED
 from tests.faults.gguf.test_rollback import ROLLED_BACK

@@ -9,10 +9,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from dsd_core.backends.llama_cpp.native import layouts, private_abi
-from dsd_core.backends.llama_cpp.planning import devices, other_processes
-from dsd_core.backends.llama_cpp.tokenizer import token_table
-from dsd_core.backends.llama_cpp.worker import (
+from dsd_core.errors import UsageError
+from dsd_engine.llama_cpp.native import layouts, private_abi
+from dsd_engine.llama_cpp.planning import devices, other_processes
+from dsd_engine.llama_cpp.tokenizer import token_table
+from dsd_engine.llama_cpp.worker import (
     batched_copies,
     error_log,
     graph_outputs,
@@ -23,9 +24,8 @@ from dsd_core.backends.llama_cpp.worker import (
     plain_passes,
     tensor_placement,
 )
-from dsd_core.backends.llama_cpp.worker.embeddings import blas
-from dsd_core.backends.llama_cpp.worker.heads import context as head_context
-from dsd_core.errors import UsageError
+from dsd_engine.llama_cpp.worker.embeddings import blas
+from dsd_engine.llama_cpp.worker.heads import context as head_context
 from tests.upstream.functions import SINCE_1_0, called_functions
 from tests.upstream.source import Source
 

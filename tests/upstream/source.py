@@ -8,15 +8,15 @@ from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
 
-from dsd_core.backends.llama_cpp.native.installed_build import LIBRARY_NAME
-from dsd_core.backends.llama_cpp.native.layouts import RELEASES, Release
-from dsd_core.backends.llama_cpp.worker import expert_cache, silent_failures
-from dsd_core.backends.llama_cpp.worker.idle_head import LOGITS
-from dsd_core.backends.llama_cpp.worker.pass_tensors import POSITIONS
 from dsd_core.errors import UsageError
-from dsd_core.gguf.families import FAMILIES
-from dsd_core.gguf.llama_version import ANY_VERSION, V1_0, LlamaVersion
-from tests.core.gguf.tiny_models import ALL
+from dsd_engine.llama_cpp.native.installed_build import LIBRARY_NAME
+from dsd_engine.llama_cpp.native.layouts import RELEASES, Release
+from dsd_engine.llama_cpp.worker import expert_cache, silent_failures
+from dsd_engine.llama_cpp.worker.idle_head import LOGITS
+from dsd_engine.llama_cpp.worker.pass_tensors import POSITIONS
+from dsd_engine.weights.gguf.families import FAMILIES
+from dsd_engine.weights.gguf.llama_version import ANY_VERSION, V1_0, LlamaVersion
+from tests.engine.weights.gguf.tiny_models import ALL
 
 PARTS = ("COMMON", "TESTS", "TOOLS", "EXAMPLES", "SERVER", "APP")
 """The parts of llama.cpp that the checks do not load."""

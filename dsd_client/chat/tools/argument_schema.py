@@ -7,10 +7,10 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
-from dsd_core.chat.tool_formats import PYTHON_LITERALS
 from dsd_core.errors import UsageError
-from dsd_core.grammar.cases import Case, Resolver, accepts
-from dsd_core.grammar.normalize import normalize
+from dsd_engine.chat.tool_formats import PYTHON_LITERALS
+from dsd_engine.grammar.cases import Case, Resolver, accepts
+from dsd_engine.grammar.normalize import normalize
 
 NUMBER_START = re.compile(r"-?\d*(\.\d*)?([eE][-+]?\d*)?")
 WORDS = (*PYTHON_LITERALS, *PYTHON_LITERALS.values())

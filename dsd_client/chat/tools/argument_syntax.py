@@ -5,13 +5,13 @@ from contextlib import suppress
 
 from dsd_client.chat.output_format import CHARACTERS_PER_TOKEN, TAG, ReasoningBudget, tokens_in
 from dsd_client.chat.tools.argument_text import text_before
-from dsd_core.chat.tool_formats import ITEM, NAMESPACE, PYTHON_LITERALS, QUOTE, Keyed
 from dsd_core.errors import UsageError
-from dsd_core.grammar.cases import Case
-from dsd_core.grammar.json_syntax import JsonSyntax, intended_kinds
-from dsd_core.grammar.rules import Rules
-from dsd_core.grammar.schema import Schema
-from dsd_core.grammar.strings import ANYTHING, quoted
+from dsd_engine.chat.tool_formats import ITEM, NAMESPACE, PYTHON_LITERALS, QUOTE, Keyed
+from dsd_engine.grammar.cases import Case
+from dsd_engine.grammar.json_syntax import JsonSyntax, intended_kinds
+from dsd_engine.grammar.rules import Rules
+from dsd_engine.grammar.schema import Schema
+from dsd_engine.grammar.strings import ANYTHING, quoted
 
 NEWLINE = r'"\n"?'
 """The newline that models may put after any argument."""

@@ -2,8 +2,8 @@
 
 
 from dsd_core.errors import UsageError
-from dsd_core.grammar.cases import Case
-from dsd_core.grammar.strings import without_early_end
+from dsd_engine.grammar.cases import Case
+from dsd_engine.grammar.strings import without_early_end
 
 
 def text_before(case: Case, end: str, *, is_token: bool) -> str:

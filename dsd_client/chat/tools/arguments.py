@@ -10,9 +10,9 @@ from dsd_client.chat.tools.argument_schema import ArgumentSchema, as_json, escap
 from dsd_client.chat.tools.nested_arguments import NestedArguments
 from dsd_client.chat.tools.python_arguments import PythonArguments
 from dsd_client.detokenizer import overlap
-from dsd_core.chat.python_calls import Pythonic
-from dsd_core.chat.tool_formats import PYTHON_LITERALS, QUOTE, Braced, CallFormat, Keyed, Nested
-from dsd_core.grammar.cases import Case
+from dsd_engine.chat.python_calls import Pythonic
+from dsd_engine.chat.tool_formats import PYTHON_LITERALS, QUOTE, Braced, CallFormat, Keyed, Nested
+from dsd_engine.grammar.cases import Case
 
 
 class Arguments(Protocol):

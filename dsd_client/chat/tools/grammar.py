@@ -8,12 +8,12 @@ from dsd_client.chat.tools.argument_syntax import NEWLINE, BracedSyntax, KeyedSy
 from dsd_client.chat.tools.harmony_grammar import harmony_grammar
 from dsd_client.chat.tools.inkling_grammar import inkling_grammar
 from dsd_client.chat.tools.python_syntax import KeywordSyntax
-from dsd_core.chat.python_calls import Pythonic
-from dsd_core.chat.reasoning_formats import GPT_OSS_REASONING, INKLING_REASONING
-from dsd_core.chat.tool_formats import CallFormat, Keyed, Nested, Variants
-from dsd_core.grammar.json_syntax import JsonSyntax
-from dsd_core.grammar.schema import Schema
-from dsd_core.grammar.strings import ANYTHING, quoted
+from dsd_engine.chat.python_calls import Pythonic
+from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING, INKLING_REASONING
+from dsd_engine.chat.tool_formats import CallFormat, Keyed, Nested, Variants
+from dsd_engine.grammar.json_syntax import JsonSyntax
+from dsd_engine.grammar.schema import Schema
+from dsd_engine.grammar.strings import ANYTHING, quoted
 
 MESSAGE_GRAMMARS = {GPT_OSS_REASONING: harmony_grammar, INKLING_REASONING: inkling_grammar}
 """The grammars of the formats whose messages come in any order, by their reasoning tags."""

@@ -5,10 +5,10 @@ from collections.abc import Mapping
 from dsd_client.chat.harmony_parser import CHANNEL, CONSTRAIN, END, FUNCTIONS, MESSAGE
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.tools.argument_syntax import TaggedRules
-from dsd_core.chat.reasoning_formats import GPT_OSS_REASONING
-from dsd_core.grammar.json_syntax import JsonSyntax
-from dsd_core.grammar.schema import Schema
-from dsd_core.grammar.strings import quoted
+from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING
+from dsd_engine.grammar.json_syntax import JsonSyntax
+from dsd_engine.grammar.schema import Schema
+from dsd_engine.grammar.strings import quoted
 
 NEXT = GPT_OSS_REASONING.closes
 """Ends a message and starts the next."""

@@ -4,12 +4,12 @@ from collections.abc import Mapping
 
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.tools.argument_syntax import TaggedRules
-from dsd_core.chat.reasoning_formats import INKLING_END, INKLING_REASONING
-from dsd_core.chat.template import INKLING_AUTHOR
-from dsd_core.chat.tool_formats import INKLING
-from dsd_core.grammar.json_syntax import JsonSyntax
-from dsd_core.grammar.schema import Schema
-from dsd_core.grammar.strings import quoted
+from dsd_engine.chat.reasoning_formats import INKLING_END, INKLING_REASONING
+from dsd_engine.chat.template import INKLING_AUTHOR
+from dsd_engine.chat.tool_formats import INKLING
+from dsd_engine.grammar.json_syntax import JsonSyntax
+from dsd_engine.grammar.schema import Schema
+from dsd_engine.grammar.strings import quoted
 
 NEXT = INKLING_REASONING.closes
 """Ends a message and starts the next."""

@@ -10,9 +10,9 @@ from typing import Any
 from dsd_client.chat.spelled_tags import unmarked
 from dsd_client.chat.tools.argument_schema import ArgumentSchema, escaped, must_be_string
 from dsd_client.detokenizer import overlap
-from dsd_core.chat.tool_formats import ITEM, NAMESPACE
 from dsd_core.errors import UsageError
-from dsd_core.grammar.cases import Case, accepts
+from dsd_engine.chat.tool_formats import ITEM, NAMESPACE
+from dsd_engine.grammar.cases import Case, accepts
 
 TAG = re.compile(rf"{re.escape(NAMESPACE)}(?P<tag><(?P<closes>/?)(?P<name>[^<>]*)>)")
 

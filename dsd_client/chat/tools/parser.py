@@ -13,7 +13,7 @@ from pydantic_core import from_json
 from dsd_client.chat.tools.argument_schema import ArgumentSchema
 from dsd_client.chat.tools.arguments import Arguments, argument_parser
 from dsd_client.detokenizer import overlap
-from dsd_core.chat.tool_formats import CallFormat
+from dsd_engine.chat.tool_formats import CallFormat
 
 NAME = re.compile(r"[a-zA-Z0-9_.-]+")
 MAX_ESCAPE_LENGTH = len(r"\ud83d\ude42")

@@ -4,7 +4,7 @@ import json
 import re
 
 from dsd_client.chat.tools.argument_schema import escaped
-from dsd_core.chat.tool_formats import PYTHON_LITERALS
+from dsd_engine.chat.tool_formats import PYTHON_LITERALS
 
 KEYWORD = re.compile(r"\s*,?\s*(?:(?P<end>(?=\)))|(?P<name>[^=,)\s][^=]*)=)")
 """Matches what follows an argument: the end of the call, or the next one's name."""

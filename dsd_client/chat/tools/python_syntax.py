@@ -4,10 +4,10 @@ import json
 from collections.abc import Sequence
 
 from dsd_client.chat.tools.argument_syntax import BareKeys, TaggedRules, with_python
-from dsd_core.chat.python_calls import single_quoted
-from dsd_core.grammar.cases import Case
-from dsd_core.grammar.json_syntax import UNICODE_ESCAPE, JsonSyntax, repeats
-from dsd_core.grammar.strings import quoted
+from dsd_engine.chat.python_calls import single_quoted
+from dsd_engine.grammar.cases import Case
+from dsd_engine.grammar.json_syntax import UNICODE_ESCAPE, JsonSyntax, repeats
+from dsd_engine.grammar.strings import quoted
 
 UNESCAPED = r"[^{quote}\\\x00-\x08\x0B-\x1F\x7F]"
 """A character that stands for itself in a string. The templates write line breaks and tabs so, although Python would not."""

@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from dsd_client.chat.messages import FunctionTool, InvalidRequest
 from dsd_core.errors import ErrorText, UsageError
-from dsd_core.grammar.normalize import normalize
-from dsd_core.grammar.schema import ANY_OBJECT, Schema
+from dsd_engine.grammar.normalize import normalize
+from dsd_engine.grammar.schema import ANY_OBJECT, Schema
 
 NO_ARGUMENTS: Schema = {"type": "object", "additionalProperties": False}
 MAX_PROBES = 64

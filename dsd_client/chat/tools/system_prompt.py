@@ -4,8 +4,8 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from dsd_core.chat.python_calls import Pythonic
-from dsd_core.chat.tool_formats import TAGGED, CallFormat, NativeToolFormat
+from dsd_engine.chat.python_calls import Pythonic
+from dsd_engine.chat.tool_formats import TAGGED, CallFormat, NativeToolFormat
 
 Message = Mapping[str, Any]
 

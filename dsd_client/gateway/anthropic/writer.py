@@ -15,7 +15,7 @@ from dsd_client.gateway.protocol.errors import Failure
 from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling, Stalled
 from dsd_client.gateway.protocol.telemetry import Json, telemetry
 from dsd_client.results import Result
-from dsd_core.decoding.events import FinishReason
+from dsd_core.speculation.events import FinishReason
 
 SIGNATURE = "unsigned"
 """The signature of every thinking block. It is never checked, but clients drop a block that has none from their history."""

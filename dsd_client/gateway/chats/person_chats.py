@@ -18,7 +18,7 @@ from dsd_client.gateway.chats.changes import Changes
 from dsd_client.gateway.chats.people import Person
 from dsd_client.gateway.chats.running_answer import RunningAnswer
 from dsd_core.errors import DsdError, Fault, OutOfCapacity
-from dsd_core.tasks import TaskSet
+from dsd_core.system.tasks import TaskSet
 
 log = logging.getLogger(__name__)
 

@@ -28,8 +28,8 @@ from dsd_client.gateway.protocol.events import (
 )
 from dsd_client.results import Chunk, PromptScores, Result
 from dsd_client.session.queueing import position_text
-from dsd_core.decoding.events import FinishReason
 from dsd_core.errors import DsdError, OutOfCapacity
+from dsd_core.speculation.events import FinishReason
 
 MAX_QUEUED_EVENTS = 64
 """Capacity of a request's event queue. A slow reader applies backpressure to the sessions."""

@@ -7,7 +7,7 @@ from typing import NoReturn, TypeVar
 from dsd_client.gateway.engine.admission import MAX_ADMITTED
 from dsd_client.gateway.protocol.inference import Chat, InferenceRequest, Infill, RawPrompts
 from dsd_core.errors import DsdError, ErrorText, OutOfCapacity
-from dsd_core.tasks import first_of
+from dsd_core.system.tasks import first_of
 
 MAX_SHORT_CHARACTERS = 32 << 10
 """The longest request that is prepared at once, in characters. That takes some tens of milliseconds."""

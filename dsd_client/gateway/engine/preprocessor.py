@@ -26,8 +26,8 @@ from dsd_client.gateway.engine.prompt_cuts import after_preceding, cut_around_cu
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.protocol.inference import MAX_BATCH, Chat, InferenceRequest, Infill, RawPrompts
 from dsd_client.prompt_length import Encode, refuse_oversized
-from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import ErrorText, PromptTooLong, UsageError
+from dsd_core.speculation.sampling.sampling import SamplingParams
 
 log = logging.getLogger(__name__)
 

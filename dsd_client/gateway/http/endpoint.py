@@ -20,7 +20,7 @@ from dsd_client.gateway.http.sse import KEEP_ALIVE, encode_event, encode_stall
 from dsd_client.gateway.protocol.errors import Failure
 from dsd_client.gateway.protocol.events import ResponseWriter
 from dsd_core.errors import DsdError, Fault
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
 
 SSE = "text/event-stream"
 EVENT = {"type": "object", "properties": {"data": {"type": "string"}}, "required": ["data"]}

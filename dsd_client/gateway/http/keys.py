@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from dsd_core.errors import ErrorText, UsageError
-from dsd_core.written_text import SAVE_AS_UTF_8, NotText, decode
+from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, decode
 
 MAX_KEY_BYTES = 1 << 20
 """Maximum size of an API key file, in bytes."""

@@ -18,7 +18,7 @@ from dsd_client.gateway.protocol.events import (
 )
 from dsd_client.gateway.protocol.telemetry import Json, telemetry
 from dsd_client.results import Stats
-from dsd_core.decoding.events import FinishReason
+from dsd_core.speculation.events import FinishReason
 
 
 class NativeWriter:

@@ -6,10 +6,10 @@ from dataclasses import replace
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.models.model_cards import ModelCard, find_card
 from dsd_client.gateway.protocol.errors import NotReady
-from dsd_core.backends.llama_cpp.embeddings.catalogue import DEFAULT_EMBEDDER, named
-from dsd_core.backends.llama_cpp.embeddings.source import ModelSource
 from dsd_core.errors import ModelNotFound
-from dsd_core.hub.ollama import OLLAMA
+from dsd_engine.llama_cpp.embeddings.source import ModelSource
+from dsd_engine.loader.embedding_catalogue import DEFAULT_EMBEDDER, named
+from dsd_engine.weights.hub.ollama import OLLAMA
 
 DEFAULT_IN_OLLAMA = "all-minilm:latest"
 """Ollama's name for the default embedding model."""

@@ -9,11 +9,11 @@ from dsd_client.gateway.engine.fim import detect_fim_tokens
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.models.model_pool import MAX_LOADED_MODELS
 from dsd_client.gateway.models.served_model import ServedModel, advertised_name
-from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import ModelIdentity, State
-from dsd_core.pipelines.needs import SwarmModel
-from dsd_core.pipelines.switch.stored import StoredModel
+from dsd_core.planning.needs import SwarmModel
+from dsd_core.planning.switch.stored import StoredModel
+from dsd_core.speculation.sampling.sampling import SamplingParams
 
 LOAD_SECONDS = 4.0
 """Seconds that the list waits for a model to load. Open WebUI gives up after 10."""

@@ -17,7 +17,7 @@ from dsd_client.peers.switch_calls import FOUNDER_IS_AWAY, Inventory, report_dem
 from dsd_core.errors import DsdError, ModelNotFound, OutOfCapacity, PeerLost, Refused, TimedOut
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
-from dsd_core.pipelines.switch.stored import StoredModel
+from dsd_core.planning.switch.stored import StoredModel
 
 REPORT_SECONDS = 0.5
 """The interval at which the founder hears of the demand. It forgets a report after 3 s."""

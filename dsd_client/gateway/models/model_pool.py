@@ -16,9 +16,9 @@ from dsd_client.gateway.models.stored_client import StoredClient
 from dsd_core.errors import ErrorText, NoPeers, OutOfCapacity, PeerLost, TimedOut, UsageError, VocabularyMismatch
 from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
 from dsd_core.network.joining.last_swarm import LastSwarm
-from dsd_core.pipelines.needs import SwarmModel, ordered_model
-from dsd_core.pipelines.switch.stored import StoredModel
-from dsd_core.tasks import cancel_all
+from dsd_core.planning.needs import SwarmModel, ordered_model
+from dsd_core.planning.switch.stored import StoredModel
+from dsd_core.system.tasks import cancel_all
 
 log = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from dsd_client.gateway.protocol.errors import NotReady
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.errors import DsdError, ModelNotFound
 from dsd_core.membership.record import PeerRecord, is_same_model
-from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.planning.needs import SwarmModel
 from dsd_core.reporting.other_models import OtherModel
 from dsd_core.reporting.swarm_wait import SwarmWait, wait_for
 from dsd_core.waiting import Reason, reason_to_wait

@@ -10,11 +10,11 @@ from pathlib import Path, PurePosixPath, PureWindowsPath
 from dsd_client.client import Client
 from dsd_client.gateway.engine.score_cache import ScoreCache
 from dsd_client.gateway.protocol.errors import NotReady
-from dsd_core.chat.template import NO_TEMPLATE, template_source
-from dsd_core.hub.names import SHORT_NAMES, announced_name
-from dsd_core.hub.ollama import OLLAMA, is_same_name
-from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
-from dsd_core.tasks import cancel_all
+from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS
+from dsd_core.system.tasks import cancel_all
+from dsd_engine.chat.template import NO_TEMPLATE, template_source
+from dsd_engine.weights.hub.names import SHORT_NAMES, announced_name
+from dsd_engine.weights.hub.ollama import OLLAMA, is_same_name
 
 log = logging.getLogger(__name__)
 

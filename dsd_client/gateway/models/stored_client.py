@@ -7,9 +7,9 @@ from dsd_client.client import Client
 from dsd_client.peers.model_choice import open_served
 from dsd_client.peers.swarm import Swarm
 from dsd_client.target_model import TargetModel
-from dsd_core.model.interface import Model
-from dsd_core.pipelines.needs import ordered_model
-from dsd_core.pipelines.switch.stored import StoredModel
+from dsd_core.planning.needs import ordered_model
+from dsd_core.planning.switch.stored import StoredModel
+from dsd_engine.model.interface import Model
 
 
 class StoredClient(Client):

@@ -15,10 +15,10 @@ from dsd_core.errors import DsdError, Refused
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import transport
-from dsd_core.pipelines.absence import is_worth_waiting
-from dsd_core.pipelines.model_mismatch import MAX_NAME_CHARACTERS
+from dsd_core.planning.absence import is_worth_waiting
+from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS
 from dsd_core.reporting.swarm_wait import SwarmWait, what_is_missing
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from dsd_core.waiting import Reason, backoff, reason_to_wait
 
 POLL_SECONDS = 0.5

@@ -9,9 +9,9 @@ from dsd_client.gateway.monitoring.drafts import drafts_of
 from dsd_client.gateway.monitoring.swarm_view import projector_download
 from dsd_core.cli.events import Events
 from dsd_core.errors import DsdError, Refused
-from dsd_core.home_files import Phase
+from dsd_core.local_state.home_files import Phase
 from dsd_core.membership.record import PeerRecord, State
-from dsd_core.pipelines.partition.leaving import can_do_without
+from dsd_core.planning.partition.leaving import can_do_without
 from dsd_core.reporting.missing_machines import (
     describe_departure,
     describe_machine,

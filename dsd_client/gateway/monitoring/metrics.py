@@ -9,8 +9,8 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, gene
 from dsd_client.gateway.engine.admission import Admission
 from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished
 from dsd_client.results import Result, Stats
-from dsd_core.decoding.events import Origin
 from dsd_core.prefix_cache.misses import MissReason
+from dsd_core.speculation.events import Origin
 
 SECONDS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0)
 """Upper bounds of the histograms' buckets, in seconds."""

@@ -19,13 +19,13 @@ from dsd_core.address import Address
 from dsd_core.errors import DsdError, NotCovered, cause_of
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
-from dsd_core.pipelines.needs import held_models, second_models
-from dsd_core.pipelines.partition.shortfall import missing_memory
-from dsd_core.pipelines.switch import switching
+from dsd_core.planning.needs import held_models, second_models
+from dsd_core.planning.partition.shortfall import missing_memory
+from dsd_core.planning.switch import switching
 from dsd_core.reporting.missing_machines import describe_departure, describe_set_aside, gone_from
 from dsd_core.reporting.other_models import other_models
 from dsd_core.reporting.swarm_wait import SwarmWait, wait_for
-from dsd_core.tasks import first_of
+from dsd_core.system.tasks import first_of
 from dsd_core.waiting import Reason, describe_problem
 
 OUTAGE_POLL_SECONDS = 1.0

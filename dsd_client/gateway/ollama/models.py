@@ -7,7 +7,7 @@ from dsd_client.gateway.models.model_cards import ModelCard
 from dsd_client.gateway.ollama.schemas import ListedModel, ModelDetails, ShownModel
 from dsd_client.gateway.ollama.templates import OWN_TEMPLATE
 from dsd_client.gateway.ollama.writer import timestamp
-from dsd_core.hub.ollama import OLLAMA
+from dsd_engine.weights.hub.ollama import OLLAMA
 
 NEVER = "2200-01-01T00:00:00Z"
 """The expiry of a loaded model. Ollama too names a date centuries away."""

@@ -9,7 +9,7 @@ from dsd_client.chat.messages import Text
 from dsd_client.gateway.protocol.extension import DsdOptions
 from dsd_client.gateway.protocol.inference import MAX_STOPS
 from dsd_client.gateway.protocol.unsupported import refusal
-from dsd_core.decoding.choice.sampling import MAX_PENALTY, MAX_REPETITION_PENALTY
+from dsd_core.speculation.sampling.sampling import MAX_PENALTY, MAX_REPETITION_PENALTY
 
 DEFAULT_PENALTY_WINDOW = 64
 """Ollama's default of `repeat_last_n`."""

@@ -20,8 +20,8 @@ from dsd_client.gateway.protocol.inference import (
     Infill,
     RawPrompts,
 )
-from dsd_core.decoding.frames import MAX_TOP_COUNT
-from dsd_core.grammar.schema import ANY_OBJECT
+from dsd_core.speculation.frames import MAX_TOP_COUNT
+from dsd_engine.grammar.schema import ANY_OBJECT
 
 UNLOAD = (0, "0", "0s", "0m", "0h")
 """The values of `keep_alive` that ask for an unload."""

@@ -19,7 +19,7 @@ from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Fini
 from dsd_client.gateway.protocol.telemetry import Json, telemetry
 from dsd_client.images.prompt import without_images
 from dsd_client.results import Result, Token
-from dsd_core.decoding.events import FinishReason
+from dsd_core.speculation.events import FinishReason
 
 NDJSON = "application/x-ndjson"
 

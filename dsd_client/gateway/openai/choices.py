@@ -20,7 +20,7 @@ from dsd_client.gateway.openai.schemas import (
 )
 from dsd_client.gateway.protocol.events import ChunkEvent, Finished
 from dsd_client.results import PromptScores, Token
-from dsd_core.decoding import events
+from dsd_core.speculation import events
 
 Json = dict[str, Any]
 

@@ -21,9 +21,9 @@ from dsd_client.gateway.protocol.numbers import NumericBody
 from dsd_client.gateway.protocol.prompt_options import with_current_reasoning
 from dsd_client.gateway.protocol.unsupported import is_reasoning_disabled, refusal, refuse_unsupported, refused
 from dsd_client.surrogates import replace_surrogates
-from dsd_core.decoding.choice.sampling import MAX_LOGIT_BIAS
-from dsd_core.grammar.schema import ANY_OBJECT, Schema
+from dsd_core.speculation.sampling.sampling import MAX_LOGIT_BIAS
 from dsd_core.wire.codec import MAX_BIASES
+from dsd_engine.grammar.schema import ANY_OBJECT, Schema
 
 
 def _require_false(value: bool) -> bool:

@@ -13,7 +13,7 @@ from dsd_client.detokenizer import Detokenizer, special_ids
 from dsd_client.gateway.openai.schemas import CompletionLogprobs, TokenLogprob, TopLogprob
 from dsd_client.results import PromptToken, Token
 from dsd_client.token_bytes import token_bytes
-from dsd_core.decoding.frames import Candidate
+from dsd_core.speculation.frames import Candidate
 
 MIN_LOGPROB = -9999.0
 """OpenAI's substitute for a log-probability of minus infinity, which JSON cannot represent."""

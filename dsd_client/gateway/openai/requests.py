@@ -12,8 +12,8 @@ from dsd_client.gateway.openai.fields import GenerationFields, ResponseFormat, T
 from dsd_client.gateway.protocol.extension import DsdOptions
 from dsd_client.gateway.protocol.inference import MAX_BATCH, MAX_TOOLS, InferenceRequest, Infill, RawPrompts
 from dsd_client.gateway.protocol.prompt_options import Verbosity, with_verbosity
-from dsd_core.decoding.frames import MAX_TOP_COUNT
-from dsd_core.grammar.schema import Schema
+from dsd_core.speculation.frames import MAX_TOP_COUNT
+from dsd_engine.grammar.schema import Schema
 
 MAX_CHOICES = 128
 """Maximum number of completions per prompt, as in OpenAI's API."""

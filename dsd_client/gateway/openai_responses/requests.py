@@ -22,8 +22,8 @@ from dsd_client.gateway.openai_responses.tools import DeclaredTool, NamedChoice,
 from dsd_client.gateway.protocol.inference import MAX_TOOLS, InferenceRequest
 from dsd_client.gateway.protocol.prompt_options import with_verbosity
 from dsd_client.gateway.protocol.unsupported import refused
-from dsd_core.decoding.frames import MAX_TOP_COUNT
-from dsd_core.grammar.schema import ANY_OBJECT, Schema
+from dsd_core.speculation.frames import MAX_TOP_COUNT
+from dsd_engine.grammar.schema import ANY_OBJECT, Schema
 
 LOGPROBS = "message.output_text.logprobs"
 

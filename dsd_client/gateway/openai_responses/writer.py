@@ -19,7 +19,7 @@ from dsd_client.gateway.protocol.errors import Failure
 from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling, Stalled
 from dsd_client.gateway.protocol.telemetry import Json, telemetry
 from dsd_client.results import Token
-from dsd_core.decoding.events import FinishReason
+from dsd_core.speculation.events import FinishReason
 
 PREFIXES = {"message": "msg", "function_call": "fc", "custom_tool_call": "ctc", "reasoning": "rs"}
 TEXTS = {"message": "output_text", "reasoning": "reasoning_text"}

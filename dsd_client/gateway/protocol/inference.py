@@ -8,7 +8,7 @@ from dsd_client.chat.messages import Message
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
 from dsd_client.conversation_options import AcceptanceMode
-from dsd_core.grammar.schema import Schema
+from dsd_engine.grammar.schema import Schema
 
 MAX_BATCH = 1024
 """Maximum number of completions per request, over all of its prompts."""

@@ -12,7 +12,7 @@ from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.network.seeds import Seeds
-from dsd_core.pipelines.partition.shortfall import MAX_LAYERS, missing_memory
+from dsd_core.planning.partition.shortfall import MAX_LAYERS, missing_memory
 from dsd_core.release import RELEASE
 from dsd_core.reporting.swarm_wait import gaps_between
 

@@ -63,7 +63,7 @@ def recorded_repository(record: str) -> Repository | None:
 
 def is_public(url: str) -> bool:
     """Return whether anyone may clone `url`. Raises OSError if its host cannot be asked."""
-    from dsd_core.hub import http  # Slow to import, and most gateways have no status page.
+    from dsd_engine.weights.hub import http  # Slow to import, and most gateways have no status page.
 
     # This is the first request of `git clone`. A private repository refuses it, or leads to a page for signing in.
     refs = f"{url}/info/refs?service=git-upload-pack"

@@ -26,7 +26,7 @@ from dsd_core.address import Address
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.relaying.origins import Origin
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 
 STYLES = ("page.css", "machines.css", "swarm.css", "status.css")
 MODULES = ("dom.js", "format.js", "machines.js", "coverage.js", "status.js")

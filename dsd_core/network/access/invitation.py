@@ -19,7 +19,7 @@ from typing import TypeAlias
 from dsd_core.errors import UsageError
 from dsd_core.membership.ids import PeerId, peer_id_of, public_bytes_of
 from dsd_core.network.identity import Identity, verify
-from dsd_core.pasted_text import without_invisible
+from dsd_core.system.pasted_text import without_invisible
 
 VERSION = 1
 FOUNDER_NAME = "founder"

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from dsd_core.errors import UsageError
-from dsd_core.file_lock import lock_file
 from dsd_core.membership.ids import Handle, handle_of
 from dsd_core.network import private_file
 from dsd_core.network.access.control import AccessControl
@@ -19,6 +18,7 @@ from dsd_core.network.access.revocations import MAX_INVITATIONS, Revocations, ex
 from dsd_core.network.access.swarm_secret import swarm_id
 from dsd_core.network.identity import Identity
 from dsd_core.network.private_json import write_json
+from dsd_core.system.file_lock import lock_file
 
 DIRECTORY = "invitations"
 """It has a JSON file for each swarm, named by the swarm's id."""

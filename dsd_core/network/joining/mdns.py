@@ -20,7 +20,7 @@ from dsd_core.membership.ids import PeerId, parse_peer_id
 from dsd_core.network.access.swarm_secret import is_member, membership_proof
 from dsd_core.network.links.interfaces import local_adapters, local_hosts
 from dsd_core.network.seeds import Seeds
-from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.system.tasks import TaskSet, cancel_all
 
 log = logging.getLogger(__name__)
 # It warns with a traceback about each interface that cannot send multicast, as is normal for a VPN.

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dsd_core.errors import UsageError
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.joining.join_token import JoinToken
-from dsd_core.pasted_text import without_invisible
+from dsd_core.system.pasted_text import without_invisible
 
 _TOKEN_START = re.compile(r"(?<![A-Za-z0-9])[Dd]sd1(?=A)")
 _CODE = re.compile(r"(?<![^\W_])(?<![@.-])((?:[^\W_]{5}-){3}[^\W_]{6})(@[\w.:\[\]-]*[A-Za-z0-9\]])?(?![^\W_]|[@-]|[.:]\w)")

@@ -11,7 +11,7 @@ import grpc.aio
 from dsd_core.address import Address
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.channels import settled
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
 
 RACE_SECONDS = 4.0
 """The time that each path has to complete its handshake."""

@@ -16,7 +16,7 @@ from dsd_core.network.punching.introduction import Greeting
 from dsd_core.network.punching.puncher import NoHole, Puncher, exchange_heartbeats
 from dsd_core.network.relaying.forwarding import Connection, Forwarder, splice
 from dsd_core.network.relaying.token_bucket import Bandwidth
-from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.system.tasks import TaskSet, cancel_all
 
 log = logging.getLogger(__name__)
 

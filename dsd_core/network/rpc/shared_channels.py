@@ -14,7 +14,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.network.links.paths import HEAD_START_SECONDS, Paths, RelayAddress, paths_of, race
 from dsd_core.network.punching.punched_path import PunchedPath
 from dsd_core.network.transport import Transport
-from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.system.tasks import TaskSet, cancel_all
 
 MAX_CHANNELS = 256
 """Maximum open channels. Clients and gossip records decide which peers are dialled, so the pool needs a bound."""

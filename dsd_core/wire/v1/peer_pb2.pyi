@@ -453,7 +453,7 @@ global___Resources = Resources
 
 @typing.final
 class Profile(google.protobuf.message.Message):
-    """How fast a peer would serve a span, and with how long a context, by the span's length. See dsd_core/pipelines/memory/tiers.py."""
+    """How fast a peer would serve a span, and with how long a context, by the span's length. See dsd_core/planning/memory/tiers.py."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -1018,7 +1018,7 @@ class ListPeersRequest(google.protobuf.message.Message):
     """Selects the peers of one model; empty selects all."""
     limit: builtins.int
     """Asks for a sample of about this many records if more than 32 match: whole pipelines, chosen by the caller's key. See
-    dsd_core/pipelines/partition/sample.py.
+    dsd_core/planning/partition/sample.py.
     """
     wanted: builtins.bytes
     """At most 64 peers that the sample must include: the first 10 bytes of each key, concatenated."""
@@ -1026,7 +1026,7 @@ class ListPeersRequest(google.protobuf.message.Message):
     """Selects the peers of one role."""
     landmarks: builtins.bytes
     """At most four members that the caller has measured to be near it, in the form of `wanted`. They ask for `nearby` in place of
-    half of the sample. See dsd_core/pipelines/routes/nearby.py.
+    half of the sample. See dsd_core/planning/routes/nearby.py.
     """
     def __init__(
         self,

@@ -26,14 +26,14 @@ from weakref import WeakSet
 
 import numpy as np
 
-from dsd_core.decoding.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
-from dsd_core.decoding.prefix_tree import Tokens
 from dsd_core.errors import DsdError, InvalidWeights
-from dsd_core.model.block_files import BlockFile
-from dsd_core.model.interface import Model, SessionKvCache
-from dsd_core.model.prefix_archive import Block, Poll, PrefixArchive, SavedPrefix, open_archive
 from dsd_core.prefix_cache.eviction import Reuse
-from dsd_core.tasks import TaskSet, cancel_all
+from dsd_core.speculation.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
+from dsd_core.speculation.prefix_tree import Tokens
+from dsd_core.system.tasks import TaskSet, cancel_all
+from dsd_engine.model.block_files import BlockFile
+from dsd_engine.model.interface import Model, SessionKvCache
+from dsd_engine.model.prefix_archive import Block, Poll, PrefixArchive, SavedPrefix, open_archive
 from dsd_node.stage.disk.entry import Entry
 from dsd_node.stage.disk.store import PrefixStore, delete_all
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller

@@ -23,10 +23,10 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from numpy.typing import NDArray
 
-from dsd_core.decoding.prefix_hashes import GENERATION_PROMPT_TOKENS, HashedTokens
-from dsd_core.model.prefix_archive import Block, SavedPrefix
-from dsd_core.model.swapping import LONG_PREFIX_TOKENS
 from dsd_core.prefix_cache.eviction import Reuse, Usage
+from dsd_core.speculation.prefix_hashes import GENERATION_PROMPT_TOKENS, HashedTokens
+from dsd_engine.model.prefix_archive import Block, SavedPrefix
+from dsd_engine.model.swapping import LONG_PREFIX_TOKENS
 
 MAGIC = b"dsd-prefix-4\n"
 PLAIN_MAGICS = (b"dsd-prefix-1\n", b"dsd-prefix-2\n", b"dsd-prefix-3\n")

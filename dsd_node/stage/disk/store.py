@@ -24,15 +24,15 @@ from itertools import chain, islice
 from pathlib import Path
 from weakref import WeakValueDictionary
 
-from dsd_core import atomic_file
-from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
-from dsd_core.decoding.prefix_tree import HashedPrefixTree
 from dsd_core.errors import StorageFull
-from dsd_core.model.block_files import BlockFile, write_error
-from dsd_core.model.prefix_archive import BLOCK_TOKENS, COMMON_KINDS, Block, SavedPrefix
 from dsd_core.network import private_file
 from dsd_core.prefix_cache.eviction import EvictionOrder, Reuse
-from dsd_core.retention.deletion import Kind, delete
+from dsd_core.speculation.prefix_hashes import HashedTokens, PrefixHashes
+from dsd_core.speculation.prefix_tree import HashedPrefixTree
+from dsd_core.system import atomic_file
+from dsd_engine.model.block_files import BlockFile, write_error
+from dsd_engine.model.prefix_archive import BLOCK_TOKENS, COMMON_KINDS, Block, SavedPrefix
+from dsd_engine.weights.retention.deletion import Kind, delete
 from dsd_node.stage.disk.entry import (
     MAGIC,
     PLAIN_MAGICS,

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
-from dsd_core.backends.llama_cpp.native import library
+from dsd_engine.llama_cpp.native import library
 from testbed.emulation.cuda.counts import Counts
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_core.gguf.format import read_header
-from dsd_core.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.format import read_header
+from dsd_engine.weights.gguf.local_file import LocalFile
 from testbed.emulation.virtual_gpu.hollow_model import HollowModel
 from testbed.emulation.virtual_gpu.vocabulary import MINIATURE
 

@@ -12,7 +12,7 @@ from functools import cache, partial
 
 import numpy as np
 
-from dsd_core.gguf.format import TensorShape, Value, encode
+from dsd_engine.weights.gguf.format import TensorShape, Value, encode
 from testbed.emulation.virtual_gpu.hollow_file import HollowFile
 from testbed.emulation.virtual_gpu.hollow_model import F32, MODELS, Q4_K, Q6_K, Q8_0, HollowModel
 from testbed.emulation.virtual_gpu.vocabulary import GEMMA4, QWEN3, SMOLLM2

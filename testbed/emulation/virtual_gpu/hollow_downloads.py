@@ -9,9 +9,9 @@ from functools import cache
 from pathlib import Path
 from typing import BinaryIO
 
-from dsd_core.gguf import span_files
-from dsd_core.gguf.local_file import LocalFile
-from dsd_core.sharing import hashing
+from dsd_engine.weights.gguf import span_files
+from dsd_engine.weights.gguf.local_file import LocalFile
+from dsd_engine.weights.sharing import hashing
 from testbed.emulation.virtual_gpu.hollow_file import MARKED_TENSOR
 
 MIN_SKIPPED_CHUNK_BYTES = 64 << 10

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from dsd_core.gguf.format import StoredTensor, TensorShape, lay_out
+from dsd_engine.weights.gguf.format import StoredTensor, TensorShape, lay_out
 
 DRAFTER_MARK, MARKED_TENSOR = b"drafter", "blk.0.attn_norm.weight"
 """The first bytes of a draft model's first norm, by which the virtual GPU knows it."""

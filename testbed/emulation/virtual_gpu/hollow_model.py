@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from dsd_core.gguf.format import TensorShape, Value, encode
+from dsd_engine.weights.gguf.format import TensorShape, Value, encode
 from testbed.emulation.virtual_gpu.hollow_file import HollowFile
 from testbed.emulation.virtual_gpu.vocabulary import GPT_OSS, LLAMA3, MINIMAX, QWEN3, QWEN35, Vocabulary
 

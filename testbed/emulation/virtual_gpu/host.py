@@ -13,8 +13,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from dsd_core.model import host_memory
 from dsd_core.network import cpu_tag
+from dsd_engine.model import host_memory
 from testbed.emulation.virtual_gpu.card import Card
 
 BANDWIDTHS = "VIRTUAL_BANDWIDTHS"
@@ -48,9 +48,9 @@ def replacements(folder: Path) -> list[tuple[ModuleType, str, object]]:
 def _adapt_node() -> None:
     # These would slow the start of every worker.
     from dsd_core.activations import choice
-    from dsd_core.model.interface import Runtime
-    from dsd_core.pipelines.partition.own_speed import OwnSpeed
-    from dsd_core.pipelines.routes.round_trips import RoundTrips
+    from dsd_core.planning.partition.own_speed import OwnSpeed
+    from dsd_core.planning.routes.round_trips import RoundTrips
+    from dsd_engine.model.interface import Runtime
     from dsd_node.placement import blank_timing
     from dsd_node.stage import calibration
     from testbed.emulation.virtual_gpu.hollow_downloads import skip_zeros
@@ -82,5 +82,5 @@ if __name__ == "sitecustomize":
         setattr(*_replacement)
     if "dsd_node" in sys.orig_argv:
         _adapt_node()
-    if "dsd_core.backends.llama_cpp.worker" in sys.orig_argv and (_folder / WORKER_PATCH).exists():
+    if "dsd_engine.llama_cpp.worker" in sys.orig_argv and (_folder / WORKER_PATCH).exists():
         runpy.run_path(str(_folder / WORKER_PATCH))

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import patch
 
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.gguf import span_files
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.weights.gguf import span_files
 from testbed.emulation.virtual_gpu import host, system_tools
 from testbed.emulation.virtual_gpu.card import GIB, INTEGRATED, Card, CardSpec
 

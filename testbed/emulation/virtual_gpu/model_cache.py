@@ -5,10 +5,10 @@ from unittest.mock import patch
 
 from huggingface_hub import constants
 
-from dsd_core.backends.find import find_model
-from dsd_core.backends.shared_models import make_offer
-from dsd_core.backends.siblings import drafter_for
-from dsd_core.sharing import hashing
+from dsd_engine.loader.find import find_model
+from dsd_engine.loader.shared_models import make_offer
+from dsd_engine.loader.siblings import drafter_for
+from dsd_engine.weights.sharing import hashing
 from testbed.emulation.virtual_gpu.hollow_downloads import hash_of_zeros
 from testbed.emulation.virtual_gpu.hollow_model import MODELS
 from testbed.emulation.virtual_gpu.machine import Machine

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import httpx
 
-from dsd_core.pipelines.partition.flow import Connections
+from dsd_core.planning.partition.flow import Connections
 from testbed.emulation.virtual_gpu.swarm import POLL_SECONDS, START_SECONDS, Member
 
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import numpy as np
 
-from dsd_core.gguf.format import TENSOR_TYPES, read_header
-from dsd_core.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.format import TENSOR_TYPES, read_header
+from dsd_engine.weights.gguf.local_file import LocalFile
 from testbed.emulation.virtual_gpu.hollow_model import F32, MODELS, Q4_K, Q6_K, Q8_0, HollowModel
 
 MODEL = replace(MODELS["Qwen3.5-27B"], layers=1, mtp_layers=1)

@@ -18,7 +18,7 @@ import httpx
 import psutil
 
 from dsd_core.errors import DsdError
-from dsd_core.home_files import Phase
+from dsd_core.local_state.home_files import Phase
 from dsd_launcher.home import Home
 from testbed.emulation.virtual_gpu.hollow_downloads import skipped_downloads
 from testbed.emulation.virtual_gpu.hollow_hub import HollowHub

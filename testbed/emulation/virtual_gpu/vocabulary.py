@@ -11,7 +11,7 @@ from string import ascii_lowercase
 
 import numpy as np
 
-from dsd_core.gguf.format import Value
+from dsd_engine.weights.gguf.format import Value
 from testbed.emulation.random_gguf import CONTROL, NORMAL, byte_tokens
 
 USER_DEFINED = 4

@@ -9,7 +9,7 @@ from dsd_client.bench.comparison import Answer, ChatPrompt
 from dsd_client.commands import bench
 from dsd_client.results import Stats
 from dsd_client.target_model import TargetModel
-from dsd_core import toy_model
+from dsd_engine.weights import toy_model
 
 NOTHING = Stats(**dict.fromkeys(Stats.__slots__, 0) | {"new_tokens": 1, "drafts": {}, "relaxed_note": ""})
 

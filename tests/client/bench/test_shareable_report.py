@@ -21,22 +21,22 @@ from dsd_client.commands.bench_report import BUDGET_SECONDS, Countdown, _publish
 from dsd_client.commands.home_swarm import with_home_swarm
 from dsd_client.peers.stage import Stage
 from dsd_client.results import Stats
-from dsd_core import data_dirs
 from dsd_core.address import Address
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.costs import CostCurve
 from dsd_core.errors import PeerLost, UsageError
-from dsd_core.home_files import Setup
-from dsd_core.home_files import State as LauncherState
+from dsd_core.local_state.home_files import Setup
+from dsd_core.local_state.home_files import State as LauncherState
 from dsd_core.membership.record import Capacity, Holding, MachineInfo, PeerRecord, Role, State
-from dsd_core.model.shape import ModelShape
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.release import PROTOCOL_VERSION
+from dsd_core.speculation.costs import CostCurve
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.system import data_dirs
 from dsd_core.wire.profile import GraphCounts, PlainTimes
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.model.shape import ModelShape
 from dsd_launcher.home import Home
 from dsd_node.directory_lock import DirectoryLock
 

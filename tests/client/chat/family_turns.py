@@ -12,11 +12,11 @@ from dsd_client.chat.output_format import TAG, tag_ids
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.detokenizer import Detokenizer
-from dsd_core.backends.template_fallback import with_template_fallback
-from dsd_core.chat import tool_formats as forms
-from dsd_core.decoding.choice.target import Grammar
-from dsd_core.grammar.matcher import Matcher
-from dsd_core.grammar.vocabulary import read_vocabulary
+from dsd_core.speculation.sampling.target import Grammar
+from dsd_engine.chat import tool_formats as forms
+from dsd_engine.chat.template_fallback import with_template_fallback
+from dsd_engine.grammar.matcher import Matcher
+from dsd_engine.grammar.vocabulary import read_vocabulary
 from tests.client.chat.test_templates import target_with
 
 SCHEMAS = {

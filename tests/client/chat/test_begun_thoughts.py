@@ -15,10 +15,10 @@ from dsd_client.chat.rendering import Ending
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.target_model import TargetModel
 from dsd_client.token_bytes import partial_tokens, token_bytes
-from dsd_core.chat.reasoning_formats import INKLING_REASONING, REASONING_TAGS
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.grammar.vocabulary import read_vocabulary
-from dsd_core.model.shape import ModelShape
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_engine.chat.reasoning_formats import INKLING_REASONING, REASONING_TAGS
+from dsd_engine.grammar.vocabulary import read_vocabulary
+from dsd_engine.model.shape import ModelShape
 from tests.conftest import build_tokenizer
 
 THINK = REASONING_TAGS["<think>"]

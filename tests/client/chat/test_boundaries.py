@@ -5,9 +5,9 @@ from transformers import PreTrainedTokenizerFast
 
 from dsd_client.arguments import conversation_options
 from dsd_client.chat.history import ChatHistory
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.prefix import common_prefix
 from dsd_core.errors import UsageError
+from dsd_core.speculation.prefix import common_prefix
+from dsd_core.speculation.sampling.sampling import SamplingParams
 from tests.client.chat.test_control_tokens import PLAIN_TEMPLATE, backend, said, target_of  # noqa: F401
 from tests.counting import python_lines
 

@@ -11,14 +11,14 @@ from tokenizers import AddedToken
 from dsd_client.chat.output_format import TAG, OutputFormat, tag_ids
 from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
 from dsd_client.detokenizer import Detokenizer
-from dsd_core.chat import tool_formats as forms
-from dsd_core.chat.reasoning_formats import GPT_OSS_REASONING, MUSE_REASONING, REASONING_TAGS
-from dsd_core.decoding.choice.target import Grammar
-from dsd_core.grammar.matcher import Matcher
-from dsd_core.grammar.vocabulary import read_vocabulary
+from dsd_core.speculation.sampling.target import Grammar
+from dsd_engine.chat import tool_formats as forms
+from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING, MUSE_REASONING, REASONING_TAGS
+from dsd_engine.grammar.matcher import Matcher
+from dsd_engine.grammar.vocabulary import read_vocabulary
 from tests.client.chat.test_calls import read
 from tests.conftest import build_tokenizer
-from tests.core.grammar.masks import allowed_ids
+from tests.engine.grammar.masks import allowed_ids
 from tests.tokenizer_families import build_sentencepiece
 
 PROPERTIES = {"of": {"type": ["string", "integer"]}, "most": {"type": "integer"}}

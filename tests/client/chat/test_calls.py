@@ -11,8 +11,10 @@ import pytest
 from dsd_client.chat.output_format import TAG, OutputFormat
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.chat.tools.parser import ToolCallFragment, ToolCallParser
-from dsd_core.chat.reasoning_formats import GPT_OSS_REASONING, REASONING_TAGS, ReasoningTags
-from dsd_core.chat.tool_formats import (
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.sampling.target import Grammar
+from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING, REASONING_TAGS, ReasoningTags
+from dsd_engine.chat.tool_formats import (
     CLOSE_GLM,
     DEEPSEEK,
     FENCED_DEEPSEEK,
@@ -27,12 +29,10 @@ from dsd_core.chat.tool_formats import (
     WHOLE,
     CallFormat,
 )
-from dsd_core.decoding.choice.target import Grammar
-from dsd_core.decoding.ids import TokenId
-from dsd_core.grammar.matcher import Matcher
-from dsd_core.grammar.vocabulary import read_vocabulary
+from dsd_engine.grammar.matcher import Matcher
+from dsd_engine.grammar.vocabulary import read_vocabulary
 from tests.conftest import build_tokenizer
-from tests.core.grammar.masks import allowed_ids
+from tests.engine.grammar.masks import allowed_ids
 
 TOKENIZER = build_tokenizer()
 VOCABULARY = read_vocabulary(TOKENIZER, len(TOKENIZER))

@@ -12,8 +12,8 @@ from transformers import PreTrainedTokenizerFast
 from dsd_client.chat.control_tokens import ControlTokens
 from dsd_client.chat.history import ChatHistory
 from dsd_client.target_model import TargetModel
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.model.shape import ModelShape
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_engine.model.shape import ModelShape
 from tests.conftest import END, TEXT, build_tokenizer
 
 SPECIAL = ["<s>", "<|im_start|>", "<|im_end|>", "<|eom|>"]

@@ -9,10 +9,10 @@ from dsd_client.chat.output_format import OutputFormat, tag_ids
 from dsd_client.chat.reasoning_budget import with_budget
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
-from dsd_core.chat import tool_formats as forms
-from dsd_core.chat.support import chat_support
-from dsd_core.decoding.choice.target import Grammar
-from dsd_core.grammar.matcher import Matcher
+from dsd_core.speculation.sampling.target import Grammar
+from dsd_engine.chat import tool_formats as forms
+from dsd_engine.chat.support import chat_support
+from dsd_engine.grammar.matcher import Matcher
 from tests.client.chat.family_turns import FAMILIES, SCHEMAS, Model, model_of, parts_of, summary
 from tests.client.chat.test_stop_strings import scanned
 

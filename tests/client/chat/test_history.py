@@ -8,9 +8,9 @@ from transformers import PreTrainedTokenizerFast
 
 from dsd_client.chat.history import ChatHistory
 from dsd_client.target_model import TargetModel
-from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import UsageError
-from dsd_core.model.shape import ModelShape
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_engine.model.shape import ModelShape
 from tests.conftest import build_tokenizer
 
 END = 0

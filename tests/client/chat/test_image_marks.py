@@ -23,10 +23,10 @@ from dsd_client.images.encoder import ImageEncoder
 from dsd_client.images.files import MAX_IMAGE_BYTES, MAX_IMAGES, InvalidImage, file_bytes
 from dsd_client.images.prompt import tiles_of, without_images
 from dsd_client.target_model import TargetModel
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.images import Image
 from dsd_core.errors import DsdError, UsageError
-from dsd_core.model.projector import DEFAULT_MAX_TOKENS
+from dsd_core.speculation.images import Image
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_engine.model.projector import DEFAULT_MAX_TOKENS
 from testbed.pictures import picture
 from tests.client.chat.test_history import TEMPLATE, shape
 from tests.conftest import build_tokenizer, eventually

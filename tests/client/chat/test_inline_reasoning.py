@@ -3,7 +3,7 @@
 import pytest
 
 from dsd_client.chat.inline_reasoning import split_inline_reasoning
-from dsd_core.chat.reasoning_formats import REASONING_TAGS
+from dsd_engine.chat.reasoning_formats import REASONING_TAGS
 
 THINK = REASONING_TAGS["<think>"]
 

@@ -10,8 +10,8 @@ from dsd_client.chat.output_format import OutputFormat, detect_reasoning_format,
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
 from dsd_client.detokenizer import Detokenizer
-from dsd_core.chat.reasoning_formats import MUSE_REASONING
-from dsd_core.chat.tool_formats import MUSE
+from dsd_engine.chat.reasoning_formats import MUSE_REASONING
+from dsd_engine.chat.tool_formats import MUSE
 from tests.client.chat.test_call_formats import TOOLS, admits, tokenizer_of, tokens_of
 from tests.client.chat.test_stop_strings import scanned
 from tests.client.chat.test_templates import target_with

@@ -9,14 +9,14 @@ import pytest
 from dsd_client.chat.output_format import OutputFormat, tag_ids
 from dsd_client.chat.output_parser import OutputParser, reasoning_in, text_in
 from dsd_client.chat.tools.grammar import completion_grammar
-from dsd_core.chat.reasoning_formats import REASONING_TAGS
-from dsd_core.chat.tool_formats import GRANITE, GRANITE_3_1, MINIMAX, MINIMAX_M3, NAMESPACE
-from dsd_core.decoding.choice.target import Grammar
-from dsd_core.grammar.matcher import Matcher
-from dsd_core.grammar.schema import is_valid
+from dsd_core.speculation.sampling.target import Grammar
+from dsd_engine.chat.reasoning_formats import REASONING_TAGS
+from dsd_engine.chat.tool_formats import GRANITE, GRANITE_3_1, MINIMAX, MINIMAX_M3, NAMESPACE
+from dsd_engine.grammar.matcher import Matcher
+from dsd_engine.grammar.schema import is_valid
 from tests.client.chat.test_call_formats import admits, tokenizer_of
 from tests.client.chat.test_calls import read
-from tests.core.grammar.masks import allowed_ids
+from tests.engine.grammar.masks import allowed_ids
 
 EDIT = {
     "type": "object",

@@ -16,9 +16,9 @@ from dsd_client.chat.prompt_encoder import PromptEncoder
 from dsd_client.chat.truncation import truncate
 from dsd_client.target_model import TargetModel
 from dsd_client.token_cache import TokenCache
-from dsd_core.backends.llama_cpp.tokenizer.vocabulary import load_vocabulary
-from dsd_core.backends.llama_cpp.tokenizer.vocabulary_process import VocabularyProcess
 from dsd_core.errors import PromptTooLong
+from dsd_engine.llama_cpp.tokenizer.vocabulary import load_vocabulary
+from dsd_engine.llama_cpp.tokenizer.vocabulary_process import VocabularyProcess
 from tests.client.chat.test_control_tokens import (
     PLAIN_TEMPLATE,
     SPECIAL,

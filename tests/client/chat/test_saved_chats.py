@@ -11,9 +11,9 @@ from dsd_client.chat_store.records import Answer, Turn
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.commands.chat_files import ChatList
 from dsd_client.target_model import TargetModel
-from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import StorageFull, UsageError
-from dsd_core.model.shape import ModelShape
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_engine.model.shape import ModelShape
 from tests.client.chat_store.sample_chats import FILES, NOTES, PHOTO, chat, on_disk, said, saved_chats
 from tests.conftest import build_tokenizer
 

@@ -7,9 +7,9 @@ import pytest
 from dsd_client.chat.output_format import OutputFormat, ReasoningBudget
 from dsd_client.chat.output_parser import OutputParser, reasoning_in, text_in
 from dsd_client.results import Token
-from dsd_core.chat.reasoning_formats import REASONING_TAGS
-from dsd_core.chat.tool_formats import TAGGED
-from dsd_core.decoding.events import Origin
+from dsd_core.speculation.events import Origin
+from dsd_engine.chat.reasoning_formats import REASONING_TAGS
+from dsd_engine.chat.tool_formats import TAGGED
 from tests.client.chat.family_turns import SCHEMAS, model_of, summary
 
 OPEN = OutputFormat(REASONING_TAGS["<think>"], is_thinking=True)

@@ -8,8 +8,8 @@ from dsd_client.chat.chat_answer import ChatAnswer
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
-from dsd_core.chat.reasoning_formats import GPT_OSS_REASONING, REASONING_TAGS
-from dsd_core.chat.tool_formats import GPT_OSS, TAGGED, TEMPLATES
+from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING, REASONING_TAGS
+from dsd_engine.chat.tool_formats import GPT_OSS, TAGGED, TEMPLATES
 
 THINKING = OutputFormat(REASONING_TAGS["<think>"], calls=TAGGED)
 ARGUMENTS = {"text": "one END\ntwo"}

@@ -8,8 +8,8 @@ from dsd_client.chat.chat_answer import ChatAnswer
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.tools.parser import partial_arguments
-from dsd_core.chat import tool_formats
-from dsd_core.chat.reasoning_formats import GPT_OSS_REASONING, REASONING_TAGS
+from dsd_engine.chat import tool_formats
+from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING, REASONING_TAGS
 
 FILE = 'a "line" of <a> \\ file\n' * 5
 TEXT = {"type": "string"}

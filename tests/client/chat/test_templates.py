@@ -13,10 +13,10 @@ from dsd_client.chat.messages import CalledFunction, Message, ToolCall, to_templ
 from dsd_client.chat.output_format import detect_reasoning_format
 from dsd_client.chat.output_parser import OutputParser, ReasoningDelta
 from dsd_client.target_model import TargetModel
-from dsd_core.chat import tool_formats as forms
-from dsd_core.chat.tool_formats import CallFormat, detect_tool_format
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.model.shape import ModelShape
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_engine.chat import tool_formats as forms
+from dsd_engine.chat.tool_formats import CallFormat, detect_tool_format
+from dsd_engine.model.shape import ModelShape
 from tests.conftest import build_tokenizer
 
 CHAT = """{% if tools %}{{ tools | tojson }}{% endif %}{% for m in messages %}[{{ m.role }}]{{ m.content }}

@@ -5,13 +5,13 @@ import pytest
 
 from dsd_client.chat.messages import FunctionTool, InvalidRequest
 from dsd_client.chat.tools.schemas import constrain_tools
-from dsd_core.chat.tool_formats import CLOSE_GLM, FUNCTIONS, GEMMA, TAGGED
 from dsd_core.errors import UsageError
-from dsd_core.grammar.members import MAX_EARLY_UNDECLARED
-from dsd_core.grammar.schema import ANY_OBJECT
+from dsd_engine.chat.tool_formats import CLOSE_GLM, FUNCTIONS, GEMMA, TAGGED
+from dsd_engine.grammar.members import MAX_EARLY_UNDECLARED
+from dsd_engine.grammar.schema import ANY_OBJECT
 from tests.client.chat.many_tools import realistic_tools
 from tests.client.chat.test_call_formats import tokens_of
-from tests.core.grammar.masks import allowed_ids
+from tests.engine.grammar.masks import allowed_ids
 from tests.fuzz.test_grammar_properties import Constrained
 
 UNENFORCEABLE = {

@@ -11,15 +11,15 @@ import pytest
 from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.chat.tools.parser import ToolCallFragment, ToolCallParser
-from dsd_core.chat.tool_formats import CLOSE_GLM, FUNCTIONS, GEMMA, CallFormat
-from dsd_core.decoding.choice.target import Grammar
-from dsd_core.decoding.ids import TokenId
 from dsd_core.errors import UsageError
-from dsd_core.grammar.matcher import Matcher
-from dsd_core.grammar.schema import schema_grammar
-from dsd_core.grammar.text_formats import TEXT_FORMATS
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.sampling.target import Grammar
+from dsd_engine.chat.tool_formats import CLOSE_GLM, FUNCTIONS, GEMMA, CallFormat
+from dsd_engine.grammar.matcher import Matcher
+from dsd_engine.grammar.schema import schema_grammar
+from dsd_engine.grammar.text_formats import TEXT_FORMATS
 from tests.client.chat.test_calls import TOKENIZER, VOCABULARY, read, with_tokens
-from tests.core.grammar.masks import allowed_ids
+from tests.engine.grammar.masks import allowed_ids
 
 END = TokenId(0)
 LONGEST = 200

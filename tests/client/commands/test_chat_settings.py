@@ -4,8 +4,8 @@ import pytest
 
 from dsd_client.commands.chat_settings import SETTINGS, apply_set
 from dsd_client.commands.options import GenerationOptions
-from dsd_core.decoding.choice.sampling import SamplingParams
 from dsd_core.errors import UsageError
+from dsd_core.speculation.sampling.sampling import SamplingParams
 
 OPTIONS = GenerationOptions({}, {}, {"top_k": 5}, limit=9, stop=())
 MODEL = SamplingParams(temperature=0.6, top_k=20)

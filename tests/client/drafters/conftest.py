@@ -12,12 +12,12 @@ import pytest_asyncio
 
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
-from dsd_core.model.tokenizer import vocabulary_hash
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.transport import Secure
 from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.v1 import drafter_pb2, drafter_pb2_grpc
+from dsd_engine.model.tokenizer import vocabulary_hash
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.rpc.drafter import DraftService
 from dsd_node.rpc.interceptor import Admission

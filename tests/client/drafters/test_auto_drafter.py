@@ -12,21 +12,21 @@ from tokenizers import Tokenizer, models
 from dsd_client.client import Client
 from dsd_client.drafters.auto import drafter_candidates
 from dsd_client.drafters.stored import stored_drafter
-from dsd_core.backends import drafter_download, siblings
-from dsd_core.backends.drafter_cache import cached_drafter
-from dsd_core.backends.drafter_download import download_drafter
-from dsd_core.backends.find import find_model
-from dsd_core.backends.siblings import Sibling, find_drafter
 from dsd_core.errors import OutOfCapacity, UnsupportedModel, UsageError
-from dsd_core.fetched_drafter import FetchedDrafter
-from dsd_core.home_files import HomeFiles, State
-from dsd_core.hub.listing import Listing
-from dsd_core.hub.names import HubName
+from dsd_core.local_state.fetched_drafter import FetchedDrafter
+from dsd_core.local_state.home_files import HomeFiles, State
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import Holding, Role
+from dsd_engine.loader import drafter_download, siblings
+from dsd_engine.loader.drafter_cache import cached_drafter
+from dsd_engine.loader.drafter_download import download_drafter
+from dsd_engine.loader.find import find_model
+from dsd_engine.loader.siblings import Sibling, find_drafter
+from dsd_engine.weights.hub.listing import Listing
+from dsd_engine.weights.hub.names import HubName
 from tests.conftest import END, build_tokenizer
-from tests.core.gguf.hub import CHECKPOINT, REPOSITORY, serving
-from tests.core.gguf.small_model import write_model
+from tests.engine.weights.gguf.hub import CHECKPOINT, REPOSITORY, serving
+from tests.engine.weights.gguf.small_model import write_model
 from tests.node.placement.test_newcomers import Nodes, config, stopped
 
 QWEN2 = {"<|im_start|>": 151644}
@@ -189,9 +189,9 @@ async def test_an_unusable_drafter_is_skipped_with_a_one_line_notice(one_stage, 
             words = models.WordLevel({f"word{number}": number for number in range(300)}, "word0")
             Tokenizer(words).save(str(hub.directory / "tokenizer.json"))
         case "weights memory":
-            monkeypatch.setattr("dsd_core.model.loading_bar.load_with_bar", no_memory)
+            monkeypatch.setattr("dsd_engine.model.loading_bar.load_with_bar", no_memory)
         case "KV memory":
-            monkeypatch.setattr("dsd_core.model.drafter.ModelDrafter", no_memory)
+            monkeypatch.setattr("dsd_engine.model.drafter.ModelDrafter", no_memory)
     name, [line] = await ask(one_stage.addresses, "auto")
     assert CHECKPOINT not in name
     assert "\n" not in line

@@ -9,7 +9,7 @@ from dsd_client import SamplingParams
 from dsd_client.client import Client
 from dsd_core.errors import OutOfCapacity
 from tests.conftest import save
-from tests.core.gguf.twin import Twin
+from tests.engine.weights.gguf.twin import Twin
 
 PROMPT = [5, 6, 7, 8, 9, 5, 6]
 SLOW = pytest.mark.faults("sessions")

@@ -8,16 +8,14 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from dsd_core.backends.pytorch.span import Span
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.drafting.contexts import Contexts
-from dsd_core.decoding.drafting.guessers import MultiStep, WithNgrams
-from dsd_core.decoding.ids import TokenId
 from dsd_core.errors import DsdError, OutOfCapacity, ProtocolError, Refused, TimedOut
-from dsd_core.model.drafter import ModelDrafter
 from dsd_core.network.rpc.stubs import draft_stub
 from dsd_core.network.status import error_of
+from dsd_core.speculation.drafting.contexts import Contexts
+from dsd_core.speculation.drafting.guessers import MultiStep, WithNgrams
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.wire.codec import rule_to_wire
 from dsd_core.wire.drafts import TrunkSender, proposals_from_wire
 from dsd_core.wire.v1.drafter_pb2 import (
@@ -28,6 +26,8 @@ from dsd_core.wire.v1.drafter_pb2 import (
     StreamDraftsResponse,
 )
 from dsd_core.wire.versions import describe_drafter_request
+from dsd_engine.model.drafter import ModelDrafter
+from dsd_engine.pytorch.span import Span
 from dsd_node.limits.quotas import Limits
 from tests.client.drafters.conftest import DrafterNode
 from tests.conftest import LAYERS, POSITIONS, TinyModel, eventually, time_limit

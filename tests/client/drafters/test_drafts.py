@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from dsd_core.decoding.drafting.contexts import MAX_CONTEXTS, Contexts, Proposal
-from dsd_core.decoding.events import DraftedToken
-from dsd_core.decoding.ids import TokenId
 from dsd_core.errors import ProtocolError
+from dsd_core.speculation.drafting.contexts import MAX_CONTEXTS, Contexts, Proposal
+from dsd_core.speculation.events import DraftedToken
+from dsd_core.speculation.ids import TokenId
 from dsd_core.wire.drafts import TrunkReceiver, TrunkSender, proposals_from_wire, proposals_to_wire
 from dsd_core.wire.v1.drafter_pb2 import DraftContexts, StreamDraftsResponse
 

@@ -8,7 +8,7 @@ import torch
 from dsd_client import SamplingParams
 from dsd_client.client import Client
 from tests.conftest import save, swarm_of
-from tests.core.gguf.twin import Twin
+from tests.engine.weights.gguf.twin import Twin
 
 SAMPLED = SamplingParams(temperature=1.0, repetition_penalty=1.2, seed=4)
 PROMPT = [5, 6, 7]

@@ -16,17 +16,17 @@ from dsd_client.peers.contact import Contact
 from dsd_client.peers.pipeline_choice import ANY
 from dsd_client.session import relaxation
 from dsd_core.address import Address
-from dsd_core.backends.pytorch.span import Span
 from dsd_core.membership.ids import PeerId
-from dsd_core.model.compute_thread import ComputeThread
-from dsd_core.model.drafter import ModelDrafter
-from dsd_core.model.tokenizer import vocabulary_hash
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.rpc import shared_channels
 from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.network.transport import Secure
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from dsd_core.wire.v1.drafter_pb2 import DraftContexts, StreamDraftsResponse
+from dsd_engine.model.compute_thread import ComputeThread
+from dsd_engine.model.drafter import ModelDrafter
+from dsd_engine.model.tokenizer import vocabulary_hash
+from dsd_engine.pytorch.span import Span
 from dsd_node.limits.quotas import Limits
 from dsd_node.rpc import drafter as draft_service
 from testbed.simulation.loop import VirtualComputeThread

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dsd_client.drafters.recall import BUNDLED_CACHES
-from dsd_core.decoding.drafting.cache_file import from_bytes
+from dsd_core.speculation.drafting.cache_file import from_bytes
 
 FILES = sorted(BUNDLED_CACHES.glob("*.memory"))
 

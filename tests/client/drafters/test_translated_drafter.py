@@ -11,12 +11,12 @@ import torch
 from dsd_client import SamplingParams
 from dsd_client.client import Client
 from dsd_client.drafters.local import load_drafter
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.drafting.contexts import Contexts
-from dsd_core.model.compute_thread import ComputeThread
-from dsd_core.model.drafter import ModelDrafter
+from dsd_core.speculation.drafting.contexts import Contexts
+from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_engine.model.compute_thread import ComputeThread
+from dsd_engine.model.drafter import ModelDrafter
 from tests.conftest import POSITIONS, save, swarm_of
-from tests.core.gguf.twin import Twin
+from tests.engine.weights.gguf.twin import Twin
 
 pytest.importorskip("xllamacpp")
 

@@ -12,24 +12,24 @@ import psutil
 import pytest
 
 from dsd_client.drafters.local import DraftModelSource, load_drafter
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.ipc.messages import Message
-from dsd_core.backends.llama_cpp.native.linked_stream import can_stream
-from dsd_core.backends.llama_cpp.passes.sampling import sampler_fields
-from dsd_core.backends.llama_cpp.worker.draft_server import DraftServer
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.drafting.contexts import Contexts, compute_seconds
-from dsd_core.disk.stored_models import remove_model
 from dsd_core.errors import OutOfCapacity, UsageError
-from dsd_core.gguf import span_files
-from dsd_core.model import drafter_memory
-from dsd_core.model.compute_thread import ComputeThread
-from dsd_core.model.drafter import ModelDrafter
-from dsd_core.model.drafter_memory import DrafterMemory
-from dsd_core.model.sampler import Sampler
+from dsd_core.speculation.drafting.contexts import Contexts, compute_seconds
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_engine.llama_cpp.ipc.messages import Message
+from dsd_engine.llama_cpp.native.linked_stream import can_stream
+from dsd_engine.llama_cpp.passes.sampling import sampler_fields
+from dsd_engine.llama_cpp.worker.draft_server import DraftServer
+from dsd_engine.loader.find import find_model
+from dsd_engine.model import drafter_memory
+from dsd_engine.model.compute_thread import ComputeThread
+from dsd_engine.model.drafter import ModelDrafter
+from dsd_engine.model.drafter_memory import DrafterMemory
+from dsd_engine.model.sampler import Sampler
+from dsd_engine.weights.disk.stored_models import remove_model
+from dsd_engine.weights.gguf import span_files
 from tests.conftest import LAYERS
-from tests.core.gguf.twin import Twin
+from tests.engine.weights.gguf.twin import Twin
 
 pytest.importorskip("xllamacpp")
 
@@ -177,14 +177,14 @@ def test_a_batch_takes_one_pass_per_level_and_one_sessions_failure_spares_the_ot
 
 @pytest.mark.faults("sessions")
 def test_a_batch_waits_for_no_chunk_of_a_prompt(server, monkeypatch):
-    monkeypatch.setattr("dsd_core.decoding.drafting.draft_tree.CHUNK", 8)
+    monkeypatch.setattr("dsd_core.speculation.drafting.draft_tree.CHUNK", 8)
     assert serve(server, {"added": TRUNK * 6}, {}, {"added": TRUNK * 6}) == ([None, 3, None], 3)
 
 
 @pytest.mark.faults("sessions")
 def test_a_session_that_another_of_its_batch_evicts_prefills_later(server, monkeypatch):
     serve(server, {"added": TRUNK * 6})
-    monkeypatch.setattr("dsd_core.decoding.drafting.draft_tree.CHUNK", 8)
+    monkeypatch.setattr("dsd_core.speculation.drafting.draft_tree.CHUNK", 8)
     monkeypatch.setattr(server._memory, "make_room", lambda *_: server._sessions[0].model.evict())
     assert serve(server, {"added": TRUNK * 6}, {}) == ([None, 3], 3)
 
@@ -217,7 +217,7 @@ async def test_another_session_drafts_between_the_chunks_of_a_prompt(source, req
     long, short, whole = [await source.open(GREEDY, 100) for _ in range(3)]
     prompt = Contexts(TRUNK * 6, ((),))
     expected = await whole.propose(prompt, steps=2, candidates=1)
-    monkeypatch.setattr("dsd_core.backends.llama_cpp.drafter.client.MAX_ADDED_TOKENS", 4)
+    monkeypatch.setattr("dsd_engine.llama_cpp.drafter.client.MAX_ADDED_TOKENS", 4)
     requests.clear()
     chunked, _ = await asyncio.gather(
         long.propose(prompt, steps=2, candidates=1), short.propose(REQUESTS[0], steps=2, candidates=1)
@@ -230,7 +230,7 @@ async def test_another_session_drafts_between_the_chunks_of_a_prompt(source, req
 
 
 async def test_a_callers_next_turn_sends_the_worker_only_its_new_tokens(source, requests, monkeypatch):
-    monkeypatch.setattr("dsd_core.backends.llama_cpp.drafter.client.MAX_ADDED_TOKENS", 16)
+    monkeypatch.setattr("dsd_engine.llama_cpp.drafter.client.MAX_ADDED_TOKENS", 16)
     prompt, drafted = TRUNK * 6, []
     for caller, end, sent in (("one", (1, 2), 44), ("two", (3, 5, 6), 45), ("one", (3, 5, 6), 3)):
         requests.clear()
@@ -273,7 +273,7 @@ def test_a_drafter_that_exceeds_the_nodes_plan_is_not_loaded(twin):
 
 @pytest.mark.skipif(sys.platform == "win32", reason="not applicable: SIGSTOP")
 async def test_a_frozen_worker_does_not_hold_up_the_end_of_a_request(source, monkeypatch):
-    monkeypatch.setattr("dsd_core.backends.llama_cpp.drafter.client.CLOSE_SECONDS", 0.01)
+    monkeypatch.setattr("dsd_engine.llama_cpp.drafter.client.CLOSE_SECONDS", 0.01)
     drafter = await source.open(GREEDY, 100)
     await drafter.propose(REQUESTS[0], steps=1, candidates=1)
     os.kill(source._span.process.pid, signal.SIGSTOP)

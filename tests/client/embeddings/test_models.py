@@ -15,8 +15,8 @@ import pytest
 from dsd_client import Client, DsdError, InvalidWeights, ModelNotFound, OutOfCapacity, UnsupportedModel
 from dsd_client.embeddings import embedder as embedder_module
 from dsd_client.embeddings.embedder import Embedder
-from dsd_core.backends.llama_cpp.embeddings.source import ModelSource, provide
-from dsd_core.backends.llama_cpp.worker.embeddings import server
+from dsd_engine.llama_cpp.embeddings.source import ModelSource, provide
+from dsd_engine.llama_cpp.worker.embeddings import server
 from testbed.reference.portable_file import write_portable
 from tests.client.embeddings.tiny_encoders import CONTEXT, TEXTS, WIDTH, TinyEncoder, assert_same_vectors
 from tests.conftest import eventually
@@ -175,9 +175,9 @@ async def test_offered_models_are_described_and_an_unreachable_one_only_warns(en
 BOTH_KERNELS = """
 import json, sys
 from pathlib import Path
-from dsd_core.backends.llama_cpp.worker.embeddings.server import EncoderServer
-from dsd_core.backends.llama_cpp.ipc.messages import Message
-from dsd_core.backends.llama_cpp.native import library
+from dsd_engine.llama_cpp.worker.embeddings.server import EncoderServer
+from dsd_engine.llama_cpp.ipc.messages import Message
+from dsd_engine.llama_cpp.native import library
 
 server = EncoderServer(library.open_library(library.find()), Path(sys.argv[1]), "tiny")
 tokens, lengths = server._tokenize(Message("", dict(texts=sys.argv[2:], query=None, limit=512, max_text_tokens=None))).arrays

@@ -11,7 +11,7 @@ from openai import AsyncOpenAI
 
 from dsd_client import PromptTooLong
 from dsd_client.gateway.embeddings import admission
-from dsd_core.backends.llama_cpp.embeddings.client import Encoder
+from dsd_engine.llama_cpp.embeddings.client import Encoder
 from testbed.burst import post_at_once
 from tests.client.embeddings.tiny_encoders import CONTEXT, TEXTS, WIDTH, assert_same_vectors
 from tests.client.gateway.conftest import served

@@ -6,7 +6,7 @@ import pytest
 
 from dsd_client.gateway.engine.admission import MAX_LENT_SLOTS, SLOTS_PER_SENDER, Admission, AdmissionConfig
 from dsd_core.errors import OutOfCapacity
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
 from testbed.simulation.world import simulated
 
 

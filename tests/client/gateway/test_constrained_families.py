@@ -8,7 +8,7 @@ from openai import APIError
 from dsd_client import SamplingParams
 from dsd_client.client import Client
 from dsd_core.errors import ProtocolError, UsageError
-from dsd_core.grammar.matcher import Matcher
+from dsd_engine.grammar.matcher import Matcher
 from tests.client.gateway.conftest import served
 from tests.conftest import swarm_of
 from tests.tokenizer_families import family_model  # noqa: F401

@@ -190,7 +190,7 @@ async def test_the_context_follows_the_largest_pipeline(new_swarm, coder, monkey
         await slow.kill()
         assert await advertised(http) == LARGE, "an agent must not compact its history for a reboot"
         assert [(await complete(http, length)).status_code for length in (1, SMALL, LARGE)] == [200, 503, 400]
-        monkeypatch.setattr("dsd_core.pipelines.absence.MAX_ABSENCE_SECONDS", 0.5)
+        monkeypatch.setattr("dsd_core.planning.absence.MAX_ABSENCE_SECONDS", 0.5)
         monkeypatch.setattr("dsd_client.peers.context_length.is_worth_waiting", lambda seconds: True)
         await asyncio.sleep(0.5)
         assert await advertised(http) == SMALL

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from dsd_client.gateway.models.served_model import is_name_of
-from dsd_core.hub.names import SHORT_NAMES
+from dsd_engine.weights.hub.names import SHORT_NAMES
 from tests.client.gateway import editors
 
 PROMPT = "<|fim_prefix|>def f(x):\n    return<|fim_suffix|>\n<|fim_middle|>"

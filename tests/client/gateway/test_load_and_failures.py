@@ -207,7 +207,7 @@ async def test_a_queued_stream_gets_its_position_and_keep_alives(client: Client,
 @pytest_asyncio.fixture(loop_scope="session")
 async def fragile(target: TinyModel, new_swarm: InProcessSwarm, monkeypatch) -> AsyncIterator[ServedGateway]:
     """A gateway whose only node can be killed. It hardly waits for the node's return."""
-    monkeypatch.setattr("dsd_core.pipelines.absence.MAX_ABSENCE_SECONDS", 0.5)
+    monkeypatch.setattr("dsd_core.planning.absence.MAX_ABSENCE_SECONDS", 0.5)
     node = await new_swarm.start(target, range(LAYERS))
     async with Client([node.address], str(target), "none") as client, served(client) as gateway:
         yield gateway

@@ -11,7 +11,7 @@ from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.web import pairing
 from dsd_client.gateway.web.controls import Pairing
 from dsd_core.network.http_server import listen
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from tests.client.gateway.answer_script import scripted_answers
 from tests.client.gateway.chat_visitor import visitor
 from tests.conftest import eventually

@@ -12,7 +12,7 @@ from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_client.peers.switch_calls import FOUNDER_IS_AWAY, Inventory
 from dsd_core.errors import ModelNotFound
 from dsd_core.membership.record import State
-from dsd_core.pipelines.switch.stored import StoredModel, StoredSpan
+from dsd_core.planning.switch.stored import StoredModel, StoredSpan
 from tests.client.gateway.test_second_model import BIG, ORDER, OTHER, Gateway, node
 
 pytestmark = pytest.mark.quick

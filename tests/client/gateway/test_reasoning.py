@@ -15,7 +15,7 @@ from dsd_client.chat.output_parser import OutputParser, text_in
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.commands.chat_reasoning import CLOSED_NOTICE, DROPPED_NOTICE
 from dsd_client.session.auditing import Auditor
-from dsd_core.chat.reasoning_formats import REASONING_TAGS
+from dsd_engine.chat.reasoning_formats import REASONING_TAGS
 from tests.client.chat_store.sample_chats import saved_chats
 from tests.client.gateway.conftest import served
 from tests.client.gateway.reasoner import reasoner, reasoning_swarm

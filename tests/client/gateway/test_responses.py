@@ -20,8 +20,8 @@ from dsd_client.gateway.openai_responses.store import ResponseStore
 from dsd_client.gateway.openai_responses.writer import OutputItemsWriter
 from dsd_client.gateway.protocol.events import ChunkEvent
 from dsd_client.results import Chunk, Token
-from dsd_core.chat.reasoning_formats import ReasoningTags
-from dsd_core.decoding.events import Origin
+from dsd_core.speculation.events import Origin
+from dsd_engine.chat.reasoning_formats import ReasoningTags
 from tests.client.gateway.conftest import ServedGateway, served
 from tests.client.gateway.test_structured import SHELLS, Shells
 

@@ -25,9 +25,9 @@ from dsd_core.membership.orders import Order, OrderedModel
 from dsd_core.membership.record import Capacity, MachineInfo, Reachability, State
 from dsd_core.membership.relays import sole_relay
 from dsd_core.network.identity import Identity
-from dsd_core.pipelines.model_mismatch import find_mismatch
-from dsd_core.pipelines.needs import wanted_model
-from dsd_core.pipelines.switch.stored import StoredModel, StoredSpan
+from dsd_core.planning.model_mismatch import find_mismatch
+from dsd_core.planning.needs import wanted_model
+from dsd_core.planning.switch.stored import StoredModel, StoredSpan
 from dsd_core.reporting.other_models import other_models
 from dsd_core.reporting.swarm_wait import what_is_missing
 from dsd_core.wire.records import record_from_wire, record_to_wire

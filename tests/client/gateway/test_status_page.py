@@ -27,7 +27,7 @@ from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.release import RELEASE
 from dsd_core.reporting.swarm_wait import SwarmWait
 from dsd_core.sizes import GIB
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from dsd_core.waiting import Reason
 from tests.conftest import eventually, time_limit
 from tests.core.membership.conftest import HOLDING, record_of

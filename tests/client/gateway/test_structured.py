@@ -11,8 +11,8 @@ import pytest
 from openai import AsyncOpenAI
 from pydantic import BaseModel, Field
 
-from dsd_core.grammar import grammars
-from dsd_core.grammar.matcher import Matcher
+from dsd_engine.grammar import grammars
+from dsd_engine.grammar.matcher import Matcher
 from tests.client.gateway.conftest import ServedGateway
 from tests.conftest import InProcessSwarm
 

@@ -11,7 +11,7 @@ from openai import AsyncOpenAI
 from tokenizers import AddedToken
 
 from dsd_client.client import Client
-from dsd_core.chat.tool_formats import TAGGED, detect_tool_format
+from dsd_engine.chat.tool_formats import TAGGED, detect_tool_format
 from tests.client.gateway.conftest import served
 from tests.conftest import build_model, build_tokenizer, save, swarm_of
 

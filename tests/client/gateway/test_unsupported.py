@@ -11,8 +11,8 @@ from dsd_client.gateway.llama_cpp.requests import InfillRequest, NativeCompletio
 from dsd_client.gateway.openai.requests import ChatRequest, CompletionRequest
 from dsd_client.gateway.openai_responses.requests import ResponseRequest
 from dsd_client.gateway.protocol.unsupported import NEUTRAL_TESTS, NEUTRAL_VALUES
-from dsd_core.decoding.choice.filters import kept_tokens
-from dsd_core.decoding.choice.sampling import MAX_LOGIT_BIAS
+from dsd_core.speculation.sampling.filters import kept_tokens
+from dsd_core.speculation.sampling.sampling import MAX_LOGIT_BIAS
 
 HELLO = [{"role": "user", "content": "hello"}]
 BODIES = {

@@ -8,7 +8,6 @@ import grpc.aio
 from dsd_client.peers.swarm import Swarm
 from dsd_core.membership.ids import handle_of
 from dsd_core.membership.record import Capacity, PeerRecord, PlacementInfo, Reachability, Role, State
-from dsd_core.model.shape import ModelShape
 from dsd_core.network.access.signed_record import sign
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.seeds import Seeds
@@ -17,6 +16,7 @@ from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.hidden import DType, dtype_to_wire
 from dsd_core.wire.records import MAX_ROUND_TRIPS
 from dsd_core.wire.v1 import peer_pb2_grpc, stage_pb2, stage_pb2_grpc
+from dsd_engine.model.shape import ModelShape
 from dsd_node.membership.peer_service import PeerService
 from testbed.large_swarm import HOLDING, Members
 from testbed.simulation.loop import PROCESS

@@ -21,11 +21,7 @@ from dsd_client.peers.peer_view import survey
 from dsd_client.peers.pipeline_choice import ANY, RouteConstraints
 from dsd_client.peers.swarm import Swarm
 from dsd_client.session.lane_source import LaneSource
-from dsd_core import toy_model
 from dsd_core.address import Address
-from dsd_core.backends.find import find_model
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.errors import ModelNotFound, NoPeers, OutOfCapacity, ProtocolError, Refused, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import Capacity, Holding, PeerRecord, Role, State
@@ -34,8 +30,12 @@ from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.rpc import shared_channels
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
-from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.planning.needs import SwarmModel
 from dsd_core.release import PROTOCOL_VERSION
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_engine.loader.find import find_model
+from dsd_engine.weights import toy_model
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.membership.peer_service import PeerService
 from dsd_node.membership.swarm_membership import SwarmMembership, find_seeds

@@ -7,8 +7,8 @@ from dsd_client.peers.draft_head import usable_head, with_head_costs
 from dsd_client.peers.pipeline_costs import pipeline_costs
 from dsd_client.peers.stage import Stage
 from dsd_core.address import Address
-from dsd_core.decoding.frames import HeadInfo
 from dsd_core.network.identity import Identity
+from dsd_core.speculation.frames import HeadInfo
 from dsd_core.wire.heads import head_info_to_wire
 from dsd_core.wire.v1 import stage_pb2
 

@@ -11,8 +11,8 @@ from dsd_client.peers.swarm import Swarm
 from dsd_core.address import Address
 from dsd_core.errors import NotCovered
 from dsd_core.network.transport import Secure
-from dsd_core.pipelines.partition.flow import Connections
-from dsd_core.pipelines.partition.sample import sample_pipelines
+from dsd_core.planning.partition.flow import Connections
+from dsd_core.planning.partition.sample import sample_pipelines
 from testbed.large_swarm import HOLDING, fetches, large_swarm, signed_records
 from testbed.simulation.world import simulated
 

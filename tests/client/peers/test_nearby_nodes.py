@@ -5,15 +5,15 @@ import time
 
 import pytest
 
+from dsd_client.failover.timers import PROBE_WAIT_SECONDS
 from dsd_client.peers.peer_list import FOR_ROUTING, MAX_NEARBY, list_stages
 from dsd_client.peers.pipeline_choice import ANY, RouteConstraints
 from dsd_client.peers.roster import PEER_CACHE_SECONDS
 from dsd_client.session.auditing import pipeline_without
 from dsd_core.membership.ids import HANDLE_BYTES
 from dsd_core.network.transport import Secure
-from dsd_core.pipelines.failover.timers import PROBE_WAIT_SECONDS
-from dsd_core.pipelines.partition.sample import sample_pipelines
-from dsd_core.pipelines.routes.nearby import MAX_LANDMARKS
+from dsd_core.planning.partition.sample import sample_pipelines
+from dsd_core.planning.routes.nearby import MAX_LANDMARKS
 from dsd_core.wire.records import signed_to_wire
 from dsd_core.wire.v1 import peer_pb2
 from dsd_node.membership.peer_service import PeerService

@@ -6,9 +6,9 @@ import pytest
 
 from dsd_client.peers.pipeline_choice import cache_aware_pipeline
 from dsd_client.session.lane_link import LaneLink
-from dsd_core.decoding.ids import LaneId
 from dsd_core.errors import PeerLost
 from dsd_core.membership.record import Capacity
+from dsd_core.speculation.ids import LaneId
 from tests.client.peers.test_routes import PEERS, record, stage
 from tests.conftest import LAYERS
 from tests.node.conftest import GREEDY

@@ -15,15 +15,15 @@ from dsd_client.peers.swarm import Swarm
 from dsd_client.session import driver
 from dsd_client.session.lane_source import LaneSource
 from dsd_core.address import Address
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.membership.ids import handle_of
 from dsd_core.membership.record import Capacity, PeerRecord
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
-from dsd_core.pipelines.routes.round_trips import RTT_SAMPLES
-from dsd_core.pipelines.routes.routing import fastest_pipeline
+from dsd_core.planning.routes.round_trips import RTT_SAMPLES
+from dsd_core.planning.routes.routing import fastest_pipeline
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.wire.hidden import DType, dtype_to_wire
 from dsd_core.wire.v1 import stage_pb2
 from tests.conftest import CALLER, LAYERS, InProcessSwarm, TinyModel

@@ -11,16 +11,16 @@ from dsd_client.peers.transfer import activations_of, coarsest_possible, hop_for
 from dsd_client.session.lane_link import PrefixCaching, caller_tag
 from dsd_client.session.prefix_lookup import is_worth_asking
 from dsd_core.address import Address
-from dsd_core.decoding.choice.audit import tolerance_nats
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.lookahead.estimates import Estimates
-from dsd_core.decoding.lookahead.plan import best_blocking
-from dsd_core.decoding.round_clock import MAX_TRANSFER_SECONDS, RoundClock
 from dsd_core.membership.ids import handle_of, public_bytes_of
 from dsd_core.membership.links import Adapter, Link, LinkKind
 from dsd_core.membership.record import Reachability
 from dsd_core.network.identity import Identity
-from dsd_core.pipelines.routes.routing import fastest_pipeline
+from dsd_core.planning.routes.routing import fastest_pipeline
+from dsd_core.speculation.audit import tolerance_nats
+from dsd_core.speculation.round_clock import MAX_TRANSFER_SECONDS, RoundClock
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.schedules.estimates import Estimates
+from dsd_core.speculation.schedules.plan import best_blocking
 from dsd_core.wire.activations import Activations, activations_to_wire
 from dsd_core.wire.v1 import stage_pb2
 from testbed.emulation.cpu_world import curve

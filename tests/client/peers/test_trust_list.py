@@ -8,7 +8,7 @@ from dsd_client.client import Client
 from dsd_client.peers.trust_list import trusted_nodes
 from dsd_core.cli.settings import config_file
 from dsd_core.errors import NotCovered, UsageError
-from dsd_core.home_files import HomeFiles
+from dsd_core.local_state.home_files import HomeFiles
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.seeds import Seeds
 from testbed.simulation.world import simulated

@@ -13,7 +13,7 @@ import dsd_client
 from dsd_client import Client, SyncClient
 from dsd_client.chat.reasoning_effort import EFFORTS
 from dsd_client.conversation_options import AcceptanceMode
-from dsd_core.decoding.choice.acceptance import MODES
+from dsd_core.speculation.acceptance.acceptance import MODES
 
 ROOT = Path(__file__).parents[3]
 MANUAL = (ROOT / "docs/PYTHON.md").read_text()

@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 
+from dsd_client.failover.health import Status
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.models.waiting import ClientOpener
 from dsd_client.gateway.protocol.errors import NotReady
@@ -21,9 +22,8 @@ from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
-from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
-from dsd_core.pipelines.failover.health import Status
-from dsd_core.tasks import in_background
+from dsd_core.planning.absence import MAX_ABSENCE_SECONDS
+from dsd_core.system.tasks import in_background
 from dsd_node import control
 from dsd_node.sizing import Sizing
 from testbed.simulation.machine import Computer

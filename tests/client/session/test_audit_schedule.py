@@ -12,13 +12,13 @@ import pytest
 from dsd_client.session import auditing
 from dsd_client.session.auditing import MAX_QUEUED_AUDITS, Auditor, Claim
 from dsd_client.session.prefix_index import PrefixIndex
-from dsd_core.decoding.choice.audit import AuditBook, Severity, blocks_of
-from dsd_core.decoding.choice.audit_budget import Backlog
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.prefix import common_prefix
-from dsd_core.decoding.prefix_hashes import BLOCK
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
+from dsd_core.speculation.audit import AuditBook, Severity, blocks_of
+from dsd_core.speculation.audit_budget import Backlog
+from dsd_core.speculation.prefix import common_prefix
+from dsd_core.speculation.prefix_hashes import BLOCK
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.wire.v1 import stage_pb2
 from tests.conftest import CALLER
 

@@ -18,15 +18,15 @@ from dsd_client.peers.contact import Contact
 from dsd_client.peers.stage import Stage
 from dsd_client.session.auditing import Auditor, Claim
 from dsd_core.address import Address
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.frames import Candidate, Verdict
-from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.errors import NotCovered, Refused, UsageError
 from dsd_core.membership.ids import PeerId
-from dsd_core.model.shape import ModelShape
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
+from dsd_core.speculation.frames import Candidate, Verdict
+from dsd_core.speculation.ids import TokenId, TreeTokenId
+from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.model.shape import ModelShape
 from tests.conftest import CALLER, LAYERS, InProcessNode, InProcessSwarm, TinyModel
 
 PROMPT = [5, 6, 7, 8, 9]

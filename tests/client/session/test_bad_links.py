@@ -14,16 +14,16 @@ import pytest_asyncio
 
 from dsd_client.client import Client
 from dsd_client.emulation.link import Link, Way
+from dsd_client.failover import search
 from dsd_client.peers import pipeline_finder
 from dsd_client.peers.swarm import Swarm
 from dsd_client.session.lane_source import LaneSource
 from dsd_core.address import Address
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule
 from dsd_core.errors import DsdError, NoPeers
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
-from dsd_core.pipelines.failover import search
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_node.rpc import stage as service
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel, eventually
 

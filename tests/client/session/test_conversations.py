@@ -17,15 +17,15 @@ from dsd_client.peers import stage
 from dsd_client.peers.swarm import Swarm
 from dsd_client.session.driver import Conversation
 from dsd_client.session.warm_start import WarmStartCache
-from dsd_core.backends.pytorch.span import Span
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.drafting import draft_tree
-from dsd_core.decoding.drafting.contexts import Contexts
-from dsd_core.decoding.events import DraftedToken
-from dsd_core.decoding.ids import TokenId
 from dsd_core.errors import DsdError, NoPeers, OutOfCapacity, PromptTooLong, UsageError
-from dsd_core.model.compute_thread import ComputeThread
-from dsd_core.model.drafter import ModelDrafter
+from dsd_core.speculation.drafting import draft_tree
+from dsd_core.speculation.drafting.contexts import Contexts
+from dsd_core.speculation.events import DraftedToken
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_engine.model.compute_thread import ComputeThread
+from dsd_engine.model.drafter import ModelDrafter
+from dsd_engine.pytorch.span import Span
 from dsd_node.stage.session import session_ended
 from testbed.simulation.world import simulated
 from tests.client.conftest import Clients
@@ -584,7 +584,7 @@ async def test_a_single_lane_to_near_stages_starts_with_the_slowdown_guard_engag
     engagements: int,
 ) -> None:
     monkeypatch.setattr(stage, "NEAR_SECONDS", near_seconds)
-    monkeypatch.setattr("dsd_core.decoding.lookahead.guard.MAX_DEFICIT", math.inf)  # A busy machine must not engage it later.
+    monkeypatch.setattr("dsd_core.speculation.schedules.guard.MAX_DEFICIT", math.inf)  # A busy host must not engage it later.
     async with Client(swarms[2].addresses, str(target), str(drafter)) as client:
         result = await client.generate(prompt, max_new_tokens=8, lanes=lanes)
     assert result.stats.policy["guard_engagements"] == engagements

@@ -12,7 +12,7 @@ from dsd_client.client import Client
 from dsd_client.commands.options import AuditRate
 from dsd_client.session import audit_lane, auditing
 from dsd_client.session.audited_stages import AuditedStages
-from dsd_core.decoding.events import LanePrefilled
+from dsd_core.speculation.events import LanePrefilled
 from dsd_node.limits.quotas import Limits
 from testbed.simulation.world import simulated
 from tests.client.session.test_auditing import heard, make_liar

@@ -12,8 +12,8 @@ import pytest
 from dsd_client.client import Client
 from dsd_client.session import lane_source
 from dsd_client.session.lane_link import LaneEvent, LaneLink
-from dsd_core.decoding.events import VerdictsArrived
-from dsd_core.decoding.frames import Frame
+from dsd_core.speculation.events import VerdictsArrived
+from dsd_core.speculation.frames import Frame
 from tests.conftest import InProcessSwarm, TinyModel
 from tests.scale import count
 

@@ -11,14 +11,14 @@ import pytest_asyncio
 
 from dsd_client import Result
 from dsd_client.client import Client
+from dsd_client.failover import sweep
 from dsd_client.session.lane_source import LaneSource
 from dsd_client.session.output_stream import AnswerStream
 from dsd_core.address import Address
-from dsd_core.decoding.lookahead import schedule
-from dsd_core.decoding.lookahead.replica_account import ReplicaAccount
 from dsd_core.errors import NoPeers, OutOfCapacity, PeerLost, PromptTooLong, Refused
 from dsd_core.membership.ids import PeerId
-from dsd_core.pipelines.failover import sweep
+from dsd_core.speculation.schedules import schedule
+from dsd_core.speculation.schedules.replica_account import ReplicaAccount
 from dsd_node.limits import retry_hints
 from dsd_node.limits.admission import QUIET_SECONDS, preemption
 from dsd_node.limits.quotas import Limits

@@ -11,9 +11,9 @@ from dsd_client import SamplingParams
 from dsd_client.client import Client
 from dsd_client.commands.generate import summary
 from dsd_client.peers import transfer
-from dsd_core.backends.find import find_model
 from dsd_core.errors import DsdError
 from dsd_core.wire.activations import Activations
+from dsd_engine.loader.find import find_model
 from dsd_node.stage import compression
 from dsd_node.stage.bandwidth import BandwidthMeter
 from tests.conftest import InProcessSwarm, build_model, save

@@ -11,7 +11,7 @@ import pytest_asyncio
 from dsd_client.client import Client
 from dsd_client.session import lane_source
 from dsd_core.errors import OutOfCapacity
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from dsd_node.rpc import stage
 from dsd_node.stage import kv_allocator, session
 from testbed.simulation.world import simulated

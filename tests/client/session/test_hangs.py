@@ -9,8 +9,8 @@ import pytest
 
 from dsd_client.client import Client
 from dsd_core.errors import DsdError
-from dsd_core.pipelines.absence import MAX_ABSENCE_SECONDS
-from dsd_core.tasks import in_background
+from dsd_core.planning.absence import MAX_ABSENCE_SECONDS
+from dsd_core.system.tasks import in_background
 from dsd_node.limits.admission import QUIET_SECONDS
 from dsd_node.sizing import Sizing
 from testbed.simulation.machine import Computer

@@ -9,8 +9,8 @@ import pytest
 
 from dsd_client.images.prompt import ImageLayout, ImagePrompt, PromptImage
 from dsd_client.session.image_frames import ImageFramer, SessionImages
-from dsd_core.decoding.frames import Frame, FrameRow
-from dsd_core.decoding.images import Image, is_image_token
+from dsd_core.speculation.frames import Frame, FrameRow
+from dsd_core.speculation.images import Image, is_image_token
 from dsd_core.wire import images as wire
 
 

@@ -10,7 +10,7 @@ import pytest_asyncio
 from dsd_client.client import Client
 from dsd_client.session import lane_link
 from dsd_core.errors import NoPeers, PeerLost, TimedOut
-from dsd_core.tasks import first_of
+from dsd_core.system.tasks import first_of
 from dsd_node.stage import downstream, scheduler
 from testbed.simulation.world import simulated
 from tests.conftest import eventually, swarm_of

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from dsd_core.errors import DsdError
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from testbed.simulation.world import simulated
 from tests.client.session.test_strikes_and_waits import QUIET_SECONDS, after, ask, start
 

@@ -10,18 +10,18 @@ from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.detokenizer import Detokenizer
 from dsd_client.session.output_zones import OutputZones
 from dsd_client.session.relaxation import AcceptanceOptions, Relaxation
-from dsd_core.chat import tool_formats as forms
-from dsd_core.chat.reasoning_formats import GPT_OSS_REASONING, MUSE_REASONING, REASONING_TAGS
-from dsd_core.decoding import events
-from dsd_core.decoding.choice.acceptance import Adaptive
-from dsd_core.decoding.choice.evidence import LateRule
-from dsd_core.decoding.choice.importance import CLASSES_UNKNOWN
-from dsd_core.decoding.choice.zones import Zones
-from dsd_core.decoding.frames import Candidate, Verdict
-from dsd_core.decoding.lookahead.one_at_a_time import OneAtATime
-from dsd_core.decoding.session import Session, SessionConfig
-from dsd_core.decoding.tree import TokenTree
-from dsd_core.model.token_classes import key_tokens, token_texts
+from dsd_client.session.token_classes import key_tokens, token_texts
+from dsd_core.speculation import events
+from dsd_core.speculation.acceptance.acceptance import Adaptive
+from dsd_core.speculation.acceptance.evidence import LateRule
+from dsd_core.speculation.acceptance.importance import CLASSES_UNKNOWN
+from dsd_core.speculation.acceptance.zones import Zones
+from dsd_core.speculation.frames import Candidate, Verdict
+from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.session import Session, SessionConfig
+from dsd_core.speculation.tree import TokenTree
+from dsd_engine.chat import tool_formats as forms
+from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING, MUSE_REASONING, REASONING_TAGS
 from tests.tokenizer_families import build_sentencepiece
 
 FREE = " it is⟦ big¦ large⟧ as we all know."

@@ -14,11 +14,11 @@ from dsd_client.gateway.openai.choices import usage
 from dsd_client.gateway.protocol.events import Finished
 from dsd_client.session import prefix_index, prefix_lookup
 from dsd_core.address import Address
-from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.prefix_hashes import PrefixHashes
 from dsd_core.errors import OutOfCapacity
 from dsd_core.network.identity import Identity
 from dsd_core.network.transport import Plaintext
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.prefix_hashes import PrefixHashes
 from dsd_node.stage import prefix_cache
 from dsd_node.stage.kv_allocator import KvRequest
 from dsd_node.stage.scheduler import Scheduler

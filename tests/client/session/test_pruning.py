@@ -4,12 +4,12 @@ import pytest
 
 from dsd_client.client import Client
 from dsd_client.session.lane_link import LaneLink
-from dsd_core.decoding.events import VerdictsArrived
-from dsd_core.decoding.frames import Frame, FrameRow
-from dsd_core.decoding.stage_tree import StageTree
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.transport import Secure
-from dsd_core.tasks import first_of
+from dsd_core.speculation.events import VerdictsArrived
+from dsd_core.speculation.frames import Frame, FrameRow
+from dsd_core.speculation.stage_tree import StageTree
+from dsd_core.system.tasks import first_of
 from dsd_core.wire.v1 import stage_pb2
 from tests.conftest import dial, eventually
 from tests.node.conftest import GREEDY, open_raw

@@ -11,7 +11,7 @@ import pytest
 from dsd_client.client import Client
 from dsd_client.session import lane_source, queueing
 from dsd_core.errors import OutOfCapacity
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
 from dsd_node.limits.admission import SessionAdmission
 from dsd_node.rpc import stage
 from dsd_node.stage import kv_allocator, session

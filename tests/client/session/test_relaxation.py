@@ -18,20 +18,20 @@ from dsd_client.drafters.local import DraftModelSource
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.session import lane_link as lane_link_module
 from dsd_client.session import relaxation as relaxation_module
+from dsd_client.session import token_classes
 from dsd_client.session.output_stream import AnswerStream
 from dsd_client.session.relaxation import LOCAL_HOP_SECONDS, network_seconds
-from dsd_core.decoding.choice.acceptance import LATE_WINDOW
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.drafting.belief import Sharpness
-from dsd_core.decoding.drafting.contexts import Contexts
-from dsd_core.decoding.drafting.text_index import IndexCache
-from dsd_core.decoding.events import FinishReason
-from dsd_core.decoding.frames import Candidate, Verdict
-from dsd_core.decoding.ids import TokenId
-from dsd_core.decoding.lookahead import guard
 from dsd_core.errors import UsageError
-from dsd_core.fetched_drafter import FETCHED
-from dsd_core.model import token_classes
+from dsd_core.local_state.fetched_drafter import FETCHED
+from dsd_core.speculation.acceptance.acceptance import LATE_WINDOW
+from dsd_core.speculation.drafting.belief import Sharpness
+from dsd_core.speculation.drafting.contexts import Contexts
+from dsd_core.speculation.drafting.text_index import IndexCache
+from dsd_core.speculation.events import FinishReason
+from dsd_core.speculation.frames import Candidate, Verdict
+from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_core.speculation.schedules import guard
 from dsd_core.wire.codec import rule_to_wire
 from tests.client.peers.test_routes import PEERS, record, stage
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel

@@ -13,8 +13,8 @@ from dsd_client.gateway.protocol.telemetry import telemetry
 from dsd_client.results import FinishReason, Result, Stats
 from dsd_client.session.relaxed_note import relaxed_note
 from dsd_client.terminal.screen import TerminalScreen
-from dsd_core.decoding.choice.saving import seconds_saved
-from dsd_core.decoding.events import Origin
+from dsd_core.speculation.acceptance.saving import seconds_saved
+from dsd_core.speculation.events import Origin
 
 ORIGINS = {"a": Origin.ACCEPTED, "x": Origin.RECOVERED, "r": Origin.RELAXED}
 NOTHING = Stats(**dict.fromkeys(Stats.__slots__, 0) | {"activations": (), "seen_by": (), "relaxed_note": ""})

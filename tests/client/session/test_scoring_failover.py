@@ -6,7 +6,7 @@ import time
 import pytest
 
 from dsd_core.errors import NoPeers
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from dsd_node.stage.scheduler import STALL_SECONDS
 from testbed.simulation.world import simulated
 from tests.client.session.test_strikes_and_waits import LONG, after, ask, start

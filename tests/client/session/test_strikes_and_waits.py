@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import pytest
 
+from dsd_client.failover.wakes import WAKE_WAIT_SECONDS
 from dsd_client.session.lane_source import LaneSource
 from dsd_core.address import Address
 from dsd_core.errors import Code, DsdError, NoPeers, OutOfCapacity, PeerLost, Refused
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_token import MAX_SEEDS, JoinToken
-from dsd_core.pipelines.failover.wakes import WAKE_WAIT_SECONDS
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from dsd_node import control
 from dsd_node.stage.scheduler import STALL_SECONDS
 from testbed.simulation.model import FakeModel

@@ -12,11 +12,11 @@ from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.detokenizer import Detokenizer
 from dsd_client.results import Token
 from dsd_client.session.unclosed_reasoning import ReasoningCloser
-from dsd_core.decoding.choice.target import Grammar
-from dsd_core.decoding.counts import Counts
-from dsd_core.decoding.events import CommittedToken, Origin
-from dsd_core.decoding.frames import Verdict
-from dsd_core.grammar.matcher import Matcher
+from dsd_core.speculation.counts import Counts
+from dsd_core.speculation.events import CommittedToken, Origin
+from dsd_core.speculation.frames import Verdict
+from dsd_core.speculation.sampling.target import Grammar
+from dsd_engine.grammar.matcher import Matcher
 from tests.client.chat.family_turns import FAMILIES, SCHEMAS, model_of
 
 LIMIT, RESERVE = 1024, 256

@@ -2,12 +2,12 @@
 
 from dsd_client.client import Client
 from dsd_client.session.warm_start import MAX_PIPELINES, MAX_WARM_STARTS, WarmStartCache
-from dsd_core.decoding.frames import ComputeTime
-from dsd_core.decoding.ids import TokenId, TreeTokenId
-from dsd_core.decoding.lookahead.estimates import DRAFT_SHARE
-from dsd_core.decoding.lookahead.streaming import WarmState
-from dsd_core.decoding.tree import TokenTree
-from dsd_core.model.shape import ModelShape
+from dsd_core.speculation.frames import ComputeTime
+from dsd_core.speculation.ids import TokenId, TreeTokenId
+from dsd_core.speculation.schedules.estimates import DRAFT_SHARE
+from dsd_core.speculation.schedules.streaming import WarmState
+from dsd_core.speculation.tree import TokenTree
+from dsd_engine.model.shape import ModelShape
 
 PIPELINE = ("127.0.0.1:1", "streaming")
 

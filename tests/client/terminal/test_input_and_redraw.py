@@ -17,7 +17,7 @@ from dsd_client.results import Chunk
 from dsd_client.terminal import markdown_blocks, preview, spinner
 from dsd_client.terminal.keyboard import EditorKeyboard, LineKeyboard, ScriptKeyboard, unquoted
 from dsd_client.terminal.screen import PlainScreen, TerminalScreen
-from dsd_core.model.loading_bar import loading_bar
+from dsd_engine.model.loading_bar import loading_bar
 
 TYPED = ['"""one', "", '/exit """two""" three', '"""', "next"]
 MESSAGE = 'one\n\n/exit """two""" three'

@@ -12,7 +12,7 @@ from dsd_client.results import Chunk, Token
 from dsd_client.terminal.colors import strip_controls
 from dsd_client.terminal.markdown_blocks import BlockSplitter, with_line_breaks
 from dsd_client.terminal.screen import PlainScreen, TerminalScreen
-from dsd_core.decoding.events import Origin
+from dsd_core.speculation.events import Origin
 
 
 @pytest.mark.parametrize(

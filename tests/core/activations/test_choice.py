@@ -4,8 +4,8 @@ import pytest
 
 from dsd_core.activations.choice import coarsest_format, likely_bandwidth, link_format, link_row_bytes, weight_bits
 from dsd_core.activations.formats import Activations
-from dsd_core.gguf.quantisation import FILE_TYPES
 from dsd_core.wire.hidden import DType
+from dsd_engine.weights.gguf.quantisation import FILE_TYPES
 
 MBIT = 125_000
 

@@ -14,7 +14,7 @@ from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.profile import Point, Profile
 from dsd_core.membership.record import MachineInfo, PlacementInfo, SharingInfo
 from dsd_core.network.identity import Identity
-from dsd_core.pipelines.memory.tiers import span_tables
+from dsd_core.planning.memory.tiers import span_tables
 from dsd_core.wire.profiles import profile_to_bytes
 from dsd_core.wire.records import record_from_wire, record_to_wire, signed_from_wire, signed_to_wire
 from dsd_core.wire.v1 import peer_pb2

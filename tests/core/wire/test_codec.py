@@ -10,11 +10,11 @@ from google.protobuf.message import DecodeError, Message
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import MAX_GRAMMAR_CHARS, ChoiceRule, Grammar
-from dsd_core.decoding.frames import NO_TIME, Candidate, Frame, FrameAhead, FrameRow, Lateness, Verdict
-from dsd_core.decoding.ids import TokenId, TreeTokenId
 from dsd_core.errors import DsdError, ProtocolError
+from dsd_core.speculation.frames import NO_TIME, Candidate, Frame, FrameAhead, FrameRow, Lateness, Verdict
+from dsd_core.speculation.ids import TokenId, TreeTokenId
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import MAX_GRAMMAR_CHARS, ChoiceRule, Grammar
 from dsd_core.wire.codec import (
     MAX_FRAME_ROWS,
     MAX_TOP_COUNT,

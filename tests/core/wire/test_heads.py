@@ -6,8 +6,8 @@ import random
 import pytest
 from google.protobuf.message import DecodeError
 
-from dsd_core.decoding.frames import MAX_HEAD_CANDIDATES, MAX_HEAD_DEPTH, HeadDrafts, HeadInfo
 from dsd_core.errors import ProtocolError
+from dsd_core.speculation.frames import MAX_HEAD_CANDIDATES, MAX_HEAD_DEPTH, HeadDrafts, HeadInfo
 from dsd_core.wire.heads import (
     MAX_TAPS,
     head_drafts_from_wire,

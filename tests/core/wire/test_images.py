@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from dsd_core.decoding.images import FIRST_IMAGE_TOKEN, Image, ImageSupport, chunk_ranges, rope_positions
 from dsd_core.errors import ProtocolError, Refused
+from dsd_core.speculation.images import FIRST_IMAGE_TOKEN, Image, ImageSupport, chunk_ranges, rope_positions
 from dsd_core.wire.codec import frame_from_wire
 from dsd_core.wire.hidden import DType, HiddenStates, hidden_to_wire
 from dsd_core.wire.images import (

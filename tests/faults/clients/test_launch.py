@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from dsd_core.file_lock import lock_file
-from dsd_core.home_files import LOCK_FILE, Setup, State
+from dsd_core.local_state.home_files import LOCK_FILE, Setup, State
 from dsd_core.network.joining.join_code import JoinCode
+from dsd_core.system.file_lock import lock_file
 from dsd_launcher.home import Home
 from tests.faults.clients.isolated_gateway import API_KEY, scripted_gateway
 from tests.faults.clients.scripted_model import CONTEXT_TOKENS, answer

@@ -12,13 +12,13 @@ from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.reasoning_effort import reasoning_variables, with_accepted_effort
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.detokenizer import Detokenizer
-from dsd_core.chat.generation_settings import sampling_defaults
-from dsd_core.chat.support import chat_support, tool_support
-from dsd_core.chat.template import apply_template
-from dsd_core.chat.tool_formats import detect_tool_format
-from dsd_core.decoding.choice.target import Grammar
-from dsd_core.grammar.matcher import Matcher
-from dsd_core.grammar.vocabulary import read_vocabulary
+from dsd_core.speculation.sampling.target import Grammar
+from dsd_engine.chat.generation_settings import sampling_defaults
+from dsd_engine.chat.support import chat_support, tool_support
+from dsd_engine.chat.template import apply_template
+from dsd_engine.chat.tool_formats import detect_tool_format
+from dsd_engine.grammar.matcher import Matcher
+from dsd_engine.grammar.vocabulary import read_vocabulary
 from tests.client.chat.family_turns import Model
 from tests.client.chat.test_call_formats import TOOLS
 from tests.conftest import build_tokenizer

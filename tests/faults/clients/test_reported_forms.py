@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from dsd_client.client import Client
-from dsd_core.hub.catalogue import CATALOGUE
+from dsd_engine.weights.hub.catalogue import CATALOGUE
 from tests.client.gateway.conftest import served
 from tests.client.gateway.scripted import Scripted
 from tests.conftest import build_model, save, swarm_of

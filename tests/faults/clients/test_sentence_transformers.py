@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from huggingface_hub import constants, snapshot_download
 
-from dsd_core.backends.llama_cpp.embeddings.catalogue import DEFAULT_EMBEDDER, DEFAULT_RERANKER
+from dsd_engine.loader.embedding_catalogue import DEFAULT_EMBEDDER, DEFAULT_RERANKER
 from tests.client.gateway.conftest import served
 from tests.faults.clients.installation import TORCH, cached, pip_install
 

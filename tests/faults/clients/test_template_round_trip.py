@@ -12,11 +12,11 @@ from dsd_client.chat.output_format import detect_reasoning_format, tag_ids
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.detokenizer import Detokenizer
-from dsd_core.chat.template import apply_template
-from dsd_core.chat.tool_formats import detect_tool_format
-from dsd_core.decoding.choice.target import Grammar
-from dsd_core.grammar.matcher import Matcher
-from dsd_core.grammar.vocabulary import read_vocabulary
+from dsd_core.speculation.sampling.target import Grammar
+from dsd_engine.chat.template import apply_template
+from dsd_engine.chat.tool_formats import detect_tool_format
+from dsd_engine.grammar.matcher import Matcher
+from dsd_engine.grammar.vocabulary import read_vocabulary
 from tests.faults.clients.families import FAMILIES
 from tests.faults.clients.published_templates import LLAMA_CPP, TRL, published_templates
 from tests.scale import count

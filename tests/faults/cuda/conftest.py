@@ -1,11 +1,11 @@
 import pytest
 
-from dsd_core.backends.llama_cpp.ipc.process import gpus_of
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.gguf import span_files
+from dsd_engine.llama_cpp.ipc.process import gpus_of
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.weights.gguf import span_files
 from testbed.emulation.cuda.cards import Cards
 from testbed.emulation.cuda.miniature import write_miniature
-from tests.core.gguf.tiny_models import HEAD_SIZE_VARIABLE
+from tests.engine.weights.gguf.tiny_models import HEAD_SIZE_VARIABLE
 from tests.faults.cuda.cuda_build import cuda_library
 from tests.faults.gguf.source_build import compiled_library
 

@@ -8,9 +8,9 @@ import os
 import resource
 import sys
 
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.native.layouts import InitParams, Tensor
-from dsd_core.backends.llama_cpp.native.private_abi import Graph
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.native.layouts import InitParams, Tensor
+from dsd_engine.llama_cpp.native.private_abi import Graph
 
 P, SIZE = C.c_void_p, C.c_size_t
 F32, FLOAT_BYTES, NUMBER = 0, 4, 7.0

@@ -4,8 +4,8 @@ from contextlib import ExitStack, closing
 
 import numpy as np
 
-from dsd_core.model.interface import compute_alone
-from tests.core.backends.llama_cpp.recurrent.random_trees import RandomClient
+from dsd_engine.model.interface import compute_alone
+from tests.engine.llama_cpp.recurrent.random_trees import RandomClient
 
 PROMPT_ROWS, DRAFT_ROWS = 20, 4
 ROUNDS = [(DRAFT_ROWS, accepted) for accepted in (4, 1, 2, 3, 1, 4)] + [(1, 1)] * 4

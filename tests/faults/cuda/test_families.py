@@ -5,7 +5,7 @@ from contextlib import ExitStack, closing
 import numpy as np
 import pytest
 
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 from tests.faults.cuda.rounds import steady_logits
 from tests.faults.gguf.test_vulkan import CATALOGUE, ROUNDING
 from tests.faults.gguf.test_vulkan_outliers import assert_choices_differ_only_at_near_ties, tracing

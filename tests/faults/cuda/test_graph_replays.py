@@ -12,14 +12,14 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp import span as span_module
-from dsd_core.backends.llama_cpp.heads.source import find_head
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.gguf import span_files
-from dsd_core.model.interface import TreeRows, compute_alone
+from dsd_engine.llama_cpp import span as span_module
+from dsd_engine.llama_cpp.heads.source import find_head
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.model.interface import TreeRows, compute_alone
+from dsd_engine.weights.gguf import span_files
 from testbed.emulation.cuda.cards import Cards
-from tests.core.backends.llama_cpp.heads import tiny_heads
-from tests.core.backends.llama_cpp.heads.tiny_heads import TEXT, feed, headed_model, inputs_of
+from tests.engine.llama_cpp.heads import tiny_heads
+from tests.engine.llama_cpp.heads.tiny_heads import TEXT, feed, headed_model, inputs_of
 from tests.faults.gguf.test_catch_up import WHOLE_CATCH_UP
 
 HALVES = range(4), range(4, 8)

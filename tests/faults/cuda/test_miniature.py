@@ -8,14 +8,14 @@ import numpy as np
 import pytest
 
 from dsd_client.client import Client
-from dsd_core.backends.llama_cpp.heads.source import find_head
-from dsd_core.decoding.drafting import vocabulary_ranges
-from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.pipelines.memory.layout import GpuShare, MemoryLayout
+from dsd_core.planning.memory.layout import GpuShare, MemoryLayout
+from dsd_core.speculation.drafting import vocabulary_ranges
+from dsd_engine.llama_cpp.heads.source import find_head
+from dsd_engine.model.memory_options import MemoryOptions
 from dsd_node.uplink import links
 from testbed.emulation.cuda.miniature import LIKELY_TOKENS, MODEL
 from tests.conftest import InProcessSwarm
-from tests.core.backends.llama_cpp.recurrent.random_trees import prefill
+from tests.engine.llama_cpp.recurrent.random_trees import prefill
 from tests.faults.gguf.test_rollback import rollbacks  # noqa: F401  # a fixture
 from tests.gguf_swarm.linked_swarm import HEAD, Rig
 

@@ -14,10 +14,10 @@ from random import Random
 
 import pytest
 
-from dsd_core.backends.llama_cpp.native import library
+from dsd_engine.llama_cpp.native import library
 from testbed.emulation.cuda.build import CACHE_TYPES
 from testbed.emulation.cuda.translation import HEAD_SIZES, WEIGHT_TYPES
-from tests.core.gguf.tiny_models import HEAD_SIZE_VARIABLE
+from tests.engine.weights.gguf.tiny_models import HEAD_SIZE_VARIABLE
 from tests.faults.cuda.cuda_build import backend_tests
 from tests.faults.gguf.source_build import compiled_library
 from tests.faults.gguf.test_newer_release import python

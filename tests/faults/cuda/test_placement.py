@@ -5,13 +5,13 @@ from contextlib import ExitStack, closing
 import numpy as np
 import pytest
 
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.ipc.process import gpus_of
-from dsd_core.backends.llama_cpp.projector.gpu_place import HEADROOM_BYTES
-from dsd_core.backends.llama_cpp.projector.source import find_projector
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.model.output_error import relative_error
 from dsd_core.sizes import MIB
+from dsd_engine.llama_cpp.ipc.process import gpus_of
+from dsd_engine.llama_cpp.projector.gpu_place import HEADROOM_BYTES
+from dsd_engine.llama_cpp.projector.source import find_projector
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.output_error import relative_error
 from testbed.emulation.cuda.cards import Cards
 from tests.faults.cuda.rounds import steady_logits
 from tests.faults.depth import test_expert_cache as expert_cache

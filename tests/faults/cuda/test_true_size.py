@@ -31,7 +31,7 @@ CASES = {
 DEFAULT_CONTEXT, LAST_TURN_TOKENS = 32_768, 500
 EXACT_LAYOUTS = f"""
 import runpy
-from dsd_core.pipelines.memory import layout
+from dsd_core.planning.memory import layout
 layout.format_bytes = str
 runpy.run_path({host.__file__!r}, run_name="sitecustomize")
 """

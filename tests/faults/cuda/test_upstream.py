@@ -4,7 +4,7 @@ import shutil
 
 from filelock import FileLock
 
-from dsd_core.backends.llama_cpp.native.release_lock import PATH
+from dsd_engine.llama_cpp.native.release_lock import PATH
 from tests.faults.cuda.cuda_build import WORKSHOP
 from tests.faults.gguf.source_build import compiled_library, ggml_source, llama_source
 from tests.faults.gguf.test_upstream import change, check, failures_in

@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dsd_core.model.interface import TreeRows, compute_alone
+from dsd_engine.model.interface import TreeRows, compute_alone
 from testbed.emulation.cuda.cards import Cards
 from testbed.emulation.virtual_gpu.card import MIB, CardSpec
 from testbed.emulation.virtual_gpu.machine import Machine, MachineSpec, pc

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.heads import head
-from dsd_core.backends.load_attempt import LoadAbandoned, LoadAttempt
 from dsd_core.waiting import Reason
+from dsd_engine.llama_cpp.heads import head
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.load_attempt import LoadAbandoned, LoadAttempt
 from dsd_node.node_status import NodeStatus
 from dsd_node.placement.serving_plan import plan_runtime
 from dsd_node.sizing import DEFAULT_SIZING
@@ -18,11 +18,11 @@ from dsd_node.span_loader import SpanLoader
 from testbed.emulation.virtual_gpu.machine import gaming_pc
 from testbed.emulation.virtual_gpu.swarm import START_SECONDS
 from tests.conftest import eventually, time_limit
-from tests.core.backends.llama_cpp.heads.tiny_heads import headed_model
+from tests.engine.llama_cpp.heads.tiny_heads import headed_model
 
 STALL = """
 import os, pathlib, time
-from dsd_core.backends.llama_cpp.worker.tensor_placement import TensorPlacement
+from dsd_engine.llama_cpp.worker.tensor_placement import TensorPlacement
 mark, on_tensor = pathlib.Path({mark!r}), TensorPlacement._on_tensor
 def stall_once(*arguments):
     if not mark.exists():

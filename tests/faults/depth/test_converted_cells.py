@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsd_core.backends.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
+from dsd_engine.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
 from testbed.emulation.virtual_gpu.rig import open_rig
 from tests.faults.depth import test_kv_residency
 from tests.faults.depth.test_idle_conversations import cells_of_turn, charge

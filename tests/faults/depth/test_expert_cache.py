@@ -9,22 +9,22 @@ from functools import cache
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp import runtime as llama_runtime
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.gguf.llama_version import V1_0, LlamaVersion
-from dsd_core.model.interface import TreeRows, compute_alone
-from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.model.swapping import Allocation
-from dsd_core.pipelines.memory.layout import GpuShare, MemoryLayout
+from dsd_core.planning.memory.layout import GpuShare, MemoryLayout
 from dsd_core.sizes import GIB, MIB
+from dsd_engine.llama_cpp import runtime as llama_runtime
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.model.interface import TreeRows, compute_alone
+from dsd_engine.model.memory_options import MemoryOptions
+from dsd_engine.model.swapping import Allocation
+from dsd_engine.weights.gguf.llama_version import V1_0, LlamaVersion
 from dsd_node.stage import calibration, idle_prefixes
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.synthetic_pass import time_synthetic_pass
 from testbed.emulation.virtual_gpu.card import CardSpec
 from testbed.emulation.virtual_gpu.machine import MachineSpec, pc
 from testbed.emulation.virtual_gpu.rig import open_rig
-from tests.core.backends.llama_cpp.heads import tiny_heads
-from tests.core.backends.llama_cpp.recurrent.random_trees import chain_errors, logit_errors, prefill
+from tests.engine.llama_cpp.heads import tiny_heads
+from tests.engine.llama_cpp.recurrent.random_trees import chain_errors, logit_errors, prefill
 from tests.faults.depth import tiny_mixtures
 from tests.virtual_gpu import Planned
 

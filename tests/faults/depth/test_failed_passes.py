@@ -5,14 +5,14 @@ import numpy as np
 import pytest
 
 from dsd_client.client import Client
-from dsd_core import toy_model
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.heads.source import find_head
 from dsd_core.errors import PeerLost, UsageError
-from dsd_core.model.interface import TreeRows, compute_alone
+from dsd_engine.llama_cpp.heads.source import find_head
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.interface import TreeRows, compute_alone
+from dsd_engine.weights import toy_model
 from testbed.emulation.virtual_gpu.card import CardSpec
 from testbed.emulation.virtual_gpu.machine import MachineSpec
-from tests.core.gguf import tiny_models
+from tests.engine.weights.gguf import tiny_models
 from tests.virtual_gpu import span_on
 
 METAL = MachineSpec((CardSpec(4, "MTL", computes=True),))
@@ -96,7 +96,7 @@ def test_no_graph_of_a_hybrids_pass_hides_the_failure_of_the_one_before(machine,
 )
 def test_a_failed_copy_is_never_taken_for_a_saved_prefix(machine, tmp_path, patch, message):
     machine.patch_workers(
-        "from dsd_core.backends.llama_cpp.worker import batched_copies, context\n"
+        "from dsd_engine.llama_cpp.worker import batched_copies, context\n"
         "def load(span, request, load=context._Span.load):\n"
         f"    calls = span._calls\n    {patch}\n    return load(span, request)\n"
         "context._Span.load = load"
@@ -112,7 +112,7 @@ def test_a_failed_copy_is_never_taken_for_a_saved_prefix(machine, tmp_path, patc
 def test_a_card_that_has_disappeared_is_named_and_the_node_learns_that_it_cannot_serve(machine, tmp_path):
     with span_on(machine, tiny_models.write("llama", tmp_path / "llama.gguf"), range(5), context=256) as span:
         machine.patch_workers(
-            "from dsd_core.backends.llama_cpp.worker import devices\n"
+            "from dsd_engine.llama_cpp.worker import devices\n"
             "listed = devices.devices_of\n"
             "devices.devices_of = lambda *given: [each for each in listed(*given) if each.kind == devices.CPU]"
         )

@@ -7,7 +7,7 @@ import pytest
 import pytest_asyncio
 
 from dsd_client.client import Client
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
 from dsd_node.limits.quotas import Limits
 from testbed.emulation.virtual_gpu.machine import pc
 from tests.virtual_gpu import Planned

@@ -9,15 +9,15 @@ import numpy as np
 import psutil
 import pytest
 
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.gguf.families import FAMILIES
-from dsd_core.model.interface import Taps, compute_alone
-from dsd_core.pipelines.memory.layout import GpuShare, MemoryLayout
+from dsd_core.planning.memory.layout import GpuShare, MemoryLayout
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.model.interface import Taps, compute_alone
+from dsd_engine.weights.gguf.families import FAMILIES
 from dsd_node.stage.synthetic_pass import time_synthetic_pass
 from testbed.emulation.virtual_gpu.card import CardSpec
 from testbed.emulation.virtual_gpu.machine import MachineSpec, pc
-from tests.core.backends.llama_cpp.heads.tiny_heads import chain_rows
-from tests.core.gguf import tiny_models
+from tests.engine.llama_cpp.heads.tiny_heads import chain_rows
+from tests.engine.weights.gguf import tiny_models
 from tests.virtual_gpu import span_on
 
 pytestmark = pytest.mark.rotating
@@ -25,8 +25,8 @@ pytestmark = pytest.mark.rotating
 COMPUTING = MachineSpec((CardSpec(4, computes=True),))
 TEXT = list(range(10, 50))
 WITHOUT_FLASH_ATTENTION = """
-from dsd_core.backends.llama_cpp.native.layouts import Tensor
-from dsd_core.backends.llama_cpp.worker import blas, context, graph_runner
+from dsd_engine.llama_cpp.native.layouts import Tensor
+from dsd_engine.llama_cpp.worker import blas, context, graph_runner
 
 def create_context(calls, model, params, create=context.create_context):
     gpu = graph_runner.known_devices(calls)[-1]

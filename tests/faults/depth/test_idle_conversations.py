@@ -5,7 +5,7 @@ import asyncio
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
+from dsd_engine.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
 from dsd_node.stage import idle_prefixes
 from testbed.emulation.virtual_gpu.rig import open_rig
 from tests.faults.depth.test_kv_residency import DENSE, HYBRID, SLIDING, Agent, assert_nothing_moved, serving, text

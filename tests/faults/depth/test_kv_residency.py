@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from dsd_client.client import Client
-from dsd_core.backends.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
 from dsd_core.errors import OutOfCapacity
-from dsd_core.model.prefix_archive import BLOCK_TOKENS
+from dsd_engine.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
+from dsd_engine.model.prefix_archive import BLOCK_TOKENS
 from dsd_node.stage.disk import cache
 from testbed.emulation.virtual_gpu.card import GIB, MIB
 from testbed.emulation.virtual_gpu.machine import mac, pc

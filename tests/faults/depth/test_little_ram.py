@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dsd_core.pipelines.memory.packing import MAX_PREALLOCATED_CELLS
+from dsd_core.planning.memory.packing import MAX_PREALLOCATED_CELLS
 from dsd_core.sizes import GIB, MIB
 from dsd_node.placement import serving_plan
 from dsd_node.sizing import Sizing

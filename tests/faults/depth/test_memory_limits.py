@@ -4,11 +4,11 @@ from contextlib import closing, suppress
 
 import pytest
 
-from dsd_core.backends.shared_models import with_any_head
 from dsd_core.errors import OutOfCapacity
-from dsd_core.model import host_memory
-from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.pipelines.memory.objective import AGENT_CONTEXT
+from dsd_core.planning.memory.objective import AGENT_CONTEXT
+from dsd_engine.loader.shared_models import with_any_head
+from dsd_engine.model import host_memory
+from dsd_engine.model.memory_options import MemoryOptions
 from testbed.emulation.virtual_gpu.card import MIB
 from testbed.emulation.virtual_gpu.machine import mac, pc, strix_halo
 from testbed.emulation.virtual_gpu.placement import placement_of

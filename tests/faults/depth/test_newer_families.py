@@ -5,16 +5,16 @@ from contextlib import closing
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.kv_cache.occupancy import CacheSize
-from dsd_core.gguf.recurrent import STATES_PER_SESSION
-from dsd_core.model.interface import compute_alone
-from dsd_core.pipelines.memory.packing import Demand, Packer
+from dsd_core.planning.memory.packing import Demand, Packer
+from dsd_engine.llama_cpp.kv_cache.occupancy import CacheSize
+from dsd_engine.model.interface import compute_alone
+from dsd_engine.weights.gguf.recurrent import STATES_PER_SESSION
 from testbed.emulation.virtual_gpu.card import MIB, CardSpec
 from testbed.emulation.virtual_gpu.machine import pc
-from tests.core.backends.llama_cpp.heads.tiny_heads import chain_rows
-from tests.core.backends.llama_cpp.recurrent.random_trees import prefill
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
-from tests.core.gguf.tiny_models import write
+from tests.engine.llama_cpp.heads.tiny_heads import chain_rows
+from tests.engine.llama_cpp.recurrent.random_trees import prefill
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.engine.weights.gguf.tiny_models import write
 from tests.faults.depth.test_graphs import COMPUTING, beside_cpu_layers
 from tests.tiers import NOT_APPLICABLE
 from tests.virtual_gpu import Planned, span_on

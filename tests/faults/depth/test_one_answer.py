@@ -7,7 +7,7 @@ import re
 import httpx
 import pytest
 
-from dsd_core.pipelines.partition.split_choice import AGREEMENT_SLACK
+from dsd_core.planning.partition.split_choice import AGREEMENT_SLACK
 from dsd_node.forecast.price import price_of_second_model
 from dsd_node.placement.second_model import with_second_model
 from dsd_node.placement.serving_plan import plan_serving

@@ -6,11 +6,11 @@ import numpy as np
 import psutil
 import pytest
 
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.ipc.requests import AskFree
-from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
-from dsd_core.backends.llama_cpp.projector.gpu_place import GpuPlace
-from dsd_core.model.interface import Taps, TreeRows, compute_alone
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.ipc.requests import AskFree
+from dsd_engine.llama_cpp.planning.machine import MachineMemory
+from dsd_engine.llama_cpp.projector.gpu_place import GpuPlace
+from dsd_engine.model.interface import Taps, TreeRows, compute_alone
 from testbed.emulation.virtual_gpu.card import GIB, MIB, CardSpec
 from testbed.emulation.virtual_gpu.machine import MachineSpec, mac
 from tests.virtual_gpu import span_on

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import httpx
 import pytest
 
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.planning import other_processes, shared_gpus
-from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.planning import other_processes, shared_gpus
+from dsd_engine.llama_cpp.planning.machine import MachineMemory
+from dsd_engine.loader.find import find_model
 from dsd_node import shortage
 from dsd_node.placement.serving_plan import plan_runtime
 from dsd_node.sizing import DEFAULT_SIZING

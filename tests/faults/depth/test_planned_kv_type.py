@@ -8,14 +8,14 @@ from types import SimpleNamespace
 import httpx
 import pytest
 
-from dsd_core.backends.llama_cpp.planning import footprint
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.backends.memory_planning import with_workload
-from dsd_core.backends.stated_machine import machine_of
-from dsd_core.model.output_error import relative_error
-from dsd_core.pipelines.memory.objective import TARGET_CONTEXT
-from dsd_core.pipelines.memory.packing import Demand
+from dsd_core.planning.memory.objective import TARGET_CONTEXT
+from dsd_core.planning.memory.packing import Demand
 from dsd_core.sizes import GIB
+from dsd_engine.llama_cpp.planning import footprint
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.loader.memory_planning import with_workload
+from dsd_engine.loader.stated_machine import machine_of
+from dsd_engine.model.output_error import relative_error
 from dsd_node.cut_check import run_spans
 from dsd_node.placement import serving_plan
 from dsd_node.placement.last_kv_type import load_with_last_kv_type, read_choices
@@ -24,14 +24,14 @@ from dsd_node.sizing import DEFAULT_OPTIONS, Sizing
 from testbed.emulation.virtual_gpu.machine import pc
 from testbed.emulation.virtual_gpu.swarm import dsd_up_computing
 from tests.conftest import eventually
-from tests.core.gguf import tiny_models
+from tests.engine.weights.gguf import tiny_models
 from tests.faults.depth.test_graphs import COMPUTING
 
 DENSE, HYBRID = "llama-wide-long", "qwen35-wide-long"
 SAME_SUMS, Q8_0_ROUNDING = 1e-3, 0.1
 SMALL_PASS_ROWS = 256
 ABORTS_WITH_Q8_0 = """
-from dsd_core.backends.llama_cpp.worker import context
+from dsd_engine.llama_cpp.worker import context
 context.GGML_TYPES["q8_0"] = 4  # a type that ggml has removed
 """
 

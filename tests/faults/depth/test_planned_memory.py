@@ -6,9 +6,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.kv_cache.occupancy import CacheSize
-from dsd_core.backends.llama_cpp.sliding_window import BRANCH_SEQUENCES
-from dsd_core.model.interface import TreeRows, compute_alone
+from dsd_engine.llama_cpp.kv_cache.occupancy import CacheSize
+from dsd_engine.llama_cpp.sliding_window import BRANCH_SEQUENCES
+from dsd_engine.model.interface import TreeRows, compute_alone
 from dsd_node.placement.serving_plan import plan_runtime
 from dsd_node.sizing import Sizing
 from testbed.emulation.virtual_gpu.machine import pc

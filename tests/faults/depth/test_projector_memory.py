@@ -9,14 +9,14 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.drafter.loading import has_given_way, start_worker
-from dsd_core.backends.llama_cpp.drafter.loan import borrow
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.projector.loan import projector_loan
-from dsd_core.backends.llama_cpp.projector.source import find_projector
 from dsd_core.errors import DsdError
-from dsd_core.model.compute_thread import ComputeThread
+from dsd_engine.llama_cpp.drafter.loading import has_given_way, start_worker
+from dsd_engine.llama_cpp.drafter.loan import borrow
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.projector.loan import projector_loan
+from dsd_engine.llama_cpp.projector.source import find_projector
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.compute_thread import ComputeThread
 from testbed.emulation.virtual_gpu.card import GIB, MIB, CardSpec
 from testbed.emulation.virtual_gpu.hollow_catalogue import files_of
 from testbed.emulation.virtual_gpu.machine import MachineSpec, pc
@@ -208,7 +208,7 @@ def test_the_draft_model_stays_if_both_fit(machine, drafter, projector):
 
 
 def test_a_draft_model_that_frees_too_little_is_unloaded_only_once(machine, drafter, projector, monkeypatch):
-    monkeypatch.setattr("dsd_core.backends.llama_cpp.projector.gpu_place.HEADROOM_BYTES", 6 * GIB)
+    monkeypatch.setattr("dsd_engine.llama_cpp.projector.gpu_place.HEADROOM_BYTES", 6 * GIB)
     projector.load()
     assert (drafter.process.ended, has_given_way("cuda", None)) == (True, False)
     drafter._restart()
@@ -218,7 +218,7 @@ def test_a_draft_model_that_frees_too_little_is_unloaded_only_once(machine, draf
 
 
 def test_the_warnings_of_qwens_projector_advise_no_flag_of_llama_cpp(projector, caplog):
-    caplog.set_level("DEBUG", "dsd_core.backends.llama_cpp.ipc.worker_warnings")
+    caplog.set_level("DEBUG", "dsd_engine.llama_cpp.ipc.worker_warnings")
     projector.load()
     projector.unload()
     assert "--image-min-tokens" in caplog.text

@@ -5,7 +5,7 @@ import pytest
 
 from testbed.emulation.virtual_gpu.card import CardSpec
 from testbed.emulation.virtual_gpu.machine import MachineSpec, pc
-from tests.core.backends.llama_cpp.tiny_models import LAYERS, VOCABULARY, Frame, rows_of, sound, write_model
+from tests.engine.llama_cpp.tiny_models import LAYERS, VOCABULARY, Frame, rows_of, sound, write_model
 from tests.virtual_gpu import span_on
 
 pytestmark = pytest.mark.rotating

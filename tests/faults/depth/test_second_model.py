@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import httpx
 
-from dsd_core.home_files import Phase
+from dsd_core.local_state.home_files import Phase
 from dsd_node.sizing import SECOND_CONTEXT_TOKENS
 from testbed.emulation.virtual_gpu.card import MIB
 from testbed.emulation.virtual_gpu.hollow_model import MODELS

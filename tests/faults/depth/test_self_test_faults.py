@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from dsd_core.backends.llama_cpp.gpu_check import serving_check
-from dsd_core.backends.llama_cpp.gpu_check.serving_check import SAMPLE_GGUF
+from dsd_engine.gpu_check import serving_check
+from dsd_engine.gpu_check.serving_check import SAMPLE_GGUF
 from dsd_node.commands import machine_checks
 from dsd_node.llama_setup.self_test import compare_with_cpu
 from testbed.emulation.virtual_gpu.card import CardSpec
@@ -17,9 +17,9 @@ from tests.faults.gguf.test_graph_keys import FAULTY_WORKER
 ON_GPU = """
 import os
 import numpy as np
-from dsd_core.backends.llama_cpp.worker.heads import context as head_context
-from dsd_core.backends.llama_cpp.worker import context, graph_outputs, kv_cache, pass_tensors, sampler
-from dsd_core.backends.llama_cpp.worker.heads.trimmed_logits import TrimmedPass
+from dsd_engine.llama_cpp.worker.heads import context as head_context
+from dsd_engine.llama_cpp.worker import context, graph_outputs, kv_cache, pass_tensors, sampler
+from dsd_engine.llama_cpp.worker.heads.trimmed_logits import TrimmedPass
 
 def crash(*_, **__):
     os.abort()

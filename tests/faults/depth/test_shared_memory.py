@@ -6,19 +6,19 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_core.backends.llama_cpp.kv_cache.occupancy import CELL_STEP
-from dsd_core.backends.llama_cpp.planning.devices import GPU, INTEGRATED, Device
-from dsd_core.backends.llama_cpp.planning.offload import Offload
-from dsd_core.backends.llama_cpp.planning.other_processes import FULL_CARD_BYTES
-from dsd_core.backends.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
-from dsd_core.backends.llama_cpp.span import INITIAL_CELLS
-from dsd_core.backends.llama_cpp.worker import gpu_memory
 from dsd_core.errors import OutOfCapacity
 from dsd_core.membership.record import REQUEST_SHARE
-from dsd_core.model import host_memory
+from dsd_engine.llama_cpp.kv_cache.occupancy import CELL_STEP
+from dsd_engine.llama_cpp.planning.devices import GPU, INTEGRATED, Device
+from dsd_engine.llama_cpp.planning.offload import Offload
+from dsd_engine.llama_cpp.planning.other_processes import FULL_CARD_BYTES
+from dsd_engine.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
+from dsd_engine.llama_cpp.span import INITIAL_CELLS
+from dsd_engine.llama_cpp.worker import gpu_memory
+from dsd_engine.model import host_memory
 from testbed.emulation.virtual_gpu.card import GIB, MIB, CardSpec
 from testbed.emulation.virtual_gpu.machine import MachineSpec, mac
-from tests.core.backends.llama_cpp.recurrent.random_trees import prefill
+from tests.engine.llama_cpp.recurrent.random_trees import prefill
 from tests.faults.depth.test_kv_residency import DENSE, HYBRID, SLIDING, Agent, serving
 from tests.virtual_gpu import span_on
 

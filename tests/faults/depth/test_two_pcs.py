@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 
 from dsd_core.address import Address
-from dsd_core.pipelines.memory.objective import AGENT_CONTEXT
+from dsd_core.planning.memory.objective import AGENT_CONTEXT
 from testbed.emulation.virtual_gpu.hollow_catalogue import SMALL_REPOSITORY
 from testbed.emulation.virtual_gpu.hollow_hub import hollow_hub
 from testbed.emulation.virtual_gpu.machine import gaming_pc

@@ -4,13 +4,13 @@ import numpy as np
 import pytest
 
 from dsd_client.client import Client
-from dsd_core.gguf.recurrent import MAX_SNAPSHOTS
-from dsd_core.model import host_memory
+from dsd_engine.model import host_memory
+from dsd_engine.weights.gguf.recurrent import MAX_SNAPSHOTS
 from testbed.emulation.virtual_gpu.card import MIB, CardSpec
 from testbed.emulation.virtual_gpu.counts import Role
 from testbed.emulation.virtual_gpu.machine import MachineSpec, mac, pc, strix_halo
-from tests.core.backends.llama_cpp.recurrent.random_trees import prefill
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.engine.llama_cpp.recurrent.random_trees import prefill
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 from tests.tiers import NOT_APPLICABLE
 from tests.virtual_gpu import Planned, span_on
 

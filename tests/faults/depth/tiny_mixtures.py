@@ -8,10 +8,10 @@ from pathlib import Path
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp.native.library import OnLog, find, open_library
-from dsd_core.gguf.format import TENSOR_TYPES, TensorShape, encode, lay_out
-from tests.core.backends.llama_cpp.heads.tiny_heads import F32, Gguf
-from tests.core.gguf import tiny_models
+from dsd_engine.llama_cpp.native.library import OnLog, find, open_library
+from dsd_engine.weights.gguf.format import TENSOR_TYPES, TensorShape, encode, lay_out
+from tests.engine.llama_cpp.heads.tiny_heads import F32, Gguf
+from tests.engine.weights.gguf import tiny_models
 
 LAYERS, EXPERTS = 8, 16
 

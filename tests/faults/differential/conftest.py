@@ -9,8 +9,8 @@ import pytest_asyncio
 
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
-from dsd_core.backends.llama_cpp.embeddings.catalogue import DEFAULT_EMBEDDER
-from dsd_core.backends.llama_cpp.embeddings.source import ModelSource, provide
+from dsd_engine.llama_cpp.embeddings.source import ModelSource, provide
+from dsd_engine.loader.embedding_catalogue import DEFAULT_EMBEDDER
 from testbed.reference.portable_file import write_portable
 from tests.client.gateway.conftest import served
 from tests.faults.clients.installation import cached

@@ -6,7 +6,7 @@ write the same greedy text, and it soon repeats itself, which shows what each pe
 
 import numpy as np
 
-from dsd_core.gguf.format import TensorShape, encode, lay_out
+from dsd_engine.weights.gguf.format import TensorShape, encode, lay_out
 from testbed.emulation.random_gguf import CONTROL, NORMAL, byte_tokens
 
 CONTEXT, WIDTH = 1024, 64

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp.native.layouts import Tensor
-from dsd_core.backends.llama_cpp.worker.pass_tensors import PassTensors
+from dsd_engine.llama_cpp.native.layouts import Tensor
+from dsd_engine.llama_cpp.worker.pass_tensors import PassTensors
 
 
 def install(folder: Path):

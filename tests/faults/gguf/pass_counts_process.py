@@ -16,21 +16,21 @@ from pathlib import Path
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp.ipc.messages import Message
-from dsd_core.backends.llama_cpp.ipc.pass_plan import pack_plan
-from dsd_core.backends.llama_cpp.ipc.worker_warnings import ROUTINE
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.native.private_abi import Graph
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.backends.llama_cpp.worker import cpu_fallbacks, error_log, graph_runner
-from dsd_core.backends.llama_cpp.worker.batch import PassPlan
-from dsd_core.backends.llama_cpp.worker.graph_runner import SIZING_NODES, P, known_devices, wrap
-from dsd_core.backends.llama_cpp.worker.plain_passes import reused_graphs
-from dsd_core.gguf import span_files
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import halves_of
-from tests.core.gguf.chain_process import PROCESSOR, Stage
-from tests.core.gguf.tiny_models import ALL, make
+from dsd_engine.llama_cpp.ipc.messages import Message
+from dsd_engine.llama_cpp.ipc.pass_plan import pack_plan
+from dsd_engine.llama_cpp.ipc.worker_warnings import ROUTINE
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.native.private_abi import Graph
+from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.llama_cpp.worker import cpu_fallbacks, error_log, graph_runner
+from dsd_engine.llama_cpp.worker.batch import PassPlan
+from dsd_engine.llama_cpp.worker.graph_runner import SIZING_NODES, P, known_devices, wrap
+from dsd_engine.llama_cpp.worker.plain_passes import reused_graphs
+from dsd_engine.weights.gguf import span_files
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import halves_of
+from tests.engine.weights.gguf.chain_process import PROCESSOR, Stage
+from tests.engine.weights.gguf.tiny_models import ALL, make
 
 PROMPT, STEPS = 12, 3
 

@@ -8,14 +8,14 @@ from unittest.mock import patch
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp.ipc.messages import Message
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.native.layouts import Tensor
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.backends.llama_cpp.worker import error_log, fused_ops
-from dsd_core.backends.llama_cpp.worker.pass_tensors import PassTensors
-from tests.core.gguf.chain_process import Stage, whole
-from tests.core.gguf.tiny_models import ALL, make
+from dsd_engine.llama_cpp.ipc.messages import Message
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.native.layouts import Tensor
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.llama_cpp.worker import error_log, fused_ops
+from dsd_engine.llama_cpp.worker.pass_tensors import PassTensors
+from tests.engine.weights.gguf.chain_process import Stage, whole
+from tests.engine.weights.gguf.tiny_models import ALL, make
 
 PROMPT, STEPS = 12, 4
 KV_ROWS_OPERAND = 5

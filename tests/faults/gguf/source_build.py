@@ -13,9 +13,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.gguf.llama_version import V1_0, LlamaVersion
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.weights.gguf.llama_version import V1_0, LlamaVersion
 from tests.faults.builds import built_once
 
 PIP = sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"

@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 
 from dsd_core.errors import UsageError
-from tests.core.backends.llama_cpp.recurrent.random_trees import logit_errors, prefill
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
-from tests.core.backends.llama_cpp.test_sliding_window import Session, evicting_and_full, long_session
-from tests.core.gguf.test_families import Chains, chains  # noqa: F401  # a fixture
-from tests.core.gguf.tiny_models import SLOW, write
+from tests.engine.llama_cpp.recurrent.random_trees import logit_errors, prefill
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.engine.llama_cpp.test_sliding_window import Session, evicting_and_full, long_session
+from tests.engine.weights.gguf.test_families import Chains, chains  # noqa: F401  # a fixture
+from tests.engine.weights.gguf.tiny_models import SLOW, write
 from tests.scale import count
 
 pytestmark = pytest.mark.rotating

@@ -10,9 +10,9 @@ from itertools import count
 import pytest
 
 from dsd_client.client import Client
-from dsd_core.backends.llama_cpp.native import library
+from dsd_engine.llama_cpp.native import library
 from testbed.emulation.wine import running_node
-from tests.core.backends.llama_cpp.heads.tiny_heads import LAYERS, tiny_target
+from tests.engine.llama_cpp.heads.tiny_heads import LAYERS, tiny_target
 from tests.faults.gguf.arm_python import ROOT, arm_python
 from tests.gguf_swarm.linked_swarm import HEAD, PLAIN, PROMPT, SAMPLED
 from tests.tiers import NOT_APPLICABLE

@@ -13,15 +13,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp import source
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
-from dsd_core.gguf import span_files
-from dsd_core.gguf.format import TensorShape, encode, lay_out
-from dsd_core.model.interface import Taps, TreeRows, compute_alone
 from dsd_core.wire.hidden import DType, HiddenStates
-from tests.core.backends.llama_cpp.heads.tiny_heads import Gguf
-from tests.core.gguf import tiny_models
+from dsd_engine.llama_cpp import source
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
+from dsd_engine.model.interface import Taps, TreeRows, compute_alone
+from dsd_engine.weights.gguf import span_files
+from dsd_engine.weights.gguf.format import TensorShape, encode, lay_out
+from tests.engine.llama_cpp.heads.tiny_heads import Gguf
+from tests.engine.weights.gguf import tiny_models
 from tests.tiers import skip_if_installs_are_off
 
 PACKAGE = "llama.cpp=9222=cpu_mkl*"

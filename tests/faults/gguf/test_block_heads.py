@@ -5,9 +5,9 @@ from contextlib import closing
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.heads.source import find_head
-from dsd_core.backends.llama_cpp.ipc.bfloat16 import from_bfloat16
-from tests.core.backends.llama_cpp.heads.tiny_heads import (
+from dsd_engine.llama_cpp.heads.source import find_head
+from dsd_engine.llama_cpp.ipc.bfloat16 import from_bfloat16
+from tests.engine.llama_cpp.heads.tiny_heads import (
     BLOCK,
     BLOCK_TAPS,
     MASK,

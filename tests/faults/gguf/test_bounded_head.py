@@ -4,10 +4,10 @@ from contextlib import closing
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp.ipc.bfloat16 import to_bfloat16
-from dsd_core.backends.llama_cpp.ipc.draft_head import HeadInput
-from dsd_core.gguf import draft_heads, span_files
-from tests.core.backends.llama_cpp.heads.tiny_heads import BLOCK_TAPS, HeadedModel, block_head_for, tiny_target
+from dsd_engine.llama_cpp.ipc.bfloat16 import to_bfloat16
+from dsd_engine.llama_cpp.ipc.draft_head import HeadInput
+from dsd_engine.weights.gguf import draft_heads, span_files
+from tests.engine.llama_cpp.heads.tiny_heads import BLOCK_TAPS, HeadedModel, block_head_for, tiny_target
 
 CELLS, TOKENS = 1024, 1400
 

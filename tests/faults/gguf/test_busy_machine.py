@@ -6,11 +6,11 @@ from contextlib import closing
 
 import pytest
 
-from dsd_core.model.interface import core_times
+from dsd_engine.model.interface import core_times
 from dsd_node.stage import synthetic_pass
 from testbed.processes import spawn
-from tests.core.backends.llama_cpp.tiny_models import Chain
-from tests.core.gguf import tiny_models
+from tests.engine.llama_cpp.tiny_models import Chain
+from tests.engine.weights.gguf import tiny_models
 
 pytestmark = pytest.mark.skipif(not os.path.exists("/proc/self/schedstat"), reason="not applicable: Linux's scheduler")
 

@@ -6,19 +6,19 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from dsd_core.model.memory_options import MemoryOptions
+from dsd_engine.model.memory_options import MemoryOptions
 from testbed.emulation.virtual_gpu.card import CardSpec
 from testbed.emulation.virtual_gpu.counts import Role
 from testbed.emulation.virtual_gpu.machine import MachineSpec
-from tests.core.backends.llama_cpp.heads.tiny_heads import LAYERS, TEXT, all_logits, feed, headed_model, inputs_of
+from tests.engine.llama_cpp.heads.tiny_heads import LAYERS, TEXT, all_logits, feed, headed_model, inputs_of
 
 WHOLE_CATCH_UP = """
-from dsd_core.backends.llama_cpp.worker.heads.catch_up import CatchUpPasses
+from dsd_engine.llama_cpp.worker.heads.catch_up import CatchUpPasses
 CatchUpPasses.compute = lambda _, split: split.finish()
 """
 """Makes a worker compute all of a catch-up pass."""
 HEADS_EXPERTS_ON_HOST = """
-from dsd_core.backends.llama_cpp.worker.tensor_placement import TensorPlacement
+from dsd_engine.llama_cpp.worker.tensor_placement import TensorPlacement
 def place(own, calls, devices, fields, place=TensorPlacement.__init__):
     place(own, calls, devices, {**fields, "host_experts": 99})
 TensorPlacement.__init__ = place

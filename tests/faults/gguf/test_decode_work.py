@@ -8,15 +8,15 @@ from textwrap import dedent
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.ipc.bfloat16 import from_bfloat16
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.model.interface import Taps, TreeRows, compute_alone
-from dsd_core.model.output_error import values_of
 from dsd_core.wire.hidden import DType, HiddenStates
+from dsd_engine.llama_cpp.ipc.bfloat16 import from_bfloat16
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.model.interface import Taps, TreeRows, compute_alone
+from dsd_engine.model.output_error import values_of
 from testbed.emulation.virtual_gpu.card import CardSpec
 from testbed.emulation.virtual_gpu.machine import Machine, MachineSpec, build_backend
-from tests.core.gguf.tiny_models import write
+from tests.engine.weights.gguf.tiny_models import write
 from tests.faults.gguf.test_newer_release import _on_1_0, python  # noqa: F401  # a fixture
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="not applicable: the virtual GPU")
@@ -147,7 +147,7 @@ def test_a_stage_with_an_exit_searches_nothing_in_a_reused_graph_and_works_durin
     log = tmp_path / "calls"
     code = f"""
         import sys
-        from dsd_core.backends.llama_cpp.worker.context import _Span
+        from dsd_engine.llama_cpp.worker.context import _Span
         compute, create = _Span.compute, _Span.__init__
 
         def during_pass():

@@ -6,9 +6,9 @@ from contextlib import closing
 
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.gpu_check.serving_check import SAMPLE_GGUF
-from tests.core.backends.llama_cpp.recurrent.random_trees import prefill
+from dsd_engine.gpu_check.serving_check import SAMPLE_GGUF
+from dsd_engine.loader.find import find_model
+from tests.engine.llama_cpp.recurrent.random_trees import prefill
 
 PROMPT = "The fisherman went to the sea, and the sea was calm. The fisherman cast his net, and the net was empty. " * 3
 NEW = 24
@@ -47,7 +47,7 @@ async def test_logprobs_are_bit_identical_across_modes_prefix_cache_batching_and
 
 
 WITHOUT_CPP_SYMBOLS = """
-from dsd_core.backends.llama_cpp.native import library
+from dsd_engine.llama_cpp.native import library
 
 def find_c_function(calls, name, find=library._Calls._find):
     if name.startswith("_Z"):

@@ -16,10 +16,10 @@ import pytest_asyncio
 from dsd_client import Result, SamplingParams
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.planning.devices import CPU, devices_in
-from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import PeerLost, UsageError
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.planning.devices import CPU, devices_in
+from dsd_engine.llama_cpp.span import LlamaSpan
 from tests.conftest import Reference
 from tests.faults.gguf.test_smollm2 import LAYERS, MODEL, MODES, SAMPLINGS, reference_of
 

@@ -7,13 +7,13 @@ from contextlib import AsyncExitStack
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.recurrent import sizing
-from dsd_core.backends.llama_cpp.span import LlamaSpan
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.recurrent import sizing
+from dsd_engine.llama_cpp.span import LlamaSpan
 from dsd_node.stage.calibration import calibrate
 from dsd_node.stage.disk import cache
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 from tests.faults.gguf.source_build import library_1_0
 from tests.node.stage.disk.restarts import Machines
 

@@ -8,9 +8,9 @@ import pytest
 
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
-from dsd_core import toy_model
 from dsd_core.errors import InvalidWeights, ModelNotFound, UnsupportedModel, UsageError
-from tests.core.backends.llama_cpp.heads.tiny_heads import TEXT, eagle3_for, tiny_target
+from dsd_engine.weights import toy_model
+from tests.engine.llama_cpp.heads.tiny_heads import TEXT, eagle3_for, tiny_target
 
 WITHOUT_SYMBOLS = """
 import ctypes
@@ -33,7 +33,7 @@ def qwen35(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def home(tmp_path, monkeypatch):
     monkeypatch.setenv("HF_HOME", str(tmp_path / "home"))
-    monkeypatch.setattr("dsd_core.gguf.span_files.root", lambda: tmp_path / "home")
+    monkeypatch.setattr("dsd_engine.weights.gguf.span_files.root", lambda: tmp_path / "home")
 
 
 @pytest.fixture

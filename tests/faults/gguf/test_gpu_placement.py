@@ -9,12 +9,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.ipc.process import gpus_of, preferred_library
-from dsd_core.backends.llama_cpp.native import library
 from dsd_core.errors import UsageError
-from dsd_core.model.memory_options import MemoryOptions
-from tests.core.backends.llama_cpp.recurrent.random_trees import logit_errors
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from dsd_engine.llama_cpp.ipc.process import gpus_of, preferred_library
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.model.memory_options import MemoryOptions
+from tests.engine.llama_cpp.recurrent.random_trees import logit_errors
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 
 pytest.importorskip("xllamacpp", reason="it writes the tiny models")
 

@@ -4,17 +4,17 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.ipc.requests import UseGraphKeys
-from dsd_core.backends.llama_cpp.worker.graph_keys import MAX_SHAPES
-from dsd_core.backends.load_attempt import LoadAbandoned, LoadAttempt
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.ipc.requests import UseGraphKeys
+from dsd_engine.llama_cpp.worker.graph_keys import MAX_SHAPES
+from dsd_engine.model.load_attempt import LoadAbandoned, LoadAttempt
 from tests.faults.gguf.test_decode_work import FULL, ROOMY, Rounds, assert_close, backend, pytestmark, spans  # noqa: F401
 from tests.faults.gguf.test_newer_release import _on_1_0  # noqa: F401
 
 FAULTY_WORKER = """
 import os
-from dsd_core.backends.llama_cpp.worker import graph_keys
-from dsd_core.backends.llama_cpp.worker.graph_runner import GraphSplit
+from dsd_engine.llama_cpp.worker import graph_keys
+from dsd_engine.llama_cpp.worker.graph_runner import GraphSplit
 {}
 """
 FAULTS = {

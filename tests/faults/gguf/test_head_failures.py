@@ -6,12 +6,12 @@ from textwrap import dedent
 import pytest
 
 from dsd_client.client import Client
-from dsd_core.decoding.lane import Lane
-from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
+from dsd_core.speculation.lane import Lane
+from tests.engine.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
 
 FAILING_WORKER = """
     import os, pathlib, time
-    from dsd_core.backends.llama_cpp.worker.heads.drafter import Chain
+    from dsd_engine.llama_cpp.worker.heads.drafter import Chain
     extend, fuse = Chain.extend, pathlib.Path({fuse!r})
 
     def extend_or_fail(chain, logits):

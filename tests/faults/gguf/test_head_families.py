@@ -1,4 +1,4 @@
-"""`test_head.py` and `test_trimmed_steps.py` of `tests/core/backends/llama_cpp/heads/` with every kind of head."""
+"""`test_head.py` and `test_trimmed_steps.py` of `tests/engine/llama_cpp/heads/` with every kind of head."""
 
 import os
 from contextlib import closing
@@ -7,17 +7,17 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.ipc.bfloat16 import from_bfloat16
-from dsd_core.gguf.draft_heads import FINAL_TAP_ARCHITECTURES, MTP_ARCHITECTURES
-from dsd_core.model.interface import Taps, compute_alone
-from tests.core.backends.llama_cpp.heads.test_head import *  # noqa: F403
-from tests.core.backends.llama_cpp.heads.test_trimmed_steps import (  # noqa: F401
+from dsd_engine.llama_cpp.ipc.bfloat16 import from_bfloat16
+from dsd_engine.model.interface import Taps, compute_alone
+from dsd_engine.weights.gguf.draft_heads import FINAL_TAP_ARCHITECTURES, MTP_ARCHITECTURES
+from tests.engine.llama_cpp.heads.test_head import *  # noqa: F403
+from tests.engine.llama_cpp.heads.test_trimmed_steps import (  # noqa: F401
     test_sessions_in_one_step_get_the_logits_of_their_own_steps,
     test_the_check_at_the_load_passes,
     test_trimmed_logits_equal_the_whole_ones_while_the_range_changes,
     trimmed,
 )
-from tests.core.backends.llama_cpp.heads.tiny_heads import (
+from tests.engine.llama_cpp.heads.tiny_heads import (
     LAYERS,
     SPANS,
     TEXT,
@@ -60,7 +60,7 @@ def test_a_catch_up_pass_that_stops_early_leaves_the_drafts_bit_for_bit(headed, 
 
 
 def test_an_eagle3_head_may_own_or_borrow_the_embedding_and_the_lm_head(tmp_path, monkeypatch):
-    monkeypatch.setattr("dsd_core.gguf.span_files.root", lambda: tmp_path / "spans")
+    monkeypatch.setattr("dsd_engine.weights.gguf.span_files.root", lambda: tmp_path / "spans")
     target = tiny_target("llama", tmp_path, mtp_layers=0)
     path, found = target.write(tmp_path / "tiny.gguf"), []
     for owned in ((), ("token_embd.weight", "output.weight")):

@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.core.backends.llama_cpp.heads.test_head import (  # noqa: F401
+from tests.engine.llama_cpp.heads.test_head import (  # noqa: F401
     session,
     test_the_state_survives_a_resize_of_the_kv_cache_and_can_be_copied,
 )
-from tests.core.backends.llama_cpp.heads.tiny_heads import headed_model
+from tests.engine.llama_cpp.heads.tiny_heads import headed_model
 from tests.gguf_swarm.test_heads import (  # noqa: F401
     client,
     drafted,

@@ -11,7 +11,7 @@ from dsd_core.activations.formats import Activations
 from dsd_core.errors import DsdError
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.stage import session as stage_session
-from tests.core.backends.llama_cpp.heads.tiny_heads import LAYERS, SPANS, TEXT, headed_model
+from tests.engine.llama_cpp.heads.tiny_heads import LAYERS, SPANS, TEXT, headed_model
 from tests.gguf_swarm.test_heads import *  # noqa: F403
 from tests.gguf_swarm.test_heads import FIXED, REQUESTS
 

@@ -5,12 +5,12 @@ from contextlib import closing
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.model.swapping import Allocation
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.model.swapping import Allocation
 from dsd_node.stage import idle_prefixes
 from dsd_node.stage.idle_prefixes import IdlePrefixes
 from dsd_node.stage.scheduler import Scheduler
-from tests.core.backends.llama_cpp.tiny_models import VOCABULARY, Chain, Frame, write_model
+from tests.engine.llama_cpp.tiny_models import VOCABULARY, Chain, Frame, write_model
 from tests.faults.gguf.source_build import library_1_0
 
 DEPTH, SHORT = 400, 13

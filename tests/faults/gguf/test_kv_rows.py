@@ -10,15 +10,15 @@ from contextlib import closing
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.decoding import frames
-from dsd_core.decoding.stage_tree import StageTree
-from dsd_core.model.interface import skippable_cells
+from dsd_core.speculation import frames
+from dsd_core.speculation.stage_tree import StageTree
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.model.interface import skippable_cells
 from dsd_node.stage import groups
 from dsd_node.stage.scheduler import Scheduler
 from testbed.emulation.device_time import Gpus
 from testbed.emulation.gpu_profiles import ATTENTION_CELLS, Profile
-from tests.core.backends.llama_cpp.tiny_models import LAYERS, VOCABULARY, Chain, Frame, load, rows_of, write_model
+from tests.engine.llama_cpp.tiny_models import LAYERS, VOCABULARY, Chain, Frame, load, rows_of, write_model
 from tests.faults.gguf.source_build import library_1_0
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="not applicable: LD_PRELOAD")

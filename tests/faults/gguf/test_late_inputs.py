@@ -8,13 +8,13 @@ from itertools import count
 import pytest
 import pytest_asyncio
 
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.decoding.events import FinishReason
-from dsd_core.decoding.frames import FrameAhead
-from dsd_core.model.late_inputs import MAX_WAIT_SECONDS
+from dsd_core.speculation.events import FinishReason
+from dsd_core.speculation.frames import FrameAhead
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.model.late_inputs import MAX_WAIT_SECONDS
 from dsd_node.stage import late_frames
 from tests.conftest import eventually
-from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT
+from tests.engine.llama_cpp.heads.tiny_heads import SPANS, TEXT
 from tests.faults.gguf.source_build import library_1_0
 from tests.gguf_swarm.linked_swarm import (
     CALL,
@@ -153,7 +153,7 @@ async def test_a_second_request_is_served_while_a_worker_waits_for_inputs_that_n
 
 @MODES
 async def test_a_suspended_client_goes_on_without_a_replay_after_the_workers_deadline(rig, mode, monkeypatch):
-    monkeypatch.setattr("dsd_core.decoding.round_clock.MIN_ROUND_TIMEOUT_SECONDS", 60.0)  # A suspended client sees no timeout.
+    monkeypatch.setattr("dsd_core.speculation.round_clock.MIN_ROUND_TIMEOUT_SECONDS", 60.0)  # While suspended, it sees none.
     expected = await rig.ordinary(**mode, **SAMPLED)
     before = await rig.passes()
     with changed_frames(holding_frame(4)) as held:

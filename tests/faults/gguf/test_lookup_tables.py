@@ -6,9 +6,9 @@ import numpy as np
 import psutil
 import pytest
 
-from dsd_core.backends.llama_cpp.planning import footprint
+from dsd_engine.llama_cpp.planning import footprint
 from dsd_node.cut_check import run_spans
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 
 
 @pytest.mark.parametrize("family", ["gemma4-e2b", "qwen4exp"])

@@ -11,9 +11,9 @@ from numpy.typing import NDArray
 from tokenizers import Tokenizer
 from transformers import AutoModelForCausalLM, PreTrainedModel
 
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.backends.llama_cpp.tokenizer.vocabulary import Vocabulary
-from dsd_core.model.interface import TreeRows, compute_alone
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.llama_cpp.tokenizer.vocabulary import Vocabulary
+from dsd_engine.model.interface import TreeRows, compute_alone
 from tests.scale import count
 
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")

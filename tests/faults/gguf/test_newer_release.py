@@ -11,22 +11,22 @@ import numpy as np
 import pytest
 
 from dsd_client.client import Client
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.planning.dry_run import require_loadable
-from dsd_core.backends.llama_cpp.planning.footprint import Footprint
-from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import UsageError
-from dsd_core.gguf.recurrent import STATES_PER_SESSION, reserved_states
-from dsd_core.gguf.weights import Weights
-from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.pipelines.memory.memory_plan import LARGE_PASS_ROWS
-from dsd_core.pipelines.memory.packing import Demand, Packer
+from dsd_core.planning.memory.memory_plan import LARGE_PASS_ROWS
+from dsd_core.planning.memory.packing import Demand, Packer
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.planning.dry_run import require_loadable
+from dsd_engine.llama_cpp.planning.footprint import Footprint
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.model.memory_options import MemoryOptions
+from dsd_engine.weights.gguf.recurrent import STATES_PER_SESSION, reserved_states
+from dsd_engine.weights.gguf.weights import Weights
 from tests.conftest import InProcessSwarm
-from tests.core.backends.llama_cpp.heads.tiny_heads import TEXT, headed_model
-from tests.core.backends.llama_cpp.recurrent.random_trees import logit_errors, prefill
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
-from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
-from tests.core.gguf.tiny_models import SINCE_1_0, write
+from tests.engine.llama_cpp.heads.tiny_heads import TEXT, headed_model
+from tests.engine.llama_cpp.recurrent.random_trees import logit_errors, prefill
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.engine.llama_cpp.tiny_models import PROCESSOR
+from tests.engine.weights.gguf.tiny_models import SINCE_1_0, write
 from tests.faults.gguf import test_architectures
 from tests.faults.gguf.source_build import library_1_0
 from tests.faults.gguf.test_architectures import ROUNDING
@@ -41,7 +41,7 @@ CUTS = {
 ALL_TOKENS = MemoryOptions(swa_full=True)
 ALLOCATE = """
 import sys
-from dsd_core.backends.llama_cpp.native.library import find, open_library
+from dsd_engine.llama_cpp.native.library import find, open_library
 calls = open_library(find()).calls
 model = calls.llama_model_load_from_file(sys.argv[1].encode(), calls.llama_model_default_params())
 params = calls.llama_context_default_params()
@@ -73,7 +73,7 @@ def python(*arguments):
 @pytest.mark.parametrize("family", SINCE_1_0)
 @pytest.mark.every_case
 def test_exactly_the_cuts_that_match_the_whole_model_are_allowed(family):
-    printed = python("-m", "tests.core.gguf.try_cuts", family).stdout
+    printed = python("-m", "tests.engine.weights.gguf.try_cuts", family).stdout
     assert printed.endswith(f"matching: {CUTS[family]}\nallowed by DSD: {CUTS[family]}\n"), printed
     # A span of LFM3 needs two kinds of layer, so it cannot be cut everywhere at once.
     assert ("at once: matches" in printed) == (bool(CUTS[family]) and family != "lfm3")
@@ -90,12 +90,12 @@ def test_middle_spans_of_lfm3_are_exact_with_and_without_a_global_layer(family, 
 
 
 def test_fp8_weights_and_their_scales_are_cut_like_any_others():
-    printed = python("-m", "tests.core.gguf.try_cuts", "qwen3moe-fp8").stdout
+    printed = python("-m", "tests.engine.weights.gguf.try_cuts", "qwen3moe-fp8").stdout
     assert printed.endswith("matching: [1, 2, 3, 4]\nallowed by DSD: [1, 2, 3, 4]\n"), printed
 
 
 def test_trying_an_unlisted_architecture_finds_its_period_of_sliding_layers():
-    printed = python("-m", "tests.core.gguf.try_cuts", "plamo3").stdout
+    printed = python("-m", "tests.engine.weights.gguf.try_cuts", "plamo3").stdout
     assert "cut at 3: differs" in printed, printed
     assert printed.endswith("matching: [8]\nallowed by DSD: []\n"), printed
 

@@ -8,15 +8,15 @@ import sys
 import pytest
 from huggingface_hub import constants
 
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import UnsupportedModel
-from dsd_core.gguf.llama_version import V1_0
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.weights.gguf.llama_version import V1_0
 from testbed.machines.homes import free_port, printed, up
-from tests.core.gguf import real_sizes
-from tests.core.gguf.hub import REPOSITORY, Handler, serving
-from tests.core.gguf.small_model import METADATA, write_model
-from tests.core.gguf.tiny_models import SINCE_1_0, write
+from tests.engine.weights.gguf import real_sizes
+from tests.engine.weights.gguf.hub import REPOSITORY, Handler, serving
+from tests.engine.weights.gguf.small_model import METADATA, write_model
+from tests.engine.weights.gguf.tiny_models import SINCE_1_0, write
 from tests.faults.home.machines import LIGHT_INSTALL
 from tests.releases import ROOT
 

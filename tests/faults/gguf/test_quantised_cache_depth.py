@@ -6,14 +6,14 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.planning import hollow_loads
-from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import UnsupportedModel
-from dsd_core.gguf import span_files
-from dsd_core.model.memory_options import MemoryOptions
+from dsd_engine.llama_cpp.planning import hollow_loads
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.model.memory_options import MemoryOptions
+from dsd_engine.weights.gguf import span_files
 from dsd_node.cut_check import run_spans
-from tests.core.gguf import tiny_models
-from tests.core.gguf.hub import REPOSITORY, serving
+from tests.engine.weights.gguf import tiny_models
+from tests.engine.weights.gguf.hub import REPOSITORY, serving
 
 QUANTISED = MemoryOptions(kv_cache_type="q8_0")
 

@@ -9,16 +9,16 @@ import pytest
 
 from dsd_client.client import Client
 from dsd_client.session import prefix_lookup
-from dsd_core.backends.llama_cpp import shared_cache
-from dsd_core.backends.llama_cpp.span import LlamaSpan
-from dsd_core.gguf import span_files
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
+from dsd_engine.llama_cpp import shared_cache
+from dsd_engine.llama_cpp.span import LlamaSpan
+from dsd_engine.weights.gguf import span_files
 from dsd_node.limits.quotas import Limits
 from dsd_node.stage import kv_allocator
 from dsd_node.stage.disk import cache
 from tests.conftest import eventually
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import TinyHybrid
-from tests.core.gguf.tiny_models import write
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import TinyHybrid
+from tests.engine.weights.gguf.tiny_models import write
 from tests.scale import count
 
 pytestmark = [pytest.mark.faults("gguf"), pytest.mark.rotating]
@@ -33,7 +33,7 @@ def model(request, tmp_path, monkeypatch):
     monkeypatch.setattr(prefix_lookup, "CACHE_LOOKUP_MIN_TOKENS", 100)
     monkeypatch.setattr(kv_allocator, "LONG_PREFIX_TOKENS", 100)
     monkeypatch.setattr(cache, "SAVE_AFTER_SECONDS", 0.05)
-    monkeypatch.setattr("dsd_core.backends.llama_cpp.span.INITIAL_CELLS", 512)
+    monkeypatch.setattr("dsd_engine.llama_cpp.span.INITIAL_CELLS", 512)
     monkeypatch.setattr(LlamaSpan, "_may_grow_for", lambda *_: False)  # Prefixes are swapped out instead.
     model = TinyHybrid(write(request.param, tmp_path / "tiny.gguf", chat=True))
     with closing(model.whole):

@@ -5,12 +5,12 @@ from contextlib import ExitStack, closing, suppress
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp import shared_cache, sliding_window
 from dsd_core.errors import OutOfCapacity
-from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.model.swapping import usable_length
-from tests.core.backends.llama_cpp.tiny_models import Chain, Frame, write_model
-from tests.core.gguf.tiny_models import write
+from dsd_engine.llama_cpp import shared_cache, sliding_window
+from dsd_engine.model.memory_options import MemoryOptions
+from dsd_engine.model.swapping import usable_length
+from tests.engine.llama_cpp.tiny_models import Chain, Frame, write_model
+from tests.engine.weights.gguf.tiny_models import write
 from tests.scale import count
 
 pytestmark = [pytest.mark.faults("gguf"), pytest.mark.rotating]
@@ -46,7 +46,7 @@ def chains(request, tmp_path_factory):
         patch.setattr(sliding_window, "MAX_ROLLBACK_TOKENS", 256)
         patch.setattr(sliding_window, "EVICTION_TOKENS", 16)
         patch.setattr(shared_cache, "MAX_PIECE_TOKENS", 128)
-        patch.setattr("dsd_core.backends.llama_cpp.span.INITIAL_CELLS", 512)
+        patch.setattr("dsd_engine.llama_cpp.span.INITIAL_CELLS", 512)
         cold = stack.enter_context(closing(Chain(model, options=MemoryOptions(swa_full=True, pass_rows=128))))
         options = MemoryOptions(cache_limit=3 * cold.spans[0].kv_bytes(MAX_TOKENS), pass_rows=128)
         small = stack.enter_context(closing(Chain(model, options=options)))

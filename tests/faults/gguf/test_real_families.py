@@ -10,9 +10,9 @@ from tokenizers import Tokenizer
 from dsd_client import SamplingParams
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.gguf import span_files
-from dsd_core.gguf.span_files import root as nodes_root
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.weights.gguf import span_files
+from dsd_engine.weights.gguf.span_files import root as nodes_root
 from tests.faults.gguf.test_makers_model import PARTS, TEXTS
 
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")

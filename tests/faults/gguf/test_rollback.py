@@ -7,19 +7,19 @@ from textwrap import dedent
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.ipc.messages import RollbackRefused
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.recurrent.pool import SequencePool
-from dsd_core.backends.llama_cpp.recurrent.span import RecurrentSpan
 from dsd_core.errors import OutOfCapacity
-from dsd_core.gguf.families import FAMILIES
-from dsd_core.gguf.recurrent import MAX_SNAPSHOTS
-from dsd_core.model.interface import TreeRows, compute_alone
-from tests.core.backends.llama_cpp.recurrent.random_trees import chain_errors, prefill
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
-from tests.core.backends.llama_cpp.test_archive import result_of
-from tests.core.gguf.tiny_models import SINCE_1_0
+from dsd_engine.llama_cpp.ipc.messages import RollbackRefused
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.recurrent.pool import SequencePool
+from dsd_engine.llama_cpp.recurrent.span import RecurrentSpan
+from dsd_engine.model.interface import TreeRows, compute_alone
+from dsd_engine.weights.gguf.families import FAMILIES
+from dsd_engine.weights.gguf.recurrent import MAX_SNAPSHOTS
+from tests.engine.llama_cpp.recurrent.random_trees import chain_errors, prefill
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.engine.llama_cpp.test_archive import result_of
+from tests.engine.weights.gguf.tiny_models import SINCE_1_0
 from tests.faults.gguf.source_build import library_1_0
 from tests.faults.gguf.test_architectures import ROUNDING
 from tests.scale import count
@@ -64,7 +64,7 @@ def fail_next_pass(tmp_path, monkeypatch):
     flag = tmp_path / "fail"
     code = f"""
         import ctypes as C, os
-        from dsd_core.backends.llama_cpp.worker.graph_runner import GraphRunner
+        from dsd_engine.llama_cpp.worker.graph_runner import GraphRunner
         decode, abort = GraphRunner.decode, C.CFUNCTYPE(C.c_bool, C.c_void_p)(lambda _: True)
 
         def failing(runner, context, *given):
@@ -132,7 +132,7 @@ def test_a_state_whose_rollback_is_pending_continues_from_the_disk(family, tmp_p
 def test_every_refused_rollback_is_replayed(tmp_path, on_1_0, monkeypatch, rollbacks):
     code = """
         import ctypes as C, random
-        from dsd_core.backends.llama_cpp.worker.kv_cache import KvCache
+        from dsd_engine.llama_cpp.worker.kv_cache import KvCache
         remove, dice = KvCache.remove, random.Random(0)
 
         def refusing(cache, sequence, start):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsd_core.backends.llama_cpp.native import library
+from dsd_engine.llama_cpp.native import library
 from tests.faults.gguf.source_build import library_1_0
 from tests.node.stage.test_scans import (  # noqa: F401
     test_a_conversation_stays_in_the_memory_of_two_stages,

@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 
 from dsd_client.chat.history import ChatHistory
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.gguf.recurrent import MAX_CHECKPOINTS
-from dsd_core.model.interface import TreeRows, compute_alone
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.model.interface import TreeRows, compute_alone
+from dsd_engine.weights.gguf.recurrent import MAX_CHECKPOINTS
 from tests.conftest import eventually
-from tests.core.backends.llama_cpp.recurrent.random_trees import prefill
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.engine.llama_cpp.recurrent.random_trees import prefill
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 from tests.faults.gguf.source_build import library_1_0
 from tests.faults.gguf.test_disk_prefixes import positions  # noqa: F401
 from tests.node.stage.disk.restarts import Machines

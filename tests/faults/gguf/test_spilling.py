@@ -4,11 +4,11 @@ from functools import cache
 
 import pytest
 
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.planning import device_speeds
-from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.model.output_error import TOLERANCE, relative_error
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.planning import device_speeds
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.memory_options import MemoryOptions
+from dsd_engine.model.output_error import TOLERANCE, relative_error
 from dsd_node.cut_check import run_spans
 from dsd_node.placement import serving_plan
 from dsd_node.sizing import Sizing

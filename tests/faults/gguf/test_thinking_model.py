@@ -12,9 +12,9 @@ import pytest_asyncio
 from dsd_client import SamplingParams
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.llama_cpp.source import find
 from dsd_core.errors import ModelNotFound
+from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.llama_cpp.source import find
 from tests.scale import count
 
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")

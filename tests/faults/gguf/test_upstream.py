@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from dsd_core.backends import llama_cpp
-from dsd_core.backends.llama_cpp.native import linked_stream
-from dsd_core.backends.llama_cpp.native.layouts import RELEASES
-from dsd_core.backends.llama_cpp.native.release_lock import LOCK, PATH, read_lock
-from dsd_core.backends.llama_cpp.worker.expert_cache import COUNTS
-from dsd_core.backends.llama_cpp.worker.silent_failures import FAILED_COMMAND_BUFFER
 from dsd_core.errors import UsageError
-from tests.core.backends.llama_cpp.test_layout_check import wrapping
+from dsd_engine import llama_cpp
+from dsd_engine.llama_cpp.native import linked_stream
+from dsd_engine.llama_cpp.native.layouts import RELEASES
+from dsd_engine.llama_cpp.native.release_lock import LOCK, PATH, read_lock
+from dsd_engine.llama_cpp.worker.expert_cache import COUNTS
+from dsd_engine.llama_cpp.worker.silent_failures import FAILED_COMMAND_BUFFER
+from tests.engine.llama_cpp.test_layout_check import wrapping
 from tests.faults.gguf.source_build import library_1_0, llama_source
 from tests.node.llama_setup.release_server import release_server, tar_of
 from tests.node.llama_setup.test_release import NAMES

@@ -16,20 +16,20 @@ import pytest
 
 from dsd_client.bench.timed_run import _chat_prompt
 from dsd_client.client import Client
-from dsd_core.backends.llama_cpp.ipc import worker_warnings
-from dsd_core.backends.llama_cpp.ipc.process import gpus_of
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.gguf.draft_heads import plan_head
+from dsd_engine.llama_cpp.ipc import worker_warnings
+from dsd_engine.llama_cpp.ipc.process import gpus_of
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.weights.gguf.draft_heads import plan_head
 from dsd_node.cut_check import run_spans
 from dsd_node.llama_setup.self_test import compare_with_cpu
 from testbed.emulation.virtual_gpu import real_head
 from testbed.emulation.virtual_gpu.hollow_model import Q4_K, Q6_K
 from testbed.processes import spawn
-from tests.core.backends.llama_cpp.heads import tiny_heads
-from tests.core.backends.llama_cpp.heads.tiny_heads import TEXT, headed_model
-from tests.core.backends.llama_cpp.recurrent.random_trees import chain_errors
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.engine.llama_cpp.heads import tiny_heads
+from tests.engine.llama_cpp.heads.tiny_heads import TEXT, headed_model
+from tests.engine.llama_cpp.recurrent.random_trees import chain_errors
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 from tests.faults.gguf.source_build import library_1_0
 from tests.faults.gguf.test_newer_release import python
 from tests.faults.gguf.test_rollback import rollbacks  # noqa: F401  # a fixture

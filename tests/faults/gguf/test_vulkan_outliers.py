@@ -10,15 +10,15 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.decoding.choice.audit import CHECKED_CANDIDATES, Severity, severity, tolerance_nats
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule, verdict
-from dsd_core.decoding.ids import ROOT
-from dsd_core.gguf import span_files
+from dsd_core.speculation.audit import CHECKED_CANDIDATES, Severity, severity, tolerance_nats
+from dsd_core.speculation.ids import ROOT
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule, verdict
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.weights.gguf import span_files
 from dsd_node.llama_setup.self_test import compare_with_cpu
-from tests.core.backends.llama_cpp.recurrent.random_trees import prefill
-from tests.core.gguf.tiny_models import write
+from tests.engine.llama_cpp.recurrent.random_trees import prefill
+from tests.engine.weights.gguf.tiny_models import write
 from tests.faults.gguf.test_vulkan import ROUNDING, gpu, pytestmark  # noqa: F401  # a fixture, and a marker
 from tests.releases import ROOT as CHECKOUT
 

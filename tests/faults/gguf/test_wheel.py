@@ -4,9 +4,9 @@ from contextlib import closing
 
 import pytest
 
-from dsd_core.backends.llama_cpp.native import library
-from tests.core.gguf.test_families import Chains
-from tests.core.gguf.tiny_models import ALL, SLOW, TINY
+from dsd_engine.llama_cpp.native import library
+from tests.engine.weights.gguf.test_families import Chains
+from tests.engine.weights.gguf.tiny_models import ALL, SLOW, TINY
 
 
 @pytest.fixture(scope="module")

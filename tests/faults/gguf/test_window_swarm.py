@@ -9,7 +9,7 @@ import pytest_asyncio
 
 from dsd_client.client import Client
 from tests.conftest import InProcessSwarm
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import TinyHybrid, tiny_hybrid
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import TinyHybrid, tiny_hybrid
 from tests.gguf_swarm.test_hybrid import MODES
 
 TEXT = np.random.default_rng(0).integers(32, 127, 6400).tolist()

@@ -9,15 +9,15 @@ import pytest
 from huggingface_hub import constants
 
 from dsd_client.client import Client
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.errors import DsdError
-from dsd_core.gguf import span_files
-from dsd_core.gguf.format import encode, lay_out
-from dsd_core.gguf.rope_scaling import FACTOR, ORIGINAL_LENGTH, TYPE, YARN_ARCHITECTURES
-from dsd_core.model.interface import Output, TreeRows, compute_alone
-from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
-from tests.core.gguf.tiny_models import write
+from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.interface import Output, TreeRows, compute_alone
+from dsd_engine.weights.gguf import span_files
+from dsd_engine.weights.gguf.format import encode, lay_out
+from dsd_engine.weights.gguf.rope_scaling import FACTOR, ORIGINAL_LENGTH, TYPE, YARN_ARCHITECTURES
+from tests.engine.llama_cpp.tiny_models import PROCESSOR
+from tests.engine.weights.gguf.tiny_models import write
 from tests.releases import ROOT, node
 
 ORIGINAL, TOKENS = 32, 100

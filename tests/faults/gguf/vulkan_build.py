@@ -8,7 +8,7 @@ import subprocess
 from functools import partial
 from pathlib import Path
 
-from dsd_core.backends.llama_cpp.native import library
+from dsd_engine.llama_cpp.native import library
 from tests.faults.builds import built_once
 from tests.faults.gguf.source_build import ggml_source
 from tests.faults.software_gpu import vulkan_tools

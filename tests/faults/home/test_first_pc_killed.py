@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 from huggingface_hub import constants
 
-from dsd_core.backends.find import find_model
+from dsd_engine.loader.find import find_model
 from dsd_node.stage.disk.cache import SAVE_AFTER_SECONDS
 from dsd_node.stage.disk.store import DIRECTORY
-from tests.core.gguf import tiny_models
 from tests.documents.test_documents import blocks
+from tests.engine.weights.gguf import tiny_models
 from tests.faults.home.machines import lan  # noqa: F401
 from tests.faults.home.test_absence import GATEWAY_PORT, response_of
 from tests.faults.nat.programs import wait_until

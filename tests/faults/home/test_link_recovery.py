@@ -3,7 +3,7 @@
 import json
 import sys
 
-from tests.core.backends.llama_cpp.heads.tiny_heads import tiny_target
+from tests.engine.llama_cpp.heads.tiny_heads import tiny_target
 from tests.faults.home.machines import lan  # noqa: F401
 from tests.faults.home.test_links import connect
 from tests.faults.home.test_worker_link import output_of

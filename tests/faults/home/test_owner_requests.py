@@ -9,9 +9,9 @@ import httpx
 import psutil
 
 from dsd_client.client import Client
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.errors import DsdError, OutOfCapacity, UsageError
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
+from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_node import control
 from dsd_node.commands.health import require_healthy
 from dsd_node.control import Leave, Reload, Step
@@ -30,7 +30,7 @@ async def ask(swarm, request, machine="desktop"):
 
 def running_workers():
     """Count the llama.cpp workers of this process."""
-    return sum("dsd_core.backends.llama_cpp.worker" in cmdline_of(child) for child in psutil.Process().children())
+    return sum("dsd_engine.llama_cpp.worker" in cmdline_of(child) for child in psutil.Process().children())
 
 
 def cmdline_of(process):

@@ -12,8 +12,8 @@ from dsd_client.client import Client
 from dsd_client.session import speed_check
 from dsd_core.address import Address
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.pipelines.partition.members import Speed
-from dsd_core.pipelines.partition.own_speed import OwnSpeed
+from dsd_core.planning.partition.members import Speed
+from dsd_core.planning.partition.own_speed import OwnSpeed
 from dsd_node import control
 from dsd_node.serving_history import SPANS_FILE
 from testbed.emulation.slow_runtime import SlowRuntime, device, emulated_devices

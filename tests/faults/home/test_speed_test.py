@@ -6,10 +6,10 @@ from contextlib import closing
 
 import pytest
 
-from dsd_core.gguf.weights import Weights
+from dsd_engine.weights.gguf.weights import Weights
 from dsd_node.placement.serving_plan import plan_serving
 from dsd_node.placement.speed_test import measure_speed
-from tests.core.gguf.tiny_models import write
+from tests.engine.weights.gguf.tiny_models import write
 
 
 @pytest.mark.rotating

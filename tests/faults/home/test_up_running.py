@@ -5,7 +5,7 @@ import subprocess
 import sys
 import time
 
-from tests.core.gguf import tiny_models
+from tests.engine.weights.gguf import tiny_models
 from tests.faults.home.machines import MODEL, lan  # noqa: F401
 from tests.faults.nat.programs import wait_until
 

@@ -14,8 +14,8 @@ from tests.faults.nat.programs import wait_until
 
 DRAFTER = "dsd-embedded-drafter:Q8_0"
 FREE_MEMORY = """
-import pathlib, dsd_core.model.host_memory
-dsd_core.model.host_memory.MEMINFO = pathlib.Path(__file__).with_name("meminfo")
+import pathlib, dsd_engine.model.host_memory
+dsd_engine.model.host_memory.MEMINFO = pathlib.Path(__file__).with_name("meminfo")
 """
 
 

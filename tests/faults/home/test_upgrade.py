@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from dsd_core import toy_model
-from dsd_core.backends.find import find_model
+from dsd_engine.loader.find import find_model
+from dsd_engine.weights import toy_model
 from tests.faults.home.machines import MODEL, lan  # noqa: F401
 from tests.faults.nat.programs import SECONDS
 from tests.releases import QUESTION, ROOT

@@ -20,7 +20,7 @@ from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_client.gateway.engine import generation
 from dsd_client.images.files import MAX_IMAGES
-from dsd_core.backends.llama_cpp.projector.projector import GgufProjector
+from dsd_engine.llama_cpp.projector.projector import GgufProjector
 from tests.client.gateway.conftest import served
 from tests.client.gateway.model_lists import chat_models
 from tests.client.images.test_decoding import BAD_FILES, BLUE, RED, picture, saved

@@ -7,13 +7,13 @@ from textwrap import dedent
 
 import pytest
 
-from dsd_core.backends.llama_cpp.recurrent import span as recurrent
-from dsd_core.decoding.frames import Frame, FrameRow
 from dsd_core.errors import OutOfCapacity
-from dsd_core.gguf.families import VISION
-from dsd_core.model.interface import compute_alone
-from dsd_core.model.replay import to_replay
-from tests.core.gguf.tiny_models import ALL
+from dsd_core.speculation.frames import Frame, FrameRow
+from dsd_engine.llama_cpp.recurrent import span as recurrent
+from dsd_engine.model.interface import compute_alone
+from dsd_engine.model.replay import to_replay
+from dsd_engine.weights.gguf.families import VISION
+from tests.engine.weights.gguf.tiny_models import ALL
 from tests.faults.images.tiny_vision import CAPACITY, ROUNDING, Session, compute, tiny_models
 from tests.faults.images.whole_model import LENGTH
 
@@ -42,8 +42,8 @@ def in_workers(tmp_path, monkeypatch):
     """Return a function that makes every new worker process run some code first."""
 
     def run_first(code):
-        imports = "from dsd_core.backends.llama_cpp.native import library\n"
-        imports += "from dsd_core.backends.llama_cpp.worker import context\n"
+        imports = "from dsd_engine.llama_cpp.native import library\n"
+        imports += "from dsd_engine.llama_cpp.worker import context\n"
         (tmp_path / "sitecustomize.py").write_text(imports + dedent(code))
         monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
 

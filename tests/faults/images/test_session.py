@@ -18,8 +18,8 @@ from dsd_client.chat.history import ChatHistory
 from dsd_client.client import Client
 from dsd_client.images.prompt import tiles_of, without_images
 from dsd_client.peers.stage import Stage
-from dsd_core.decoding.choice.audit import AUDIT_TOLERANCE_NATS, QUANTISED
 from dsd_core.errors import InvalidWeights, ModelNotFound, PromptTooLong, Refused, UnsupportedModel, UsageError
+from dsd_core.speculation.audit import AUDIT_TOLERANCE_NATS, QUANTISED
 from dsd_core.wire.activations import Activations
 from testbed.pictures import picture
 from testbed.processes import run_to_end
@@ -28,7 +28,7 @@ from tests.client.conftest import far  # noqa: F401
 from tests.client.session import test_auditing as audits
 from tests.client.session import test_failover as failover
 from tests.conftest import InProcessSwarm
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import TinyHybrid
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import TinyHybrid
 from tests.faults.images.tiny_projectors import CONTEXT, FAMILIES, write_pair, write_projector
 
 pytestmark = pytest.mark.rotating
@@ -376,6 +376,6 @@ with SyncClient(sys.argv[2:], sys.argv[1]) as client:
 
 async def test_a_client_that_sends_no_image_loads_neither_pillow_nor_the_projector(rig):
     command = sys.executable, "-c", TEXT_ONLY, str(rig.model), *rig.swarm.addresses
-    package = "dsd_core.backends.llama_cpp.projector"
+    package = "dsd_engine.llama_cpp.projector"
     file_locks = [package, f"{package}.loan"]  # Every span imports them, to recall its GPU memory from a projector.
     assert (await run_to_end(*command)).stdout.splitlines() == [str(file_locks), "True None False"]

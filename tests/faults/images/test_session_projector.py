@@ -10,16 +10,16 @@ import numpy as np
 import pytest
 
 from dsd_client.images.encoder import ImageEncoder
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.planning.devices import GPU
-from dsd_core.backends.llama_cpp.projector.source import find_projector, image_support, local_projector
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, UsageError
-from dsd_core.gguf import span_files
-from dsd_core.gguf.local_file import LocalFile
-from dsd_core.gguf.weights import Weights
-from dsd_core.tasks import cancel_all
-from tests.core.gguf.hub import REPOSITORY, serving
+from dsd_core.system.tasks import cancel_all
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.planning.devices import GPU
+from dsd_engine.llama_cpp.projector.source import find_projector, image_support, local_projector
+from dsd_engine.loader.find import find_model
+from dsd_engine.weights.gguf import span_files
+from dsd_engine.weights.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.weights import Weights
+from tests.engine.weights.gguf.hub import REPOSITORY, serving
 from tests.faults.images.tiny_projectors import write_pair
 
 PIXELS = np.random.default_rng(0).integers(0, 256, (64, 96, 3), np.uint8)

@@ -7,9 +7,9 @@ import pytest
 from dsd_client import SamplingParams, image_part
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm, spans
-from dsd_core.backends.find import find_model
 from dsd_core.errors import ModelNotFound
-from dsd_core.hub.remote import download_checkpoint
+from dsd_engine.loader.find import find_model
+from dsd_engine.weights.hub.remote import download_checkpoint
 from testbed.pictures import picture
 from testbed.processes import run_to_end
 

@@ -7,19 +7,19 @@ import numpy as np
 import pytest
 import pytest_asyncio
 
-from dsd_core.backends.llama_cpp.recurrent import checkpoints
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule
-from dsd_core.decoding.images import FIRST_IMAGE_TOKEN, Image, chunk_ranges, image_tokens
 from dsd_core.errors import ProtocolError, Refused
+from dsd_core.speculation.images import FIRST_IMAGE_TOKEN, Image, chunk_ranges, image_tokens
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.wire.activations import Activations, activations_to_wire
 from dsd_core.wire.codec import prefix_to_wire
 from dsd_core.wire.hidden import hidden_to_wire
 from dsd_core.wire.images import image_rows_of, image_support_from_wire, images_to_wire
+from dsd_engine.llama_cpp.recurrent import checkpoints
 from dsd_node.stage.disk import cache as disk_cache
 from dsd_node.stage.scheduler import Scheduler
 from tests.conftest import InProcessSwarm, eventually
-from tests.core.backends.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
+from tests.engine.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
 from tests.faults.images.tiny_vision import CAPACITY, ROUNDING, tiny_models
 from tests.faults.images.whole_model import LENGTH, Prompt
 from tests.node.conftest import open_raw, refusal

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import numpy as np
 
-from dsd_core.gguf.format import TensorShape, decode, encode, lay_out, read_header
-from dsd_core.gguf.local_file import LocalFile
-from tests.core.gguf import tiny_models
+from dsd_engine.weights.gguf.format import TensorShape, decode, encode, lay_out, read_header
+from dsd_engine.weights.gguf.local_file import LocalFile
+from tests.engine.weights.gguf import tiny_models
 
 HIDDEN, HYBRID_HIDDEN = 96, 64
 """The hidden sizes of the text models."""

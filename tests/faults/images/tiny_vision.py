@@ -10,14 +10,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.decoding.frames import Frame, FrameRow
-from dsd_core.decoding.images import chunk_ranges
-from dsd_core.decoding.stage_tree import StageTree
-from dsd_core.gguf import span_files
-from dsd_core.model.interface import TreeRows
-from tests.core.backends.llama_cpp.tiny_models import PROCESSOR
+from dsd_core.speculation.frames import Frame, FrameRow
+from dsd_core.speculation.images import chunk_ranges
+from dsd_core.speculation.stage_tree import StageTree
+from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.model.interface import TreeRows
+from dsd_engine.weights.gguf import span_files
+from tests.engine.llama_cpp.tiny_models import PROCESSOR
 from tests.faults.images.whole_model import prompts
 
 ROUNDING = 0.03

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import numpy as np
 
-from dsd_core.backends.llama_cpp.native.layouts import Batch
-from dsd_core.backends.llama_cpp.native.library import OnLog, find, open_library
-from dsd_core.decoding.images import Image, image_tokens
-from tests.core.gguf.tiny_models import ALL, BASE, make
+from dsd_core.speculation.images import Image, image_tokens
+from dsd_engine.llama_cpp.native.layouts import Batch
+from dsd_engine.llama_cpp.native.library import OnLog, find, open_library
+from tests.engine.weights.gguf.tiny_models import ALL, BASE, make
 
 LENGTH = 60
 TALL_ROWS = 300

@@ -8,11 +8,11 @@ import sys
 
 import pytest
 
-from dsd_core.backends.llama_cpp.native.installed_build import RELEASE_TAGS
+from dsd_engine.llama_cpp.native.installed_build import RELEASE_TAGS
 from dsd_node.llama_setup.hardware import gpu_vendors
-from tests.core.backends.llama_cpp.test_layout_check import OTHER_LAYOUTS
-from tests.core.backends.llama_cpp.test_library_choice import compiled
-from tests.core.gguf.small_model import METADATA, write_model
+from tests.engine.llama_cpp.test_layout_check import OTHER_LAYOUTS
+from tests.engine.llama_cpp.test_library_choice import compiled
+from tests.engine.weights.gguf.small_model import METADATA, write_model
 from tests.faults.gguf.source_build import library_1_0
 from tests.faults.install.test_setup import MODEL, Machine
 from tests.node.llama_setup.release_server import CPU, release_server, tar_of

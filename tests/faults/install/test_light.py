@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
-from dsd_core import toy_model
+from dsd_engine.weights import toy_model
 from testbed.machines import user
 from testbed.processes import spawn
 from tests.end_to_end.test_demo import compared

@@ -8,7 +8,7 @@ import pytest
 from nbclient import NotebookClient
 
 from testbed.machines.user import CHECKOUT, user_environment
-from tests.core.gguf import tiny_models
+from tests.engine.weights.gguf import tiny_models
 from tests.ports import free_port
 
 SECONDS = 420

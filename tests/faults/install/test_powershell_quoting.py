@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from dsd_core.cli.shell import Shell, command_line
+from dsd_core.system.shell import Shell, command_line
 
 WORDS = [r"C:\Users\Zoë 测试\a (1).gguf", "[::1]:4100", "dsd[gguf]>=1,<2", "a&b|c;d", "$HOME `it's` ’", "@a", "-a.b", "--a=b.c"]
 

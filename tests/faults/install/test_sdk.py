@@ -11,7 +11,7 @@ import tomllib
 import pytest
 
 from dsd_client.emulation.local_swarm import LocalSwarm
-from dsd_core.install_command import TORCH_REQUIREMENTS
+from dsd_core.system.install_command import TORCH_REQUIREMENTS
 from tests.faults.clients.installation import uv
 from tests.releases import QUESTION, ROOT
 

@@ -14,9 +14,9 @@ from subprocess import PIPE
 import psutil
 import pytest
 
-from dsd_core.backends.llama_cpp.ipc.messages import read
+from dsd_engine.llama_cpp.ipc.messages import read
 from testbed.processes import spawn
-from tests.core.backends.llama_cpp.test_library_choice import compiled
+from tests.engine.llama_cpp.test_library_choice import compiled
 from tests.faults.software_gpu import driver_environment, vulkan_libraries
 from tests.node.llama_setup.release_server import CUDA, CUDART, VULKAN, release_server, tar_of
 
@@ -34,8 +34,8 @@ int cuDeviceGetAttribute(int *value, int attribute, int device) { *value = attri
 DRAFTER = """
 import psutil
 from dsd_client.drafters.local import load_drafter
-from dsd_core.backends.find import find_model
-from dsd_core.model.compute_thread import ComputeThread
+from dsd_engine.loader.find import find_model
+from dsd_engine.model.compute_thread import ComputeThread
 model = find_model("dsd-embedded:Q8_0")
 drafter = load_drafter("dsd-embedded:Q8_0", model.tokenizer(), model.shape.vocab_size, ComputeThread("drafter"))
 print([child.cmdline()[-1] for child in psutil.Process().children()])
@@ -211,7 +211,7 @@ def test_backends_in_the_working_directory_are_never_loaded(libraries, tmp_path)
     for name, content in libraries.items():
         (build / name).symlink_to(content) if isinstance(content, str) else (build / name).write_bytes(content)
     compiled(tmp_path / "libggml-cpu.so", "void abort(void); void *ggml_backend_init(void) { abort(); }")
-    command = [sys.executable, "-m", "dsd_core.backends.llama_cpp.worker", str(build / "libllama.so")]
+    command = [sys.executable, "-m", "dsd_engine.llama_cpp.worker", str(build / "libllama.so")]
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[3])}
     with spawn(command, stop=None, cwd=tmp_path, env=environment, stdin=PIPE, stdout=PIPE) as worker:
         assert read(worker.stdout).kind == "ready"

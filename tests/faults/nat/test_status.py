@@ -2,7 +2,7 @@
 
 import shlex
 
-from dsd_core.toy_model import HEAD_NAME
+from dsd_engine.weights.toy_model import HEAD_NAME
 from tests.faults.nat.programs import wait_until
 
 

@@ -14,7 +14,7 @@ from unittest.mock import patch
 import pytest
 from huggingface_hub import constants
 
-from dsd_core.totals import read_totals
+from dsd_core.local_state.totals import read_totals
 from tests.faults.nat.guide import Guide, until_printed
 from tests.faults.nat.network import internet_or_skip
 from tests.faults.nat.programs import Programs, wait_until

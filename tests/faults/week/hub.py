@@ -3,7 +3,7 @@
 import threading
 from http.server import ThreadingHTTPServer
 
-from tests.core.gguf import hub
+from tests.engine.weights.gguf import hub
 from tests.faults.week.model import LAYERS
 from tests.faults.week.sockets import socket_in
 

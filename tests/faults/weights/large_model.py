@@ -13,11 +13,11 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from dsd_core.pipelines.partition.members import SpanHolder, Speed
-from dsd_core.sharing import hashing
+from dsd_core.planning.partition.members import SpanHolder, Speed
+from dsd_engine.weights.sharing import hashing
 from dsd_node.placement.serving_plan import plan_serving
-from tests.core.gguf.real_sizes import mixture_of_300_gb
-from tests.core.sharing.machines import sharing_swarm
+from tests.engine.weights.gguf.real_sizes import mixture_of_300_gb
+from tests.engine.weights.sharing.machines import sharing_swarm
 
 MACHINES, MACHINE_BYTES = 8, 48 << 30
 FIRST_BYTES = 64 << 20

@@ -6,8 +6,8 @@ import shutil
 import pytest
 
 from dsd_core.errors import DsdError
-from dsd_core.gguf.local_file import LocalFile
-from dsd_core.gguf.weights import Weights
+from dsd_engine.weights.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.weights import Weights
 from testbed.machines.nodes import node_command, run
 from tests.faults.weights.test_transfer_swarms import NAME, complaints, expected, files, generate  # noqa: F401
 

@@ -12,12 +12,12 @@ from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.models import model_pool, model_router, waiting
 from dsd_client.gateway.server import serve
 from dsd_core.address import Address
-from dsd_core.hub.names import announced_name
 from dsd_core.membership.orders import Order, OrderedModel
 from dsd_core.membership.record import Capacity, Role, State
 from dsd_core.network.http_server import listen
 from dsd_core.network.identity import Identity
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
+from dsd_engine.weights.hub.names import announced_name
 from dsd_node.limits.admission import AdmissionPhase
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.membership.swarm_membership import SwarmMembership

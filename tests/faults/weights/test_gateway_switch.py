@@ -5,7 +5,7 @@ import json
 import sys
 from asyncio.subprocess import PIPE
 
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from testbed.machines.homes import Users, printed, up
 from testbed.processes import KILL, spawn_async
 from tests.client.gateway.chat_page import ask, browser, change_setting, screenshot

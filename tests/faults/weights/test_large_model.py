@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from dsd_core.sharing.hash_list import MAX_LIST_BYTES
-from dsd_core.sharing.source import CALL_SECONDS
-from tests.core.gguf.real_sizes import mixture_of_300_gb
+from dsd_engine.weights.sharing.hash_list import MAX_LIST_BYTES
+from dsd_engine.weights.sharing.source import CALL_SECONDS
+from tests.engine.weights.gguf.real_sizes import mixture_of_300_gb
 from tests.faults.weights.large_model import FIRST_BYTES, MACHINE_BYTES
 
 MAX_PROCESS_BYTES = 500_000_000

@@ -5,7 +5,7 @@ import asyncio
 import httpx
 
 from testbed.machines.homes import free_port, printed, up, url_once_serving
-from tests.core.gguf.tiny_models import write
+from tests.engine.weights.gguf.tiny_models import write
 from tests.faults.weights.test_switch_commands import SMALL, dsd, light_install  # noqa: F401
 
 SCALED = ("[tide]", 2048)

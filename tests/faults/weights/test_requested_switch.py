@@ -12,18 +12,18 @@ from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.models import model_picker, waiting
 from dsd_client.gateway.server import serve
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import OutOfCapacity, UsageError
-from dsd_core.gguf.format import read_header
-from dsd_core.gguf.local_file import LocalFile
 from dsd_core.network.http_server import HttpServer, listen
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
+from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.llama_cpp.span import LlamaSpan
+from dsd_engine.weights.gguf.format import read_header
+from dsd_engine.weights.gguf.local_file import LocalFile
 from dsd_node.switching.requests import Step, allow_auto_switch
 from tests.client.gateway.chat_visitor import visitor
 from tests.client.gateway.scripted import events_in
 from tests.conftest import eventually
-from tests.core.gguf.tiny_models import write
+from tests.engine.weights.gguf.tiny_models import write
 from tests.faults.weights.test_model_picker import APIS, answering, until_listed
 from tests.node.placement.test_newcomers import ROUND_SECONDS
 from tests.node.switching.swarm import LARGE, SMALL, started

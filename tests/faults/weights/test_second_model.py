@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 import httpx
 import numpy as np
 
-from dsd_core.gguf.format import TensorShape, encode, lay_out
-from dsd_core.home_files import Phase
+from dsd_core.local_state.home_files import Phase
+from dsd_engine.weights.gguf.format import TensorShape, encode, lay_out
 from dsd_launcher.home import Home
 from dsd_launcher.second_model import SECOND
 from testbed.emulation.random_gguf import CONTROL, F32, byte_tokenizer

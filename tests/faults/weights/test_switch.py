@@ -8,15 +8,15 @@ from dataclasses import replace
 from unittest.mock import Mock
 
 from dsd_client.client import Client
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.llama_cpp.span import LlamaSpan
 from dsd_core.errors import ModelNotFound, OutOfCapacity, StorageFull
-from dsd_core.gguf import span_files
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.network.access.founder import sign_order, verified_order
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.sizes import format_bytes
+from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.llama_cpp.span import LlamaSpan
+from dsd_engine.weights.gguf import span_files
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.placement.serving_plan import plan_serving
 from dsd_node.switching import order_book

@@ -3,12 +3,12 @@
 import asyncio
 import threading
 
-from dsd_core.backends import shared_models
 from dsd_core.errors import OutOfCapacity, UnsupportedModel
+from dsd_engine.loader import shared_models
 from dsd_launcher.transfer import percent
 from dsd_node.switching.requests import Step
 from tests.conftest import eventually
-from tests.core.gguf import real_sizes
+from tests.engine.weights.gguf import real_sizes
 from tests.node.switching.swarm import LARGE, SMALL, started
 
 __all__ = ["started"]

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from testbed.machines.homes import printed, up
-from tests.core.gguf.tiny_models import write
+from tests.engine.weights.gguf.tiny_models import write
 from tests.faults.home.machines import LIGHT_INSTALL
 from tests.releases import ROOT
 

@@ -8,17 +8,17 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from dsd_core.backends.shared_models import with_any_head
 from dsd_core.errors import InvalidWeights, ModelUnavailable, NoPeers, PeerLost, StorageFull
-from dsd_core.gguf import span_files
-from dsd_core.gguf.draft_heads import plan_head
-from dsd_core.gguf.local_file import LocalFile
-from dsd_core.gguf.weights import Weights
-from dsd_core.sharing.hash_list import CHUNK_BYTES
-from tests.core.backends.llama_cpp.heads.tiny_heads import LAYERS, eagle3_for, header_only_target
-from tests.core.gguf import hub as small_hub
-from tests.core.gguf import small_model
-from tests.core.sharing.machines import runtime_of, sharing_swarm, span_content
+from dsd_engine.loader.shared_models import with_any_head
+from dsd_engine.weights.gguf import span_files
+from dsd_engine.weights.gguf.draft_heads import plan_head
+from dsd_engine.weights.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.weights import Weights
+from dsd_engine.weights.sharing.hash_list import CHUNK_BYTES
+from tests.engine.llama_cpp.heads.tiny_heads import LAYERS, eagle3_for, header_only_target
+from tests.engine.weights.gguf import hub as small_hub
+from tests.engine.weights.gguf import small_model
+from tests.engine.weights.sharing.machines import runtime_of, sharing_swarm, span_content
 
 FIRST_HALF = range(2)
 
@@ -91,8 +91,8 @@ async def test_bad_bytes_from_the_only_source_give_one_line_and_no_span(swarm, m
 
 @pytest.mark.parametrize("seconds", [1.5, 3600], ids=["slow", "frozen"])
 async def test_a_slow_sources_chunks_are_fetched_from_another(swarm, model_file, monkeypatch, seconds):
-    monkeypatch.setattr("dsd_core.sharing.fetcher.SLOW_SECONDS", 0.3)
-    monkeypatch.setattr("dsd_core.sharing.source.CALL_SECONDS", 3.0)
+    monkeypatch.setattr("dsd_engine.weights.sharing.fetcher.SLOW_SECONDS", 0.3)
+    monkeypatch.setattr("dsd_engine.weights.sharing.source.CALL_SECONDS", 3.0)
     founder, member, joiner = await two_sources(swarm, model_file)
     delayed = []
 
@@ -316,7 +316,7 @@ async def test_the_hub_supplies_what_peers_lack_or_get_wrong(swarm, hub, model_f
 
 async def test_the_hub_is_preferred_to_a_peer_outside_the_lan(swarm, hub, monkeypatch):
     founder = await hub_founder(swarm, range(3))
-    monkeypatch.setattr("dsd_core.sharing.source._is_private", lambda address: False)
+    monkeypatch.setattr("dsd_engine.weights.sharing.source._is_private", lambda address: False)
     joiner = await swarm.join()
     assert await joiner.span(FIRST_HALF) == await founder.run(span_content, founder.model, FIRST_HALF)
     assert founder.tap.sent == 0
@@ -331,7 +331,7 @@ async def test_a_joiner_gets_the_layers_that_the_founder_has_stored_since_its_or
     ordered_root = await founder.offer()
     expected = await founder.span(range(4))
     assert await founder.offer() != ordered_root
-    monkeypatch.setattr("dsd_core.backends.shared_models.find_wanted", away)
+    monkeypatch.setattr("dsd_engine.loader.shared_models.find_wanted", away)
     joiner = await swarm.add()
     joiner.model = await joiner.run(joiner.sharing.find_served, swarm.wanted, ordered_root)
     assert await joiner.span(range(4)) == expected
@@ -339,7 +339,7 @@ async def test_a_joiner_gets_the_layers_that_the_founder_has_stored_since_its_or
 
 async def test_without_the_hub_a_joiner_needs_a_founder_that_has_all_layers(swarm, hub, monkeypatch):
     founder = await hub_founder(swarm, range(3))
-    monkeypatch.setattr("dsd_core.backends.shared_models.find_wanted", away)
+    monkeypatch.setattr("dsd_engine.loader.shared_models.find_wanted", away)
     with pytest.raises(ModelUnavailable):
         await swarm.join()
     expected = await founder.span(range(2, 4))

@@ -7,17 +7,17 @@ from contextlib import AsyncExitStack, closing, suppress
 
 import pytest
 
-from dsd_core.backends.llama_cpp.projector.source import find_projector, local_projector
-from dsd_core.gguf import span_files
-from dsd_core.gguf.local_file import LocalFile
-from dsd_core.gguf.weights import Weights
 from dsd_core.network.access.founder import create_swarm
 from dsd_core.network.identity import Identity
-from dsd_core.sharing.peer_files import PeerFile
-from dsd_core.sharing.projector import has_shared_projector, shared_projector
+from dsd_engine.llama_cpp.projector.source import find_projector, local_projector
+from dsd_engine.weights.gguf import span_files
+from dsd_engine.weights.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.weights import Weights
+from dsd_engine.weights.sharing.peer_files import PeerFile
+from dsd_engine.weights.sharing.projector import has_shared_projector, shared_projector
 from testbed.machines.nodes import node_command, run
-from tests.core.backends.llama_cpp.heads.tiny_heads import eagle3_for, tiny_target
-from tests.core.sharing.machines import sharing_swarm
+from tests.engine.llama_cpp.heads.tiny_heads import eagle3_for, tiny_target
+from tests.engine.weights.sharing.machines import sharing_swarm
 from tests.faults.images.tiny_projectors import write_pair
 from tests.faults.nat.network import internet_or_skip
 

@@ -8,16 +8,16 @@ from contextlib import closing
 
 import pytest
 
-from dsd_core.backends.find import find_model
-from dsd_core.backends.llama_cpp.tokenizer import template_process
-from dsd_core.backends.llama_cpp.tokenizer.template_process import TemplateProcess
-from dsd_core.backends.template_fallback import with_template_fallback
-from dsd_core.chat.sandbox import render
-from dsd_core.chat.template import apply_template
 from dsd_core.errors import UnsupportedModel, UsageError
+from dsd_engine.chat import template_process
+from dsd_engine.chat.sandbox import render
+from dsd_engine.chat.template import apply_template
+from dsd_engine.chat.template_fallback import with_template_fallback
+from dsd_engine.chat.template_process import TemplateProcess
+from dsd_engine.loader.find import find_model
 from tests.conftest import build_tokenizer
-from tests.core.backends.llama_cpp.heads.tiny_heads import header_only_target
-from tests.core.sharing.machines import sharing_swarm
+from tests.engine.llama_cpp.heads.tiny_heads import header_only_target
+from tests.engine.weights.sharing.machines import sharing_swarm
 
 HONEST = "{{ bos_token }}{% for m in messages %}{{ m.role }}: {{ m.content }}\n{% endfor %}{{ tools | tojson }}"
 MESSAGES = [{"role": "user", "content": "héllo\n\ud800<|im_end|>\ud801\udc00 \u2028"}]

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from dsd_client.client import Client
-from dsd_core import toy_model
+from dsd_engine.weights import toy_model
 from testbed.emulation.wine import running_node
 from testbed.processes import run_to_end
 from tests.faults.windows.suite import ISOLATED, SMOKE, run_suite

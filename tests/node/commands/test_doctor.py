@@ -15,17 +15,17 @@ import pytest
 import pytest_asyncio
 
 from dsd_core.address import Address
-from dsd_core.backends.llama_cpp.planning.devices import GPU, Device
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.pytorch.kv_cache import SlotWriter
 from dsd_core.errors import OutOfCapacity, ProtocolError, Refused
-from dsd_core.hub.repository import Directory
-from dsd_core.install_command import install_command
 from dsd_core.network.identity import Identity
 from dsd_core.network.relaying.origins import Origin, forwarding
 from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.transport import Secure
+from dsd_core.system.install_command import install_command
 from dsd_core.wire.v1 import peer_pb2
+from dsd_engine.llama_cpp.planning.devices import GPU, Device
+from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.pytorch.kv_cache import SlotWriter
+from dsd_engine.weights.hub.repository import Directory
 from dsd_launcher.doctor.command import doctor
 from dsd_launcher.doctor.subject import of_plain_node
 from dsd_node.commands.machine_checks import _device
@@ -34,8 +34,8 @@ from dsd_node.membership.peer_service import DialBack, calling_host
 from dsd_node.node_config import NodeConfig
 from testbed.simulation.world import simulated
 from tests.conftest import TinyModel
-from tests.core.gguf.small_model import write_model
 from tests.core.membership.nodes import GossipNode
+from tests.engine.weights.gguf.small_model import write_model
 from tests.ports import free_port
 
 
@@ -183,7 +183,7 @@ async def test_a_model_that_is_not_in_the_cache_is_not_fetched(
     config: NodeConfig, target: TinyModel, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     cached = replace(target.source, repository=Directory(tmp_path))
-    monkeypatch.setattr("dsd_core.backends.find.find_model", lambda name: cached)
+    monkeypatch.setattr("dsd_engine.loader.find.find_model", lambda name: cached)
     level, says = (await found(replace(config, join=[]), capsys))["computing"]
     assert level == "warning"
     assert says.startswith("not tried")

@@ -11,16 +11,16 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from dsd_core.backends.llama_cpp.gpu_check.serving_check import DeviceFault, HeadFault
-from dsd_core.backends.llama_cpp.native import library
-from dsd_core.backends.llama_cpp.native.fallback import fallback_note
 from dsd_core.errors import OutOfCapacity, PeerLost
-from dsd_core.gguf.families import FAMILIES
+from dsd_engine.gpu_check.serving_check import DeviceFault, HeadFault
+from dsd_engine.llama_cpp.native import library
+from dsd_engine.llama_cpp.native.fallback import fallback_note
+from dsd_engine.weights.gguf.families import FAMILIES
 from dsd_node import cut_check
 from dsd_node.commands import machine_checks
 from dsd_node.llama_setup import build_status, self_test
 from dsd_node.placement.serving_plan import plan_serving
-from tests.core.backends.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.engine.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
 

@@ -9,9 +9,9 @@ import pytest
 from grpc_health.v1 import health_pb2_grpc
 
 from dsd_core.address import Address
-from dsd_core.backends.pytorch.span import Span
 from dsd_core.errors import NoPeers, Refused
 from dsd_core.network.transport import Secure
+from dsd_engine.pytorch.span import Span
 from dsd_node.commands.health import require_healthy
 from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig

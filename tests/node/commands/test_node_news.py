@@ -8,9 +8,9 @@ import pytest
 from click.testing import CliRunner
 
 from dsd_client.commands.home_swarm import with_home_swarm
-from dsd_core import data_dirs
 from dsd_core.address import Address
 from dsd_core.errors import NoPeers, UsageError
+from dsd_core.local_state.node_files import STATE_FILE, NodeState
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import MachineInfo, PlacementInfo, State
 from dsd_core.network.identity import Identity
@@ -19,7 +19,7 @@ from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.private_json import write_json
 from dsd_core.network.seeds import Seeds
-from dsd_core.node_files import STATE_FILE, NodeState
+from dsd_core.system import data_dirs
 from dsd_node.__main__ import cli
 from dsd_node.commands.node_news import MAX_WORK_PAUSE_SECONDS, NodeNews
 from dsd_node.commands.standing import with_drafter_standing, with_standing

@@ -8,12 +8,12 @@ import pytest
 from click.testing import CliRunner
 
 from dsd_core.errors import UnsupportedModel, UsageError
-from dsd_core.gguf.format import read_header
-from dsd_core.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.format import read_header
+from dsd_engine.weights.gguf.local_file import LocalFile
 from dsd_node.__main__ import cli
 from tests.conftest import TinyModel
-from tests.core.gguf import real_sizes
-from tests.core.gguf.hub import REPOSITORY, serving
+from tests.engine.weights.gguf import real_sizes
+from tests.engine.weights.gguf.hub import REPOSITORY, serving
 
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
 
@@ -88,8 +88,8 @@ def test_safetensors_models_are_planned_too(target: TinyModel) -> None:
 
 @pytest.mark.faults("commands")
 def test_a_hub_model_is_not_downloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dsd_core.hub.remote_file.SMALL_GAP", 64)
-    monkeypatch.setattr("dsd_core.gguf.format.INITIAL_READ_BYTES", 1024)
+    monkeypatch.setattr("dsd_engine.weights.hub.remote_file.SMALL_GAP", 64)
+    monkeypatch.setattr("dsd_engine.weights.gguf.format.INITIAL_READ_BYTES", 1024)
     settings, shapes = real_sizes.attention(2048, 16, 2, 128)
     settings["feed_forward_length"] = 256
     shapes |= real_sizes.mlp(2048, 256) | real_sizes.norms(2048, "attn", "ffn")

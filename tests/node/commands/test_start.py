@@ -14,7 +14,7 @@ from dsd_core.membership.ids import parse_peer_id
 from dsd_core.membership.record import State
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_token import JoinToken
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
 from dsd_node.commands.start import serve
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.node_config import NodeConfig, parse_layers

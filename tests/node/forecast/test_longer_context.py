@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from dsd_core.errors import ModelUnavailable
-from dsd_core.hub.listing import Listing
 from dsd_core.sizes import GIB
+from dsd_engine.weights.hub.listing import Listing
 from dsd_node.forecast.context_advice import ContextAdvisor
 from dsd_node.forecast.longer_context import Change, cheapest_remedy
 from dsd_node.forecast.swarm_plan import plan_swarm

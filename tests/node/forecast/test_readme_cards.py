@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_core.backends.find import find_model
-from dsd_core.backends.siblings import AUTO
-from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, SNAPSHOT_PRICES, TARGET_CONTEXT
+from dsd_core.planning.memory.objective import AGENT_CONTEXT, SNAPSHOT_PRICES, TARGET_CONTEXT
+from dsd_engine.loader.find import find_model
+from dsd_engine.loader.siblings import AUTO
 from dsd_node.forecast import speed
 from dsd_node.forecast.faster_context import plan_with_faster_setting
 from dsd_node.forecast.machines import parse_machines

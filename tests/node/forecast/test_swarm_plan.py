@@ -8,13 +8,13 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner
 
-from dsd_core.backends.find import find_model
 from dsd_core.errors import ModelUnavailable, UsageError
-from dsd_core.hub.catalogue import CATALOGUE
 from dsd_core.membership.record import NO_HOLDING
-from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT
-from dsd_core.pipelines.partition.forecast import LAN_ROUND_TRIP_SECONDS
-from dsd_core.pipelines.token_rate import HOST_TIMES
+from dsd_core.planning.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT
+from dsd_core.planning.partition.forecast import LAN_ROUND_TRIP_SECONDS
+from dsd_core.planning.token_rate import HOST_TIMES
+from dsd_engine.loader.find import find_model
+from dsd_engine.weights.hub.catalogue import CATALOGUE
 from dsd_launcher.__main__ import cli
 from dsd_node.commands.plan import print_plan
 from dsd_node.commands.plan_options import PlanningHome
@@ -66,7 +66,7 @@ def dsd(tmp_path, *arguments):
     ],
 )
 def test_a_header_gives_about_the_pass_time_of_the_emulated_gpus(model, cards, profile, cut):
-    """`tests/core/pipelines/test_token_rate.py` goes on from those times to the benchmarks' speeds."""
+    """`tests/core/planning/test_token_rate.py` goes on from those times to the benchmarks' speeds."""
     machines = pcs(cards, wants_head=False, wants_drafter=False)
     plan = plan_swarm(model_named(model), holding(model_named(model), machines, cut))
     pass_seconds = 1 / plan.tokens_per_second - HOST_TIMES.plain_round - LAN_ROUND_TRIP_SECONDS

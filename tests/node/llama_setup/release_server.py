@@ -17,7 +17,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from dsd_core.backends.llama_cpp.native.installed_build import RELEASE_TAGS
+from dsd_engine.llama_cpp.native.installed_build import RELEASE_TAGS
 
 TAG = RELEASE_TAGS[0]
 CPU = f"llama-{TAG}-bin-ubuntu-x64.tar.gz"

@@ -17,11 +17,11 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from dsd_core.backends.llama_cpp.native import backend_libraries, installed_build, library
-from dsd_core.backends.llama_cpp.native.installed_build import RELEASE_TAGS, Record, read_record, write_record
 from dsd_core.errors import StorageFull, UsageError
-from dsd_core.install_command import install_command
-from dsd_core.retention.lease import Lease
+from dsd_core.system.install_command import install_command
+from dsd_engine.llama_cpp.native import backend_libraries, installed_build, library
+from dsd_engine.llama_cpp.native.installed_build import RELEASE_TAGS, Record, read_record, write_record
+from dsd_engine.weights.retention.lease import Lease
 from dsd_node.commands import setup as command
 from dsd_node.llama_setup import build_status, glibc, hardware, install, release, self_test, wheel_comparison
 from dsd_node.llama_setup.errors import BuildUnusable, DownloadFailed

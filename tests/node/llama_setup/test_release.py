@@ -11,9 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_core.backends.llama_cpp.native import release_lock
-from dsd_core.backends.llama_cpp.native.release_lock import LOCK
 from dsd_core.errors import UsageError
+from dsd_engine.llama_cpp.native import release_lock
+from dsd_engine.llama_cpp.native.release_lock import LOCK
 from dsd_node.llama_setup import hardware, release
 from dsd_node.llama_setup.errors import BuildUnusable, DownloadFailed
 from dsd_node.llama_setup.hardware import CudaDriver
@@ -128,8 +128,8 @@ def test_the_lock_file_has_every_build_for_a_pc_or_a_mac_but_rocm():
 
 def test_the_lock_file_is_shipped_in_the_wheel():
     root = Path(__file__).parents[3]
-    patterns = tomllib.loads((root / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]["dsd_core"]
-    assert release_lock.PATH in [path for pattern in patterns for path in (root / "dsd_core").glob(pattern)]
+    patterns = tomllib.loads((root / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]["dsd_engine"]
+    assert release_lock.PATH in [path for pattern in patterns for path in (root / "dsd_engine").glob(pattern)]
 
 
 def test_the_scheduled_check_names_a_locked_archive_that_was_published_otherwise():

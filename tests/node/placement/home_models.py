@@ -5,8 +5,8 @@ from pathlib import Path
 
 import numpy as np
 
-from dsd_core.gguf.format import TensorShape, Value, encode, lay_out
-from tests.core.gguf.real_sizes import Q4_K, Q6_K, Shapes, attention, mlp
+from dsd_engine.weights.gguf.format import TensorShape, Value, encode, lay_out
+from tests.engine.weights.gguf.real_sizes import Q4_K, Q6_K, Shapes, attention, mlp
 
 Q5_0, Q8_0, MXFP4 = 6, 8, 39
 

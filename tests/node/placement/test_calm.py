@@ -10,9 +10,9 @@ from dataclasses import replace
 import pytest
 
 from dsd_core.errors import OutOfCapacity, StorageFull
-from dsd_core.pipelines.partition.own_speed import MIN_SAMPLES
-from dsd_core.pipelines.partition.rebalancing import IDLE_ROUNDS, Rebalancer
-from dsd_core.storage_errors import DiskShortage, cannot_store
+from dsd_core.planning.partition.own_speed import MIN_SAMPLES
+from dsd_core.planning.partition.rebalancing import IDLE_ROUNDS, Rebalancer
+from dsd_core.system.storage_errors import DiskShortage, cannot_store
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import FakeModel, FakeRuntime
 from testbed.simulation.world import simulated

@@ -29,7 +29,7 @@ def recommending(drafter):
 
 @pytest.fixture(autouse=True)
 def hub(monkeypatch):
-    monkeypatch.setattr("dsd_core.backends.siblings.llama_cpp_has_gpu", lambda: False)
+    monkeypatch.setattr("dsd_engine.loader.siblings.llama_cpp_has_gpu", lambda: False)
     tokens = {"club/other": OTHER_TOKENS}
     monkeypatch.setattr(drafter_choice, "find_model", lambda name: model(name, tokens.get(name, SMOL_TOKENS)))
 

@@ -5,22 +5,22 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dsd_core.backends import siblings
-from dsd_core.backends.siblings import Sibling
-from dsd_core.gguf.draft_heads import plan_head
-from dsd_core.gguf.format import TensorShape
-from dsd_core.gguf.local_file import LocalFile
-from dsd_core.gguf.weights import Weights
-from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.pipelines.memory.objective import TARGET_CONTEXT
-from dsd_core.pipelines.partition.members import SpanHolder, Speed
-from dsd_core.pipelines.partition.split_choice import SplitChoice
+from dsd_core.planning.memory.objective import TARGET_CONTEXT
+from dsd_core.planning.partition.members import SpanHolder, Speed
+from dsd_core.planning.partition.split_choice import SplitChoice
 from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
+from dsd_engine.loader import siblings
+from dsd_engine.loader.siblings import Sibling
+from dsd_engine.model.memory_options import MemoryOptions
+from dsd_engine.weights.gguf.draft_heads import plan_head
+from dsd_engine.weights.gguf.format import TensorShape
+from dsd_engine.weights.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.weights import Weights
 from dsd_node import draft_head
 from dsd_node.draft_head import load_with_head
 from dsd_node.placement.serving_plan import plan_serving
 from dsd_node.sizing import Sizing
-from tests.core.gguf.real_sizes import attention, mlp
+from tests.engine.weights.gguf.real_sizes import attention, mlp
 from tests.node.placement.home_models import Q8_0, gpt_oss_120b, write
 from tests.node.placement.test_homes import GIB, pc, plan_of
 

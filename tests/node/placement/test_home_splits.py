@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_core.pipelines.memory.objective import TARGET_CONTEXT
-from dsd_core.pipelines.memory.tiers import span_tables
-from dsd_core.pipelines.partition.members import SpanHolder, Speed, without_speed_noise
-from dsd_core.pipelines.partition.split_choice import SplitChoice
-from dsd_core.pipelines.partition.splits import SplitSearch
-from tests.core.gguf.real_sizes import qwen3_30b_a3b
+from dsd_core.planning.memory.objective import TARGET_CONTEXT
+from dsd_core.planning.memory.tiers import span_tables
+from dsd_core.planning.partition.members import SpanHolder, Speed, without_speed_noise
+from dsd_core.planning.partition.split_choice import SplitChoice
+from dsd_core.planning.partition.splits import SplitSearch
+from tests.engine.weights.gguf.real_sizes import qwen3_30b_a3b
 from tests.node.placement.home_models import gpt_oss_120b, llama_70b
 from tests.node.placement.test_homes import CARD_24, GAMING_PC, pc, plan_of
 

@@ -7,23 +7,23 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_core.backends import memory_planning
-from dsd_core.backends.llama_cpp.planning import device_speeds
-from dsd_core.backends.llama_cpp.planning.devices import CPU, GPU, INTEGRATED, Device
-from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
-from dsd_core.backends.llama_cpp.planning.offload import Offload
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.backends.siblings import DrafterSize
 from dsd_core.errors import OutOfCapacity
-from dsd_core.model.memory_options import MemoryOptions
-from dsd_core.pipelines.memory.layout import MemoryLayout
-from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT
+from dsd_core.planning.memory.layout import MemoryLayout
+from dsd_core.planning.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT
+from dsd_engine.llama_cpp.planning import device_speeds
+from dsd_engine.llama_cpp.planning.devices import CPU, GPU, INTEGRATED, Device
+from dsd_engine.llama_cpp.planning.machine import MachineMemory
+from dsd_engine.llama_cpp.planning.offload import Offload
+from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.loader import memory_planning
+from dsd_engine.loader.siblings import DrafterSize
+from dsd_engine.model.memory_options import MemoryOptions
 from dsd_node.limits.kv_budget import KvBudget
 from dsd_node.placement import blank_timing, serving_plan
 from dsd_node.placement.serving_plan import ServingPlan, plan_runtime
 from dsd_node.sizing import Sizing
-from tests.core.gguf.real_sizes import gemma3_27b, qwen3_30b_a3b, qwen35_27b
+from tests.engine.weights.gguf.real_sizes import gemma3_27b, qwen3_30b_a3b, qwen35_27b
 from tests.node.placement.home_models import gpt_oss_120b, llama_70b, qwen3_8b, with_lookup_table
 
 GIB = 1 << 30

@@ -9,11 +9,7 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from dsd_core import toy_model
 from dsd_core.address import Address
-from dsd_core.backends.pytorch import runtime
-from dsd_core.backends.pytorch.model import resolve
-from dsd_core.backends.pytorch.span import Span
 from dsd_core.errors import DsdError, ModelNotFound, OutOfCapacity, Refused
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.network.identity import Identity
@@ -21,6 +17,10 @@ from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import error_of
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.versions import describe_request
+from dsd_engine.pytorch import runtime
+from dsd_engine.pytorch.model import resolve
+from dsd_engine.pytorch.span import Span
+from dsd_engine.weights import toy_model
 from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving

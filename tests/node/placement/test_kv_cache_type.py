@@ -5,13 +5,13 @@ from dataclasses import replace
 import pytest
 
 from dsd_core.address import Address
-from dsd_core.gguf.conversion.numbers import F16
 from dsd_core.membership.record import Role
-from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, AGENT_SLOWDOWN, TARGET_CONTEXT
-from dsd_core.pipelines.memory.packing import Demand
+from dsd_core.planning.memory.objective import AGENT_CONTEXT, AGENT_SLOWDOWN, TARGET_CONTEXT
+from dsd_core.planning.memory.packing import Demand
+from dsd_engine.weights.gguf.conversion.numbers import F16
 from dsd_node.node_config import NodeConfig
 from dsd_node.sizing import DEFAULT_OPTIONS, Sizing
-from tests.core.gguf.real_sizes import Q6_K, qwen3_30b_a3b, qwen35_27b
+from tests.engine.weights.gguf.real_sizes import Q6_K, qwen3_30b_a3b, qwen35_27b
 from tests.node.placement import home_models
 from tests.node.placement.home_models import Q8_0, gpt_oss_120b, llama_70b, qwen3_8b
 from tests.node.placement.test_homes import pc, plan_of

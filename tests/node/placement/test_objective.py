@@ -6,10 +6,10 @@ from functools import cache
 
 import pytest
 
-from dsd_core.pipelines.memory.memory_plan import MemoryPlanner
-from dsd_core.pipelines.memory.objective import AGENT_CONTEXT, SURPLUS_SLOWDOWN, UPLOAD_PASS_ROWS
-from dsd_core.pipelines.memory.stage_plan import StagePlanner
-from dsd_core.pipelines.partition.forecast import forecast
+from dsd_core.planning.memory.memory_plan import MemoryPlanner
+from dsd_core.planning.memory.objective import AGENT_CONTEXT, SURPLUS_SLOWDOWN, UPLOAD_PASS_ROWS
+from dsd_core.planning.memory.stage_plan import StagePlanner
+from dsd_core.planning.partition.forecast import forecast
 from dsd_core.sizes import GIB
 from testbed.placement.gaming_homes import HOMES, MODELS, UP, HollowTarget, token_seconds
 

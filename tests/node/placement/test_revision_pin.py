@@ -6,12 +6,12 @@ from dataclasses import replace
 import pytest
 
 from dsd_client.client import Client
-from dsd_core.backends.find import find_model, find_pinned, find_wanted
 from dsd_core.errors import ModelUnavailable, UsageError
-from dsd_core.pipelines.needs import SwarmModel
+from dsd_core.planning.needs import SwarmModel
+from dsd_engine.loader.find import find_model, find_pinned, find_wanted
 from dsd_node.serving_history import PIN_FILE, read_pin, write_pin
-from tests.core.gguf.hub import CHECKPOINT, COMMIT, REPOSITORY, serving
-from tests.core.gguf.small_model import write_model
+from tests.engine.weights.gguf.hub import CHECKPOINT, COMMIT, REPOSITORY, serving
+from tests.engine.weights.gguf.small_model import write_model
 from tests.node.placement.test_newcomers import Nodes, config, stopped
 
 NAME = f"{REPOSITORY}:Q8_0"
@@ -86,7 +86,7 @@ def test_a_pin_holds_for_its_model_only(tmp_path):
 
 
 def test_an_outage_does_not_move_a_pin(hub, tmp_path, monkeypatch):
-    monkeypatch.setattr("dsd_core.hub.errors.PAUSES", ())
+    monkeypatch.setattr("dsd_engine.weights.hub.errors.PAUSES", ())
     newest = hub.upload(tmp_path / "new")
     find_model(NAME)
     hub.status = 503

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_core.backends import embedded_gguf
-from dsd_core.backends.llama_cpp.model import GgufModel
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.errors import ModelNotFound, OutOfCapacity, UsageError
-from dsd_core.model.memory_options import MemoryOptions
+from dsd_engine.llama_cpp.model import GgufModel
+from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.loader import embedded_gguf
+from dsd_engine.model.memory_options import MemoryOptions
 from dsd_node.placement.second_model import require_second_model, served_name, with_second_model
 from dsd_node.sizing import SECOND_CONTEXT_TOKENS, SESSIONS, Sizing
 from tests.node.placement.home_models import qwen3_8b, qwen3_drafter

@@ -5,18 +5,18 @@ from dataclasses import astuple, replace
 
 import pytest
 
-from dsd_core.backends.llama_cpp.ipc.messages import Message, error_fields
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.planning import offload
-from dsd_core.backends.llama_cpp.planning.machine import MachineMemory
-from dsd_core.backends.llama_cpp.source import find
-from dsd_core.backends.llama_cpp.span import LlamaSpan
-from dsd_core.backends.siblings import BUFFER_BYTES, RESERVED_TOKENS, DrafterSize, drafter_cache_bytes
 from dsd_core.errors import OutOfCapacity
-from dsd_core.model.memory_options import MemoryOptions
+from dsd_engine.llama_cpp.ipc.messages import Message, error_fields
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.planning import offload
+from dsd_engine.llama_cpp.planning.machine import MachineMemory
+from dsd_engine.llama_cpp.source import find
+from dsd_engine.llama_cpp.span import LlamaSpan
+from dsd_engine.loader.siblings import BUFFER_BYTES, RESERVED_TOKENS, DrafterSize, drafter_cache_bytes
+from dsd_engine.model.memory_options import MemoryOptions
 from dsd_node.placement import serving_plan
 from dsd_node.sizing import Sizing
-from tests.core.gguf.real_sizes import gemma3_27b, qwen3_30b_a3b
+from tests.engine.weights.gguf.real_sizes import gemma3_27b, qwen3_30b_a3b
 from tests.node.placement.home_models import qwen3_8b, qwen3_drafter
 from tests.node.placement.test_homes import CARD_12, CARD_24, GIB, pc, plan_of
 

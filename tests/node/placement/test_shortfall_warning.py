@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_core.backends.llama_cpp.runtime import GgufRuntime
 from dsd_core.membership.record import PlacementInfo
+from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_node.placement.shortfall_message import warn_of_shortfall_before_download
 from tests.node.placement.home_models import gpt_oss_120b
 from tests.node.placement.test_homes import GAMING_PC, plan_of

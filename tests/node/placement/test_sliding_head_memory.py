@@ -3,13 +3,13 @@
 import numpy as np
 import pytest
 
-from dsd_core.gguf.draft_heads import MASK_TOKEN, plan_head
-from dsd_core.gguf.format import TensorShape, encode, lay_out
-from dsd_core.gguf.local_file import LocalFile
-from dsd_core.gguf.weights import Weights
-from dsd_core.pipelines.memory.memory_plan import CONVERSATIONS_SHARE
-from dsd_core.pipelines.memory.objective import TARGET_CONTEXT
-from tests.core.gguf.real_sizes import attention, mlp
+from dsd_core.planning.memory.memory_plan import CONVERSATIONS_SHARE
+from dsd_core.planning.memory.objective import TARGET_CONTEXT
+from dsd_engine.weights.gguf.draft_heads import MASK_TOKEN, plan_head
+from dsd_engine.weights.gguf.format import TensorShape, encode, lay_out
+from dsd_engine.weights.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.weights import Weights
+from tests.engine.weights.gguf.real_sizes import attention, mlp
 from tests.node.placement.home_models import Q8_0, gemma4_26b
 from tests.node.placement.test_homes import pc, plan_of
 

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_core.backends.llama_cpp.planning import device_speeds
 from dsd_core.membership.record import PlacementInfo
-from dsd_core.pipelines.partition.members import Speed
+from dsd_core.planning.partition.members import Speed
+from dsd_engine.llama_cpp.planning import device_speeds
 from dsd_node.placement.speed_test import scaled_speed
 from dsd_node.switching import follower
-from tests.core.gguf.real_sizes import qwen3_30b_a3b
+from tests.engine.weights.gguf.real_sizes import qwen3_30b_a3b
 from tests.node.placement.home_models import qwen3_8b
 from tests.node.placement.test_homes import CARD_12, pc, plan_of
 

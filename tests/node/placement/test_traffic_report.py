@@ -10,20 +10,20 @@ from types import SimpleNamespace
 import pytest
 
 from dsd_core.address import Address
-from dsd_core.decoding.costs import CostCurve
 from dsd_core.membership.ids import handle_of
 from dsd_core.membership.links import Adapter, Link, LinkKind
 from dsd_core.membership.traffic import Traffic
-from dsd_core.model.shape import ModelShape
 from dsd_core.network.relaying.origins import Origin
 from dsd_core.network.transport import Secure
-from dsd_core.tasks import in_background
+from dsd_core.speculation.costs import CostCurve
+from dsd_core.system.tasks import in_background
+from dsd_engine.model.shape import ModelShape
 from dsd_node.placement import local_use
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.local_use import MIN_SESSIONS, USER_SECONDS, LocalUse
 from dsd_node.placement.traffic_report import TrafficReport
 from testbed.simulation.world import simulated
-from tests.core.pipelines.test_splits import record
+from tests.core.planning.test_splits import record
 
 ROUND_SECONDS = 0.005
 MBIT = 125_000.0

@@ -11,7 +11,7 @@ from dsd_core.membership.record import Reachability
 from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
 from dsd_core.wire.v1.peer_pb2 import DialBackResponse
 from dsd_node.membership.swarm_membership import SwarmMembership
 from dsd_node.node_config import NodeConfig

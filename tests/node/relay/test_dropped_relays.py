@@ -12,7 +12,7 @@ from dsd_core.membership.record import Reachability
 from dsd_core.network.links.paths import paths_of
 from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.transport import Secure
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.relay.dropped_relays import watch_dropped_relays
 from dsd_node.stage.downstream import Downstream

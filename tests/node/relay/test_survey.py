@@ -11,7 +11,7 @@ from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity, PeerLost, Refused
 from dsd_core.membership.record import Reachability, Role
 from dsd_core.network.transport import Secure
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from dsd_node.relay.client import HANDOVER_SECONDS, MAX_RETRY_SECONDS, NEARER_SECONDS, RelayClient
 from dsd_node.relay.survey import MAX_PINGED, PAUSE_SECONDS, PING_SECONDS
 from testbed.simulation.world import simulated

@@ -11,9 +11,9 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health_pb2 import HealthCheckResponse
 
 from dsd_core.address import Address
-from dsd_core.backends.pytorch.span import Span
 from dsd_core.errors import UnsupportedModel
 from dsd_core.network.transport import Plaintext
+from dsd_engine.pytorch.span import Span
 from dsd_node.rpc.health import SERVICES, HealthService
 from testbed.simulation.world import simulated
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel, eventually

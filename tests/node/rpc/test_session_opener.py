@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_core.membership.ids import PeerId
+from dsd_core.speculation.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_node.rpc.session_opener import SessionOpener
 from dsd_node.stage.kv_allocator import KvRequest
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller, PrefixCache

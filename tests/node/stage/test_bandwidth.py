@@ -7,7 +7,7 @@ import pytest
 
 from dsd_core.errors import PeerLost
 from dsd_core.network.identity import Identity
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
 from dsd_core.wire.bandwidth import bandwidths_from_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.membership.activations_choice import ActivationsChoice

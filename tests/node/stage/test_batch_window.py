@@ -1,6 +1,6 @@
 """A batch waits briefly for sessions whose next frame usually arrives soon, and for no others."""
 
-from dsd_core.decoding.stage_tree import StageTree
+from dsd_core.speculation.stage_tree import StageTree
 from dsd_node.stage.batch_window import BatchWindow
 
 LONGEST = 0.01

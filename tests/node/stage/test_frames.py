@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 import torch
 
-from dsd_core.backends.pytorch.span import Span, SpanInput
-from dsd_core.decoding.choice.sampling import SamplingParams
-from dsd_core.decoding.choice.target import ChoiceRule, verdict
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, Refused
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule, verdict
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.pytorch.span import Span, SpanInput
 from testbed.simulation.world import simulated
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel, eventually, time_limit
 from tests.node.conftest import SECONDS, close_session, failure_of, open_raw

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_core.model.swapping import SwappingSpan
+from dsd_engine.model.swapping import SwappingSpan
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.sizing import Sizing

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from dsd_core.decoding.frames import NO_TIME, Frame, Sharing
+from dsd_core.speculation.frames import NO_TIME, Frame, Sharing
 from dsd_core.wire.codec import frame_from_wire, frame_to_wire, time_from_wire, verdicts_to_wire
 from dsd_node.stage.groups import FOLLOW_SHARE, UNSHARED_BATCHES, Groups
 

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_core.decoding.frames import NO_TIME, Frame, FrameRow
-from dsd_core.decoding.ids import ROOT
+from dsd_core.speculation.frames import NO_TIME, Frame, FrameRow
+from dsd_core.speculation.ids import ROOT
 from dsd_core.wire.hidden import DType, HiddenStates
 from dsd_node.stage.inbox import MAX_QUEUED_BYTES, MAX_QUEUED_FRAMES, MAX_QUEUED_ROWS, InboundFrame, Inbox, SharedBytes
 from testbed.simulation.world import simulated

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from dsd_client.client import Client
-from dsd_core.decoding.prefix_hashes import BLOCK, PrefixHashes
 from dsd_core.errors import PeerLost
+from dsd_core.speculation.prefix_hashes import BLOCK, PrefixHashes
 from dsd_node.stage.kv_allocator import KvRequest
 from tests.conftest import LAYERS
 

@@ -10,8 +10,8 @@ import pytest
 
 from dsd_client.client import Client
 from dsd_client.peers.pipeline_costs import pipeline_costs
-from dsd_core.decoding.costs import CostCurve
 from dsd_core.network import cpu_tag
+from dsd_core.speculation.costs import CostCurve
 from dsd_core.wire.costs import costs_from_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.stage import calibration

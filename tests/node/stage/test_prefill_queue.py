@@ -4,7 +4,7 @@ from collections import deque
 
 import pytest
 
-from dsd_core.decoding.frames import Frame, FrameRow
+from dsd_core.speculation.frames import Frame, FrameRow
 from dsd_node.stage.prefill_queue import MAX_DECODE_ROWS, MAX_WAIT_SECONDS, PrefillBacklog, PrefillQueue
 
 pytestmark = pytest.mark.quick

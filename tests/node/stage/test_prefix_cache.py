@@ -5,9 +5,9 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 
-from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
-from dsd_core.model.replay import ReplayingCache
 from dsd_core.network.identity import Identity
+from dsd_core.speculation.prefix_hashes import HashedTokens, PrefixHashes
+from dsd_engine.model.replay import ReplayingCache
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller, PrefixCache
 
 

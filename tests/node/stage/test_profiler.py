@@ -3,7 +3,7 @@
 import asyncio
 from types import SimpleNamespace
 
-from dsd_core.decoding.costs import CostCurve
+from dsd_core.speculation.costs import CostCurve
 from dsd_core.wire.profile import GraphCounts, PlainTimes
 from dsd_node.stage.profiler import MAX_PASS_SECONDS, Profiler
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dsd_core.decoding.frames import Frame
+from dsd_core.speculation.frames import Frame
 from dsd_node.stage.run_ahead import RunAhead
 from dsd_node.stage.scheduler import Scheduler
 from testbed.simulation.world import simulated

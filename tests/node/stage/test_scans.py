@@ -8,12 +8,12 @@ import pytest
 
 from dsd_client.client import Client
 from dsd_client.session import prefix_index, prefix_lookup
-from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_core.membership.ids import PeerId
-from dsd_core.model.block_files import BlockFile
-from dsd_core.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_core.prefix_cache import history
 from dsd_core.prefix_cache.eviction import Reuse
+from dsd_core.speculation.prefix_hashes import HashedTokens, PrefixHashes
+from dsd_engine.model.block_files import BlockFile
+from dsd_engine.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_node.stage import prefix_cache
 from dsd_node.stage.disk import cache, store
 from tests.conftest import eventually, swarm_of

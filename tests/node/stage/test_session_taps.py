@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 
 from dsd_core.activations.formats import Activations
-from dsd_core.decoding.frames import MAX_HEAD_DEPTH, Frame, FrameRow, HeadInfo
 from dsd_core.errors import ProtocolError
-from dsd_core.model.interface import Taps
+from dsd_core.speculation.frames import MAX_HEAD_DEPTH, Frame, FrameRow, HeadInfo
 from dsd_core.wire.hidden import DType, HiddenStates, hidden_to_wire
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.model.interface import Taps
 from dsd_node.stage.session_taps import SessionTaps
 
 LAYERS, TAPS = 8, (2, 4, 7)

@@ -10,7 +10,6 @@ import grpc.aio
 import pytest
 
 from dsd_core.address import Address
-from dsd_core.backends.pytorch import kv_cache
 from dsd_core.errors import DsdError, OutOfCapacity, ProtocolError, Refused, TimedOut
 from dsd_core.membership.ids import PeerId, public_bytes_of
 from dsd_core.network.identity import Identity
@@ -21,6 +20,7 @@ from dsd_core.network.status import abort, error_of
 from dsd_core.network.transport import Secure
 from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
+from dsd_engine.pytorch import kv_cache
 from dsd_node.rpc import stage as service
 from dsd_node.rpc.early_streams import EarlyStreams
 from dsd_node.stage import session as served_session

@@ -11,7 +11,6 @@ import pytest
 import pytest_asyncio
 
 from dsd_core.address import Address, link_port
-from dsd_core.backends.llama_cpp.worker.link import control, handshake
 from dsd_core.errors import NoPeers, Refused
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.links.paths import PunchedAddress, RelayAddress
@@ -21,13 +20,14 @@ from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.tls.link_keys import new_link_key
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
+from dsd_engine.llama_cpp.worker.link import control, handshake
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.rpc.interceptor import Admission
 from dsd_node.rpc.stage import StageService
 from dsd_node.stage import worker_links
 from dsd_node.stage.worker_links import WorkerLinks
 from tests.conftest import eventually
-from tests.core.backends.llama_cpp.link.linked import Worker
+from tests.engine.llama_cpp.link.linked import Worker
 
 SECRET = bytes(range(32))
 

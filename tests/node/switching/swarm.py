@@ -8,8 +8,8 @@ from itertools import pairwise
 import pytest
 
 from dsd_client.client import Client
-from dsd_core.gguf import span_files
 from dsd_core.network.identity import Identity
+from dsd_engine.weights.gguf import span_files
 from dsd_node.commands.start import serve
 from dsd_node.sizing import Sizing
 from dsd_node.switching.requests import read_report, submit

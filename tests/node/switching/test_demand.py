@@ -7,8 +7,8 @@ import pytest
 
 from dsd_core.errors import DsdError
 from dsd_core.network.rpc.stubs import switch_stub
-from dsd_core.pipelines.switch.turns import MIN_TURN_ROUNDS
-from dsd_core.tasks import in_background
+from dsd_core.planning.switch.turns import MIN_TURN_ROUNDS
+from dsd_core.system.tasks import in_background
 from dsd_core.wire.v1.switch_pb2 import ListStoredRequest, ReportDemandRequest
 from dsd_node.switching.requests import allow_auto_switch
 from testbed.simulation.machine import Computer

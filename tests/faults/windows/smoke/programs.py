@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from dsd_core.cli.shell import Shell
+from dsd_core.system.shell import Shell
 
 IS_WINDOWS = sys.platform == "win32"
 windows_only = pytest.mark.skipif(not IS_WINDOWS, reason="only Windows has this")

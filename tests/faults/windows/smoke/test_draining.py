@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from dsd_client.client import Client
-from dsd_core.event_loop import new_event_loop
+from dsd_core.system.event_loop import new_event_loop
 from tests.faults.windows.smoke.programs import IS_WINDOWS, MODEL, eventually, have_ended, run, start_node, windows_only
 
 PROMPT = "Question: Mia has 3 shells and finds 4 more. How many shells does she have?\nAnswer:"

@@ -9,19 +9,19 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from dsd_core.errors import UsageError
-from dsd_core.file_lock import lock_file
-from dsd_core.gguf import span_files
 from dsd_core.network import private_file
-from dsd_core.retention.lease import Lease
+from dsd_core.system.file_lock import lock_file
+from dsd_engine.weights.gguf import span_files
+from dsd_engine.weights.retention.lease import Lease
 from dsd_node.directory_lock import DirectoryLock
 from tests.faults.windows.smoke.programs import IS_WINDOWS, Program, windows_only
 
 if IS_WINDOWS:
-    from dsd_core.windows import acl
+    from dsd_core.system.windows import acl
 
 HOLDER = """
 import pathlib, sys, time
-from dsd_core.retention.lease import Lease
+from dsd_engine.weights.retention.lease import Lease
 lease = Lease.take(pathlib.Path(sys.argv[1]), alone=True)
 print("held", flush=True)
 time.sleep(600)

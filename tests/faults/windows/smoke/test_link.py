@@ -6,9 +6,9 @@ from contextlib import closing
 
 import pytest
 
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.link.handle import LinkHandle
-from tests.core.backends.llama_cpp.link.linked import link, two_workers
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.link.handle import LinkHandle
+from tests.engine.llama_cpp.link.linked import link, two_workers
 from tests.faults.windows.smoke.programs import eventually
 
 LONGER_THAN_THE_TEST = 3600.0

@@ -5,8 +5,8 @@ import os
 from contextlib import closing
 
 from dsd_client.documents.extractor import Extractor
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
-from dsd_core.backends.llama_cpp.native.layouts import RELEASES
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.native.layouts import RELEASES
 from testbed.pdfs import text_pdf
 
 

@@ -10,10 +10,10 @@ from contextlib import closing
 import psutil
 import pytest
 
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
 from dsd_core.cli.child_process import start_child, stop_child
 from dsd_core.errors import TimedOut
-from dsd_core.event_loop import new_event_loop
+from dsd_core.system.event_loop import new_event_loop
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess
 from tests.faults.windows.smoke.programs import Program, eventually, have_ended, windows_only
 
 CHILD = """
@@ -41,13 +41,13 @@ asyncio.run(main())
 """
 BUSY_WORKER = """
 import time
-from dsd_core.backends.llama_cpp.worker import __main__ as worker
+from dsd_engine.llama_cpp.worker import __main__ as worker
 worker.serve = lambda *_: (print("busy", flush=True), time.sleep(600))
 worker.main()
 """
 OWNER_OF_BUSY_WORKER = f"""
 import subprocess, time
-from dsd_core.backends.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess
 popen = subprocess.Popen
 subprocess.Popen = lambda command, **options: popen([command[0], "-c", {BUSY_WORKER!r}, "library"], **options)
 worker = WorkerProcess("library")
@@ -150,7 +150,7 @@ def test_the_event_loop_clock_resolves_less_than_a_millisecond():
 
 @windows_only
 def test_the_event_loop_opts_out_of_ecoqos_and_of_coarse_timers(monkeypatch):
-    from dsd_core.windows import kernel
+    from dsd_core.system.windows import kernel
 
     calls = []
     monkeypatch.setattr(kernel.kernel32, "SetProcessInformation", lambda _, kind, state, size: calls.append((kind, *state)))
@@ -161,7 +161,8 @@ def test_the_event_loop_opts_out_of_ecoqos_and_of_coarse_timers(monkeypatch):
 @windows_only
 def test_a_worker_opts_out_of_ecoqos():
     code = BUSY_WORKER.replace('(print("busy", flush=True), time.sleep(600))', "None").replace(
-        "worker.main()", "from dsd_core.windows import kernel\nkernel.disable_power_throttling = lambda: exit(7)\nworker.main()"
+        "worker.main()",
+        "from dsd_core.system.windows import kernel\nkernel.disable_power_throttling = lambda: exit(7)\nworker.main()",
     )
     assert subprocess.run([sys.executable, "-c", code, "library"], stdin=subprocess.DEVNULL, check=False).returncode == 7
 

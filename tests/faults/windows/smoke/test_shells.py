@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from dsd_core.cli.shell import Shell, command_line
+from dsd_core.system.shell import Shell, command_line
 from tests.faults.windows.smoke.programs import IS_WINDOWS, paste, run, windows_only
 
 TEXT = "Zoë 测试 🙂"
@@ -36,7 +36,7 @@ command.main(endless, "endless")
 """
 ECHO_ARGUMENTS = """
 import json, sys
-from dsd_core.cli.shell import user_shell
+from dsd_core.system.shell import user_shell
 print(json.dumps([user_shell(), *sys.argv[1:]]))
 """
 WORDS = [r"C:\Users\Zoë 测试\a (1).gguf", "[::1]:4100", "dsd[gguf]>=1,<2", "a&b|c^d;e", "%OS% $HOME `it's`", "@a", "-c"]
@@ -64,7 +64,7 @@ def test_a_pipe_that_stays_silent_is_not_waited_for_forever():
 def test_the_keyboard_of_git_bash_is_not_taken_for_piped_input():
     from multiprocessing.connection import Listener
 
-    from dsd_core.windows import kernel
+    from dsd_core.system.windows import kernel
 
     name = rf"\\.\pipe\msys-{os.getpid():016x}-pty0-from-master"
     reader, writer = os.pipe()

@@ -8,9 +8,9 @@ import urllib.request
 
 import pytest
 
-from dsd_core import toy_model
-from dsd_core.cli.shell import Shell, command_line, user_shell
-from tests.core.gguf import tiny_models
+from dsd_core.system.shell import Shell, command_line, user_shell
+from dsd_engine.weights import toy_model
+from tests.engine.weights.gguf import tiny_models
 from tests.faults.windows.smoke.programs import (
     MODEL,
     Program,

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager, suppress
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core.network.transport import Secure
-from dsd_core.tasks import cancel_all
+from dsd_core.system.tasks import cancel_all
 from dsd_node.stage.disk.entry import decode_header
 from dsd_node.stage.disk.store import DIRECTORY
 from tests.conftest import InProcessSwarm, eventually

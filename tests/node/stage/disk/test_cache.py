@@ -9,7 +9,7 @@ import pytest
 
 from dsd_client.session import prefix_lookup
 from dsd_client.session.prefix_index import PrefixIndex
-from dsd_core import atomic_file
+from dsd_core.system import atomic_file
 from dsd_node.rpc import promised_sessions
 from dsd_node.stage.disk.store import MAX_SIMILAR_ENTRIES
 from tests.node.stage.disk.restarts import Machines

@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
-from dsd_core.model.block_files import BlockFile
-from dsd_core.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_core.prefix_cache.eviction import LIFETIME_SECONDS, Reuse
+from dsd_core.speculation.prefix_hashes import HashedTokens, PrefixHashes
+from dsd_engine.model.block_files import BlockFile
+from dsd_engine.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_node.stage.disk import store as stores
 from dsd_node.stage.disk.entry import decode, decode_header
 from dsd_node.stage.disk.store import DIRECTORY, MAX_AGE_SECONDS, PrefixStore

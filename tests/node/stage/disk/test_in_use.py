@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from dsd_client.session import prefix_lookup
-from dsd_core.backends.pytorch.kv_cache import KvStore
-from dsd_core.tasks import in_background
+from dsd_core.system.tasks import in_background
+from dsd_engine.pytorch.kv_cache import KvStore
 from dsd_node.stage.disk import cache
 from testbed.simulation.world import simulated
 from tests.conftest import eventually

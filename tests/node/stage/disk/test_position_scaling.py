@@ -6,8 +6,8 @@ import pytest
 
 from dsd_client.client import Client
 from dsd_client.session import prefix_lookup
-from dsd_core.backends.find import find_model
 from dsd_core.errors import Refused
+from dsd_engine.loader.find import find_model
 from tests.node.stage.disk.restarts import Machines
 
 PROMPT = [1 + 7 * index % 300 for index in range(300)]

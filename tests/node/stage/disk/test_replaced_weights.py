@@ -7,12 +7,12 @@ import pytest
 
 from dsd_client.client import Client
 from dsd_client.session import prefix_lookup
-from dsd_core.backends.find import find_model
-from dsd_core.backends.pytorch.model import resolve
-from dsd_core.gguf.hub import HubFiles
-from dsd_core.hub.safetensors_header import read_header
 from dsd_core.network.transport import Secure
-from tests.core.gguf.hub import CHECKPOINT, serving
+from dsd_engine.loader.find import find_model
+from dsd_engine.pytorch.model import resolve
+from dsd_engine.weights.gguf.hub import HubFiles
+from dsd_engine.weights.hub.safetensors_header import read_header
+from tests.engine.weights.gguf.hub import CHECKPOINT, serving
 from tests.node.stage.disk.restarts import real_nodes
 
 PROMPT = [1 + 7 * index % 300 for index in range(300)]

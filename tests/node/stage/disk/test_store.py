@@ -12,10 +12,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from dsd_core.decoding.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_core.errors import InvalidWeights, StorageFull
-from dsd_core.model.block_files import Background, read_blocks, write_blocks
-from dsd_core.model.prefix_archive import Block, SavedPrefix, block_ranges
+from dsd_core.speculation.prefix_hashes import HashedTokens, PrefixHashes
+from dsd_engine.model.block_files import Background, read_blocks, write_blocks
+from dsd_engine.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_node.stage.disk import entry as entries
 from dsd_node.stage.disk.store import DIRECTORY, MAX_AGE_SECONDS, PrefixStore, expire_prefixes
 
@@ -258,8 +258,8 @@ def test_a_prefix_that_extends_a_locked_one_can_read_the_blocks_that_they_share(
 
 @pytest.mark.parametrize("free_bytes", [None, 0], ids=["read", "mapped"])
 def test_a_cache_of_format_4_is_read_and_verified(tmp_path, free_bytes, monkeypatch):
-    monkeypatch.setattr("dsd_core.model.block_files.available_bytes", lambda: free_bytes)
-    monkeypatch.setattr("dsd_core.model.block_files.CHUNK_BYTES", 50)
+    monkeypatch.setattr("dsd_engine.model.block_files.available_bytes", lambda: free_bytes)
+    monkeypatch.setattr("dsd_engine.model.block_files.CHUNK_BYTES", 50)
     shutil.copytree(FROZEN, tmp_path / DIRECTORY, copy_function=shutil.copyfile)
     store = PrefixStore(tmp_path, 1 << 30, "span")
     files = files_of(store, text(130))

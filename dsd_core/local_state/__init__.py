@@ -1,0 +1,1 @@
+"""What the programs of one machine tell each other through the data directory."""

@@ -1,0 +1,415 @@
+"""When a node changes its layers, and how neighbours move a shared boundary together. All times are in gossip rounds.
+
+There is no coordinator. Each node computes the same splits from the peer records, and acts on its own part:
+
+    propose    it advertises `next_span`, and downloads those layers while it serves the old ones
+    ready      it advertises that the download is complete and, if the move is optional, that it is idle
+    switch     once all movers are ready, it drains and reloads
+
+The layers of a stage that is missing, leaving or flapping are taken over without that agreement, once it is no longer worth
+waiting for (absent_stages.py). In a swarm of any size, a node takes the first of these that has a place for it:
+
+    the fastest pipeline    which minimises a lone request's time per token (outlook.py)
+    a further pipeline      which maximises throughput (teams.py)
+    a replica               of the stages that limit the swarm most (placement.py)
+
+A part of a split is of no use until the neighbours have moved too, which they put off while they are in use. So a node that
+no pipeline runs through becomes a replica meanwhile.
+"""
+
+import math
+from collections.abc import Sequence, Set
+from dataclasses import dataclass, replace
+from functools import partial
+
+from dsd_core.planning.memory.memory_plan import MemoryPlanner
+from dsd_core.planning.partition.absent_stages import AbsentStages
+from dsd_core.planning.partition.disjoint import DisjointPipelines
+from dsd_core.planning.partition.flow import Connections
+from dsd_core.planning.partition.hops import with_traffic
+from dsd_core.planning.partition.joint_move import JointMove
+from dsd_core.planning.partition.lone_move import REBALANCE_ROUNDS, LoneMove
+from dsd_core.planning.partition.members import SpanHolder, without_speed_noise
+from dsd_core.planning.partition.outlook import SLOWDOWN_ROUNDS, FastestPipeline, Outlook, candidates
+from dsd_core.planning.partition.placement import LayerClaim, Resources, better_span, choose_span, fixed_spans, spare_span
+from dsd_core.planning.partition.reliability import Reliability
+from dsd_core.planning.partition.splits import MAX_SEARCHED, TEAM_STAGE_SECONDS, Split, SplitSearch
+from dsd_core.planning.partition.teams import TeamPlanner
+
+IDLE_ROUNDS, IDLE_ROUNDS_PER_CACHE_SECOND = 60.0, 10.0
+"""How long a node must have had no request before an optional move. The more a conversation would take to prefill again, the
+longer a pause in it is respected. The stages of a pipeline see the same requests, so they become idle together."""
+PAUSE_ROUNDS = (0.0, 0.0, 5.0, 15.0, 45.0, 135.0, 405.0, 1215.0, 3600.0)
+"""The rest before an optional move, by the number of recent ones. It bounds what false advertisements can cause."""
+MOVE_HISTORY_ROUNDS = 86_400.0
+"""How long a move counts as recent."""
+TEAM_PLAN_ROUNDS = 10.0
+"""The interval at which further pipelines are planned. A team must persist for REBALANCE_ROUNDS before it moves."""
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """A node's decision about its layers in this round."""
+
+    next_span: range | None = None
+    """The span to advertise and to download, or None to stay."""
+    switch: bool = False
+    """Drain and reload now."""
+    is_spare: bool = False
+    is_planned: bool = False
+    """The node is part of a split, so its clients may have no other pipeline to migrate to."""
+    awaits_peers: bool = False
+    """The node has its part of a split, but the advertised spans form no pipeline until others have moved."""
+    awaits_idle: bool = False
+    """The node must not say that it is ready, since its neighbours would switch."""
+
+
+class Rebalancer:
+    """The placement decisions of the node `peer`. `last` is the span that it served before it was restarted.
+
+    The stages of a public swarm are seldom idle and may leave at any time, so there a newcomer begins as a replica.
+    """
+
+    def __init__(self, peer: str, planner: MemoryPlanner, last: range | None = None, *, is_public: bool = False) -> None:
+        self._peer = peer
+        self._is_public = is_public
+        self._place = last
+        """The span with which this node was last a stage."""
+        self._planner = planner
+        self._num_layers = planner.num_layers
+        self._search = SplitSearch(self._num_layers, planner.refused, stage_seconds=TEAM_STAGE_SECONDS)
+        self._reliability = Reliability(peer)
+        self._fastest = FastestPipeline(peer, self._search, self._reliability)
+        self._teams = TeamPlanner(self._search)
+        self._layout: tuple[Sequence[SpanHolder], DisjointPipelines] = (), DisjointPipelines()
+        self._absent = AbsentStages(self._num_layers)
+        self._last_served: dict[str, range] = {}
+        self._before_repair: dict[str, range] = {}
+        self._outdone: Set[str] = frozenset()
+        """The stages of the split that this node has last proposed to leave, on the evidence of timed requests or to drop one
+        of them. Another speed test is no reason to return to it."""
+        self._aim: Split | None = None
+        """The split that this node was part of in the last round."""
+        self._team: Split | None = None
+        self._team_since = self._team_planned_at = -math.inf
+        self._is_idle = True
+        self._faster_since: float | None = None
+        self._moved_at: list[float] = []
+        self._for_throughput, self._for_replica = LoneMove(), LoneMove()
+
+    def first_span(self, members: Sequence[SpanHolder], elders: frozenset[str] = frozenset(), on_gpu: bool = False) -> range:
+        """Return the span that this node should claim as it joins. It is one of `members`. Raises OutOfCapacity.
+
+        `elders` had made their claims when it arrived.
+        """
+        members = [member for member in members if not member.is_leaving]
+        me = next(member for member in members if member.peer == self._peer)
+        wanted = self._planned_span(me, members, elders, on_gpu)
+        if self._is_public and self._form_pipeline([each for each in members if each.is_serving]):
+            connections = Connections(self._num_layers, (each.span for each in members if each is not me))
+            if wanted not in connections and (alone := self._span_alone(me, members, elders)) in connections:
+                return alone
+        return wanted
+
+    def _planned_span(self, me: SpanHolder, members: Sequence[SpanHolder], elders: frozenset[str], on_gpu: bool) -> range:
+        """Return the span that this node should have in the end, even if other nodes must move for it."""
+        last = self._place
+        if last and (last.stop > len(me.reach) or len(last) > me.reach[last.start] or last in self._planner.refused):
+            last = None
+        if last and self._completes_pipeline(me.pinned(last), members):
+            return last  # One fresh speed test cannot be weighed against the timings of nodes that have served for long.
+        me = replace(me, span=me.span or last or range(0))
+        members = [me if each.peer == self._peer else each for each in members]
+        layout = DisjointPipelines.of(members, self._num_layers)
+        planned = candidates(members, layout)
+        if len(planned) <= MAX_SEARCHED:
+            planned = without_speed_noise(with_traffic(planned))
+        split = self._fastest.choose(planned) if any(each.peer == me.peer for each in planned) else None
+        if wanted := (split and split.spans.get(self._peer)) or last:
+            return wanted
+        if wanted := self._end_span(me.reach, with_head=on_gpu):
+            # A founder that gave up its end for an early peer would leave its user in the middle of the pipeline.
+            is_undisputed = wanted == me.span and all(set(wanted).isdisjoint(each.span) for each in members if each is not me)
+            if len(members) == 1 or (is_undisputed and split is None):
+                return wanted
+        earlier = [each for each in members if each.is_serving or each.peer in elders or each.peer <= self._peer]
+        if team := self._plan_team(earlier, layout, set(split.spans if split else ())):
+            return team.spans[self._peer]
+        return self._span_alone(me, members, elders)
+
+    def _span_alone(self, me: SpanHolder, members: Sequence[SpanHolder], elders: frozenset[str]) -> range:
+        """Return the span that the swarm needs most if no other node moves."""
+        claimants = (each for each in _credible(members) if each.span)
+        claims = [LayerClaim(each.peer, each.holding(each.span, self._num_layers), not each.is_serving) for each in claimants]
+        return choose_span(self._machine(me), fixed_spans(claims, self._peer, elders))
+
+    def step(
+        self,
+        members: Sequence[SpanHolder],
+        now: float,
+        given_up: Set[str] = frozenset(),
+        quiet: float = math.inf,
+        stopped: Set[str] = frozenset(),
+    ) -> Decision:
+        """Decide from the current records, which include this node's own. Call it every round, and obey each `switch`.
+
+        `given_up` are peers that nobody waits for, such as paused ones. `quiet` is the time since this node last worked for
+        a request. `stopped` are peers that have left after announcing it, and may only be restarting.
+        """
+        me = next(member for member in members if member.peer == self._peer)
+        decision = self._follow_splits(me, members, now, given_up, quiet, stopped)
+        if decision.switch or not self._is_left_out(me, decision.next_span or me.span, members) or not self._is_rested(now):
+            self._for_replica.forget()
+        elif replica := self._for_replica.confirmed(me, partial(self._replica, me, members), now):
+            return self._when_idle(me, Decision(replica, switch=me.is_ready and me.next_span == replica, is_spare=True), now)
+        return decision
+
+    def _follow_splits(
+        self, me: SpanHolder, members: Sequence[SpanHolder], now: float, given_up: Set[str], quiet: float, stopped: Set[str]
+    ) -> Decision:
+        self._reliability.observe(members, now)
+        avoided = self._reliability.flapping.keys() | {each.peer for each in members if each.is_leaving}
+        if (staying := [each for each in members if each.peer not in avoided]) != self._layout[0]:
+            self._layout = staying, DisjointPipelines.of(staying, self._num_layers)
+        outlook = self._fastest.outlook(members, self._layout[1], avoided, now)
+        self._note_stages(members, outlook, given_up, now)
+        self._absent.note_stopped(stopped)
+
+        split = outlook.split
+        self._is_idle = quiet >= IDLE_ROUNDS + IDLE_ROUNDS_PER_CACHE_SECOND * me.cache_seconds
+        is_planned = split is not None and me.peer in split.spans
+        is_spare = not is_planned and me.peer not in outlook.serving and (split is not None or outlook.is_claimed)
+        if split and outlook.is_hand_over:  # It includes flapping peers if no others can take over.
+            staying = [each for each in members if each.peer not in avoided or each.peer in split.spans]
+        if self._aim and (move := JointMove.of(self._aim, self._reliability.prompt(staying, now))).is_under_way:
+            if move.is_ready or (move.has_begun and not self._form_pipeline(members)):
+                return replace(self._finish(me, members, move, now), is_spare=is_spare)
+            if self._aim is self._team and not is_planned:
+                return replace(self._join_team(me, move, now), is_spare=is_spare)
+        may_restore = is_planned and outlook.serving and avoided.isdisjoint(self._before_repair)
+        if may_restore and (old := self._fastest.restored(self._before_repair, outlook)):
+            # The proposal tells the returned stages that they are needed, so it does not wait until this node is idle.
+            self._aim, wanted = old, old.spans.get(me.peer, me.span)
+            return Decision(None if wanted == me.span else wanted, is_planned=True, awaits_idle=not self._is_idle)
+        if split and is_planned:
+            self._aim, self._team = split, None
+            self._for_throughput.forget()
+            return self._serve_fastest(members, outlook, split, now)
+        self._faster_since = None
+        self._reliability.wait_for((), now)
+        return replace(self._serve_elsewhere(me, members, outlook, now), is_spare=is_spare)
+
+    def _serve_fastest(self, members: Sequence[SpanHolder], outlook: Outlook, split: Split, now: float) -> Decision:
+        """Move towards this node's part of the fastest pipeline, as soon as the reason for the move allows."""
+        planned = outlook.members
+        me = next(each for each in planned if each.peer == self._peer)
+        move = JointMove.of(split, planned)
+        if not outlook.is_claimed or outlook.is_hand_over:
+            self._faster_since = None
+            if waiting := self._wait_for_return(me, move):
+                return waiting
+        if not outlook.is_claimed:
+            return self._finish(me, members, move, now)
+        self._reliability.wait_for((), now)
+        if outlook.is_hand_over:
+            wanted = split.spans[me.peer]
+            return Decision(is_planned=True) if wanted == me.span else Decision(wanted, not me.is_serving, is_planned=True)
+        return self._speed_up(me, outlook, split, now)
+
+    def _serve_elsewhere(self, me: SpanHolder, members: Sequence[SpanHolder], outlook: Outlook, now: float) -> Decision:
+        """Move towards this node's part of a further pipeline, or else alone."""
+        self._aim = None
+        staying, layout = self._layout
+        if not outlook.is_claimed and outlook.split is None and me.reach and me.span == self._place:
+            return Decision()  # No move would complete the model, and the missing stage expects these layers.
+        if me.peer in outlook.serving or self._absent.are_expected:
+            self._team = None
+            self._for_throughput.forget()
+            return Decision()
+        if now - self._team_planned_at >= TEAM_PLAN_ROUNDS:
+            reserved = {*outlook.serving, *(outlook.split.spans if outlook.split else ())}
+            team = self._plan_team(self._reliability.wary(staying), layout, reserved) if outlook.is_claimed else None
+            if team and not (self._team and self._team.spans.keys() == team.spans.keys()):
+                self._team_since = now
+            self._team, self._team_planned_at = team, now
+        if self._team:
+            self._aim = self._team
+            self._for_throughput.forget()
+            return self._join_team(me, JointMove.of(self._team, staying), now)
+        return Decision() if layout.pipeline_of(me.peer) else self._seek_throughput(me, members, now)
+
+    def _plan_team(self, members: Sequence[SpanHolder], layout: DisjointPipelines, fastest: Set[str]) -> Split | None:
+        """Plan without the nodes of the `fastest` pipeline. Beyond MAX_SEARCHED nodes, not all know its next split."""
+        if sum(map(len, (*layout.pipelines, layout.free))) > MAX_SEARCHED:
+            fastest = {stage.peer for pipeline in layout.pipelines[:1] for stage in pipeline}
+        members = _credible(members)
+        untimed = {stage.peer for stages in layout.pipelines for stage in stages if stage.is_estimated and stage.is_serving}
+        free = (each for each in members if each.peer not in fastest)
+        others = [each.pinned(each.span) if each.peer in untimed else each for each in free]
+        return self._teams.split_for(self._peer, others, [each for each in members if each.peer in fastest])
+
+    # -- the reasons to move -------------------------------------------------------------------------------------------
+
+    def _wait_for_return(self, me: SpanHolder, move: JointMove) -> Decision | None:
+        """Keep this node's layers, unless `move` is a better prospect than an absent stage, or another node has begun it.
+
+        Its part of `move` is downloaded once the absence is too long for a brief outage. Spare nodes replace a stage that has
+        announced its stop as soon as they have its layers, since the other stages lose nothing by that.
+        """
+        price, wanted = self._absent.price_of(move.split, move.movers), move.split.spans[me.peer]
+        if not (all(each.is_serving for each in move.stages) and self._absent.are_worth_waiting_for(price.total, move.stages)):
+            return None
+        if self._absent.have_all_stopped and self._absent.are_spares(move.movers):
+            return Decision(None if wanted == me.span else wanted, is_planned=True)
+        is_brief = self._absent.are_worth_waiting_for(price.interruption, move.stages)
+        downloads = wanted != me.span and me.is_serving and not is_brief
+        return Decision(wanted if downloads else None, is_planned=True, awaits_idle=True)
+
+    def _finish(self, me: SpanHolder, members: Sequence[SpanHolder], move: JointMove, now: float) -> Decision:
+        """Switch to this node's part of `move`, and note which peers have yet to follow."""
+        awaited = [stage.peer for stage in move.movers if stage.peer != me.peer]
+        self._reliability.wait_for(awaited, now)
+        wanted = move.split.spans[me.peer]
+        if wanted == me.span:
+            return Decision(is_planned=True, awaits_peers=bool(awaited))
+        staying = {each.peer for each in members if each.is_serving and not each.is_leaving}
+        if self._last_served.keys() - move.split.spans.keys() - staying:
+            self._before_repair, self._outdone = self._last_served, frozenset()
+        elif move.split.spans == self._before_repair:
+            self._before_repair = {}
+        if wanted == me.next_span:  # It is a joint move that this node has prepared.
+            self._moved_at.append(now)
+        else:
+            self._note_desertions(members, now)
+        return Decision(wanted, switch=True, is_planned=True)
+
+    def _speed_up(self, me: SpanHolder, outlook: Outlook, split: Split, now: float) -> Decision:
+        """Propose this node's part of a better split once the swarm is at rest. `step` switches when all are ready."""
+        wanted = split.spans[me.peer]
+        stages = [each for each in outlook.members if each.peer in split.spans]
+        if wanted == me.span:
+            may_move = False
+        elif me.is_serving:
+            # One move ends before another begins. A newcomer may also never finish loading.
+            is_at_rest = bool(outlook.serving) and all(each.is_serving for each in stages) and not self._absent.are_expected
+            # New layers are untimed at first, so a machine that was clearly faster may seem only equal again.
+            goes_back = me.is_estimated and split.spans.keys() == self._outdone
+            may_move = wanted == me.next_span or (is_at_rest and not (goes_back or self._fastest.rests_on_estimates(outlook)))
+        else:  # A node that is still downloading may drop layers, since that wastes nothing.
+            may_move = not (me.is_ready or me.span == self._place) and set(wanted) < set(me.span)
+            may_move &= not self._would_be_left_out(me, wanted, outlook)
+        if not may_move:
+            self._faster_since = None
+            return Decision(is_planned=True)
+        if self._faster_since is None:
+            self._faster_since = now
+        # A busy spell or a congested link may explain a better cut between the same machines.
+        may_be_noise = len({each.gpu for each in stages}) == 1 or any(each.row_seconds for each in stages)
+        evidence = SLOWDOWN_ROUNDS if may_be_noise and outlook.serving == split.spans.keys() else 0.0
+        if (wanted != me.next_span and now - self._faster_since < evidence) or not self._is_rested(now):
+            return Decision(is_planned=True)
+        drops_a_stage = not outlook.serving <= split.spans.keys()
+        if me.is_serving and (drops_a_stage or not me.is_estimated):
+            self._outdone = outlook.serving
+        return self._when_idle(me, Decision(wanted, switch=not me.is_serving, is_planned=True), now)
+
+    def _would_be_left_out(self, me: SpanHolder, wanted: range, outlook: Outlook) -> bool:
+        """Return whether a replica of serving stages would be in no pipeline with `wanted`, until those have moved too."""
+        present = Connections(self._num_layers, (each.span for each in outlook.members if each.peer != me.peer))
+        return bool(outlook.serving) and me.span in present and wanted not in present
+
+    def _when_idle(self, me: SpanHolder, decision: Decision, now: float) -> Decision:
+        """Put off an optional move while this node is in use. A download that has begun goes on."""
+        if not self._is_idle:
+            begun = me.next_span if decision.next_span == me.next_span else None
+            return replace(decision, next_span=begun, switch=False, awaits_idle=True)
+        if decision.switch:
+            self._moved_at.append(now)
+        return decision
+
+    def _join_team(self, me: SpanHolder, move: JointMove, now: float) -> Decision:
+        """Propose this node's part of a further pipeline once its team has lasted. `step` switches when all are ready."""
+        wanted = move.split.spans[me.peer]
+        is_sure = now - self._team_since >= REBALANCE_ROUNDS and all(stage.is_serving for stage in move.stages)
+        proposes = wanted == me.next_span or (is_sure and self._is_rested(now))
+        return self._when_idle(me, Decision(wanted if proposes and wanted != me.span else None, is_planned=True), now)
+
+    def _seek_throughput(self, me: SpanHolder, members: Sequence[SpanHolder], now: float) -> Decision:
+        """Move alone to where the swarm needs this node much more."""
+        if not self._is_rested(now):
+            self._for_throughput.forget()
+        found = self._for_throughput.confirmed(me, partial(self._better_alone, me, members), now)
+        return self._when_idle(me, Decision(found, switch=me.is_ready), now) if found else Decision()
+
+    def _better_alone(self, me: SpanHolder, members: Sequence[SpanHolder]) -> range | None:
+        machine = self._machine(me)
+        others = [each.holding(each.target, self._num_layers) for each in _credible(members) if each.peer != me.peer]
+        connections = Connections(self._num_layers, (each.span for each in others))
+        if connections.has_pipeline and (me.is_estimated or me.span not in connections):
+            return None
+        return better_span(machine, machine.holding(me.span), others)
+
+    def _is_left_out(self, me: SpanHolder, wanted: range, members: Sequence[SpanHolder]) -> bool:
+        """Return whether no pipeline runs through this node, nor would through `wanted` after the moves that peers propose."""
+        others = [each for each in members if each.peer != me.peer]
+        present = Connections(self._num_layers, (each.span for each in others))
+        if not (me.reach and present.has_pipeline) or me.span in present or self._absent.are_expected:
+            return False
+        return wanted not in Connections(self._num_layers, (each.target for each in others))
+
+    def _replica(self, me: SpanHolder, members: Sequence[SpanHolder]) -> range | None:
+        """Return a span that the present stages can use. Their proposals may wait for long, unlike those of unused nodes."""
+        others = [each for each in _credible(members) if each.peer != me.peer]
+        present = Connections(self._num_layers, (each.span for each in others))
+        spans = ((each, each.target if each.span not in present else each.span) for each in others)
+        return spare_span(self._machine(me), [each.holding(span, self._num_layers) for each, span in spans])
+
+    def _end_span(self, reach: bytes, *, with_head: bool) -> range | None:
+        """Return the widest span at one end of the model whose remainder another node can serve, if any fits.
+
+        The LM head belongs on the faster machine. A founder that guesses right will only shrink, and download nothing more.
+        """
+        count, refused = self._num_layers, self._planner.refused
+        cuts = [cut for cut in range(1, len(reach)) if range(cut) not in refused and range(cut, count) not in refused]
+        spans = (range(cut, count) if with_head else range(cut) for cut in cuts)
+        return max((span for span in spans if len(span) <= reach[span.start]), key=len, default=None)
+
+    def _machine(self, me: SpanHolder) -> Resources:
+        return Resources(me.peer, self._planner, me.speed.layer_seconds, me.send_seconds)
+
+    def _completes_pipeline(self, me: SpanHolder, members: Sequence[SpanHolder]) -> bool:
+        """Return whether the spans of other members continue that of `me` to both ends of the model."""
+        others = (each for each in members if each.span and each.peer != me.peer)
+        around = [each for each in others if each.span.stop <= me.span.start or each.span.start >= me.span.stop]
+        return bool(around) and self._form_pipeline([me, *around])
+
+    def _form_pipeline(self, members: Sequence[SpanHolder]) -> bool:
+        return Connections(self._num_layers, (each.span for each in members)).has_pipeline
+
+    # -- history -------------------------------------------------------------------------------------------------------
+
+    def _note_stages(self, members: Sequence[SpanHolder], outlook: Outlook, given_up: Set[str], now: float) -> None:
+        """Remember the stages that this node would wait for if they vanished."""
+        own = self._layout[1].pipeline_of(self._peer)
+        stages = {*outlook.serving, *(stage.peer for stage in own if all(each.is_serving for each in own))}
+        self._absent.observe(members, stages, self._reliability.flapping, given_up, now)
+        if outlook.serving:
+            self._last_served = {each.peer: each.span for each in members if each.peer in outlook.serving}
+        if self._peer in stages:
+            self._place = next(each.span for each in members if each.peer == self._peer)
+
+    def _note_desertions(self, members: Sequence[SpanHolder], now: float) -> None:
+        """Blame the stages that have changed their layers, unless the loss of a stage explains that."""
+        served, spans = self._last_served, {each.peer: each.span for each in members}
+        if served.keys() <= spans.keys():
+            self._reliability.note_desertions((peer for peer, span in served.items() if spans[peer] != span), now)
+        self._last_served = {}
+
+    def _is_rested(self, now: float) -> bool:
+        recent = self._moved_at = [time for time in self._moved_at if now - time < MOVE_HISTORY_ROUNDS]
+        return not recent or now - recent[-1] >= PAUSE_ROUNDS[min(len(recent), len(PAUSE_ROUNDS) - 1)]
+
+
+def _credible(members: Sequence[SpanHolder]) -> Sequence[SpanHolder]:
+    """Remove the noise of estimates. If all speeds are measured, they stay as they are."""
+    return without_speed_noise(members) if any(each.is_estimated for each in members) else members

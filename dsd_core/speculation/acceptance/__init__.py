@@ -1,0 +1,1 @@
+"""Semantic importance, and the acceptance rules that relax verification."""

@@ -1,0 +1,172 @@
+"""Relaxed acceptance: rules for committing a draft that is not the target's choice. It is lossy, so it is opt-in.
+
+    tolerance = most · (1 - importance) · λ            0 for key tokens; λ is 0 where there is no latency to hide
+    draft x is accepted given the choice y    ⇔   x = y, or  tolerance > 0  and  s(y) - s(x) <= tolerance
+                                                   and the remaining drift budget covers s(y) - s(x)
+
+s is the perturbed score: the log-probability at temperature 0, plus Gumbel noise above it. A rule on plain log-probabilities
+would accept x at tolerance 0 whenever a less likely y was sampled. With `most` = 0, or if every token is a key token,
+acceptance is exact at any temperature.
+
+Every committed token's s is thus within `most` · λ of the best. The guarantee in docs/ADAPTIVE.md rests on this alone, and
+`kl_bound` also on key tokens never being relaxed.
+
+A window gives the late rule (after FLy, arXiv 2511.22972, but within the tolerance): a tolerated draft is committed only once
+that many following positions match. Their drafts are already in the pipeline, so the check costs no extra round trip.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol
+
+from dsd_core.errors import UsageError
+from dsd_core.speculation.acceptance.importance import CLASSES_UNKNOWN, KeyTokens, importance
+from dsd_core.speculation.frames import Candidate, Verdict
+from dsd_core.speculation.ids import TokenId
+
+if TYPE_CHECKING:  # `--help` imports this module, and should not wait for numpy.
+    from dsd_core.speculation.tree import TreeToken
+
+TOLERANCE_NATS = 2.0
+"""The default tolerance of relaxed acceptance, in nats.
+Less leaves few drafts to accept. 3 is faster, but adds more than half of Q4_K_M's KL divergence to SmolLM2 (BENCHMARKS.md)."""
+LATE_WINDOW = 3
+"""The number of following positions that must match before the late rule accepts a draft. A larger window accepts fewer."""
+STRICT_BELOW = 2.0
+"""The network round-trip time, in draft steps, up to which acceptance stays exact. A LAN is below it."""
+LAX_ABOVE = 8.0
+"""The network round-trip time, in draft steps, from which the full tolerance applies. At this point, with five of six drafts
+right, accepting a third of the misses saves a fifth of the time per token. With thresholds of 8 and 24, slow machines would
+never relax acceptance, even on long links."""
+
+
+@dataclass(frozen=True, slots=True)
+class RelaxedDraft:
+    """A draft accepted in place of the target's choice. `drift` is the gap between their perturbed scores, in nats."""
+
+    node: TreeToken
+    drift: float
+
+
+class Acceptance(Protocol):
+    """A rule for drafts that the target did not choose."""
+
+    @property
+    def window(self) -> int:
+        """The number of following positions that must match before a tolerated draft is committed; 0 commits it at once."""
+        ...
+
+    def forgive(self, verdict: Verdict, drafts: Sequence[TreeToken], drifted: float) -> RelaxedDraft | None:
+        """Return the draft to accept instead of the verdict's choice, if any. `drifted` is the budget spent, in nats."""
+        ...
+
+    def kl_bound(self, verdict: Verdict, token: TokenId) -> float:
+        """Return the log of the largest factor by which the rule can raise the probability of sampling `token` here."""
+        ...
+
+
+class Exact:
+    """Exact acceptance: a draft token is committed if and only if it is the target's choice."""
+
+    window = 0
+
+    def forgive(self, verdict: Verdict, drafts: Sequence[TreeToken], drifted: float) -> RelaxedDraft | None:
+        return None
+
+    def kl_bound(self, verdict: Verdict, token: TokenId) -> float:
+        return 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Adaptive:
+    """The DSD paper's adaptive acceptance: the less important a token is, the larger the tolerance.
+
+    A verdict without top tokens is treated as in exact mode. Raises UsageError for settings that are out of range.
+    """
+
+    most: float
+    """The maximum tolerance in nats, which applies to tokens of importance 0."""
+    latency_factor: float = 1.0
+    """The factor λ in [0, 1] that scales the tolerance by network latency; fixed when the session opens."""
+    drift_budget: float = math.inf
+    """The maximum total drift of one completion, in nats."""
+    key_tokens: KeyTokens = CLASSES_UNKNOWN
+    weighs_importance: bool = True
+    """Whether importance scales the tolerance. False gives the baseline: one tolerance for all tokens."""
+    window: int = 0
+    """The number of following positions that must match under the late rule; 0 disables that rule."""
+    eligible: Callable[[Sequence[Candidate]], Sequence[Candidate]] = tuple
+    """Selects those of a verdict's top tokens that may be committed."""
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.most <= MAX_TOLERANCE_NATS:
+            raise UsageError(f"the tolerance is {self.most}", f"it must be between 0 and {MAX_TOLERANCE_NATS:.0f} nats")
+        if not self.drift_budget >= 0:
+            raise UsageError(f"the drift budget is {self.drift_budget}", "it must be at least 0 nats")
+        if not 0 <= self.latency_factor <= 1:
+            raise UsageError(f"the latency factor is {self.latency_factor}", "it must be between 0 and 1")
+        if self.window < 0:
+            raise UsageError(f"the late rule's window is {self.window}", "it must be at least 0")
+
+    def forgive(self, verdict: Verdict, drafts: Sequence[TreeToken], drifted: float) -> RelaxedDraft | None:
+        scores = {candidate.token: candidate.score for candidate in self.eligible(verdict.top)}
+        beliefs = {draft.token: draft.confidence for draft in drafts}
+        near = [RelaxedDraft(draft, verdict.top[0].score - scores[draft.token]) for draft in drafts if draft.token in scores]
+        best = min(near, key=lambda forgiven: forgiven.drift, default=None)
+        if best is None or drifted + best.drift > self.drift_budget:
+            return None
+        tolerance = self._tolerance(verdict, best.node.token, beliefs)
+        return best if tolerance > 0 and best.drift <= tolerance else None
+
+    def kl_bound(self, verdict: Verdict, token: TokenId) -> float:
+        # The tolerance that `importance` leaves depends on the noise, so only the largest one gives a bound.
+        log_prob = next((candidate.log_prob for candidate in verdict.top if candidate.token == token), None)
+        if log_prob is None or (self.weighs_importance and token in self.key_tokens.always):
+            return 0.0
+        others = max(0.0, -math.expm1(log_prob))
+        return -math.log1p(others * math.expm1(-self.most * self.latency_factor))
+
+    def _tolerance(self, verdict: Verdict, draft: TokenId, beliefs: dict[TokenId, float]) -> float:
+        if not self.weighs_importance:
+            return self.most * self.latency_factor
+        return self.most * (1 - importance(verdict, draft, beliefs, self.key_tokens)) * self.latency_factor
+
+
+MAX_TOLERANCE_NATS = 20.0
+"""The maximum tolerance, in nats. A larger one would accept practically any draft."""
+
+
+RULES: Mapping[str, Mapping[str, Any]] = {
+    "adaptive": {},
+    "late": {"window": LATE_WINDOW},
+    "fixed": {"weighs_importance": False},
+}
+"""Settings of `Adaptive` for each lossy mode. `fixed` is the baseline that the others have to beat."""
+WITH_REASONING = "+reasoning"
+"""The suffix of a mode that also relaxes reasoning, which may then get longer and take more time than was saved."""
+SAFE_MODES = ("exact", "adaptive", "late", f"adaptive{WITH_REASONING}", f"late{WITH_REASONING}")
+"""The modes that keep code, numbers and copied text exact."""
+MODES = (*SAFE_MODES, "fixed")
+
+
+def latency_factor(network_seconds: float, draft_seconds: float) -> float:
+    """Return λ(L / t_d) in [0, 1], which scales a session's tolerance by the network latency that there is to hide.
+
+    `network_seconds` is the round-trip time excluding the stages' compute time.
+    """
+    if network_seconds <= 0:
+        return 0.0
+    steps = network_seconds / draft_seconds if draft_seconds > 0 else math.inf
+    return min(max((steps - STRICT_BELOW) / (LAX_ABOVE - STRICT_BELOW), 0.0), 1.0)
+
+
+def contenders(verdict: Verdict, sent: Sequence[TreeToken]) -> list[TreeToken]:
+    """Return those of the drafts in flight that would save time by standing in for the target's choice.
+
+    If the choice is itself among them, only better-ranked drafts do: the pipeline has run further ahead on their branches.
+    """
+    choice_rank = next((draft.rank for draft in sent if draft.token == verdict.choice), math.inf)
+    return [draft for draft in sent if draft.rank < choice_rank]

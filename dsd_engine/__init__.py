@@ -1,0 +1,1 @@
+"""Runs a model, and knows no session."""

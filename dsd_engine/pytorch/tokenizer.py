@@ -1,0 +1,62 @@
+"""Load the tokenizer of a safetensors model with transformers, from the same place and commit as its weights."""
+
+from typing import TYPE_CHECKING
+
+from dsd_core.errors import ModelNotFound
+from dsd_core.system.written_text import SAVE_AS_UTF_8
+from dsd_engine.pytorch.import_lock import IMPORT_LOCK
+from dsd_engine.pytorch.stored_model import StoredModel
+from dsd_engine.weights.hub.checkpoint_files import TEMPLATE_FILES, has_optional, read_templates
+from dsd_engine.weights.hub.repository import one_line
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+TOKENIZER_FILES = (
+    "tokenizer_config.json",
+    "tokenizer.json",
+    "tokenizer.model",
+    "vocab.json",
+    "merges.txt",
+    "added_tokens.json",
+    "special_tokens_map.json",
+    *TEMPLATE_FILES.values(),
+    "generation_config.json",
+)
+"""All files that a tokenizer may need, plus the sampling defaults. A repository usually has only some of them."""
+
+
+def load_tokenizer(source: StoredModel) -> "PreTrainedTokenizerBase":
+    """Fetch and load the tokenizer alone. Raises ModelNotFound if the model comes without a usable one."""
+    for file in TOKENIZER_FILES:
+        if file == TEMPLATE_FILES["tool_use"]:
+            has_optional(source.repository, file)
+        else:
+            source.repository.fetch(file)
+    try:
+        with IMPORT_LOCK:
+            from transformers import AutoTokenizer
+
+            tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
+                source.repository.directory,
+                local_files_only=True,
+                trust_remote_code=False,
+                fix_mistral_regex=True,  # affects only tokenizers that transformers knows to have a wrong regex
+            )
+    except UnicodeDecodeError:
+        raise ModelNotFound(f"a file of the tokenizer in {source.repository} is not UTF-8", SAVE_AS_UTF_8) from None
+    except (OSError, ValueError, KeyError, TypeError, ImportError) as error:
+        raise ModelNotFound(
+            f"{source.repository} has no usable tokenizer ({one_line(error)})", "choose a model that comes with one"
+        ) from error
+    # transformers keeps a template's BOM, and leaves chat_template.json to the processor.
+    templates = read_templates(source.repository)
+    if isinstance(tokenizer.chat_template, dict):
+        tokenizer.chat_template |= templates
+    else:
+        tokenizer.chat_template = templates.get("default", tokenizer.chat_template)
+    # Output is streamed, so spaces must not be removed afterwards. Some configs, such as SmolLM3's, ask for that.
+    tokenizer.clean_up_tokenization_spaces = False
+    # DSD reports overlong prompts itself, so mark the warning of transformers as already shown.
+    tokenizer.deprecation_warnings["sequence-length-is-longer-than-the-specified-maximum"] = True
+    return tokenizer

@@ -1,0 +1,1 @@
+"""Gets a model's weights, cuts them into spans, and stores them."""

@@ -12,9 +12,10 @@ from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
-from tests.changed import Change
+from tests.changed import PRODUCT, Change
 from tests.runner import durations
 from tests.runner.jobs import Job, Kind
+from tests.runner.wording import is_only_reworded
 
 FOLDER = ".pytest_cache/d/faults"
 KEPT_RECORDS = 10
@@ -135,11 +136,21 @@ class Record:
         """Return None if git has pruned that tree."""
         if tree not in self._changes:
             try:
-                paths = git(self._root, "diff-tree", "-r", "-z", "--name-only", tree, self._tree).split("\0")[:-1]
-                self._changes[tree] = Change(paths, self._root)
+                self._changes[tree] = Change(self._paths_changed_since(tree), self._root)
             except subprocess.CalledProcessError:
                 self._changes[tree] = None
         return self._changes[tree]
+
+    def _paths_changed_since(self, tree: str) -> list[str]:
+        """Leave out the modules of the product in which only comments and docstrings differ."""
+        fields = git(self._root, "diff-tree", "-r", "-z", "--name-status", tree, self._tree).split("\0")[:-1]
+        paths = []
+        for status, path in zip(fields[::2], fields[1::2], strict=True):
+            is_edited_module = status == "M" and path.startswith(PRODUCT) and path.endswith(".py")
+            versions = (git(self._root, "show", f"{each}:{path}") for each in (tree, self._tree))
+            if not (is_edited_module and is_only_reworded(*versions)):
+                paths.append(path)
+        return paths
 
     def save(self, job: Job, result: Result) -> None:
         _write(self.file(job, "json"), json.dumps(asdict(replace(result, tree=result.tree or self._tree)), indent=1))

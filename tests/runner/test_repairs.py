@@ -43,6 +43,16 @@ def test_an_edit_repeats_only_the_files_that_it_touches(tmp_path):
     assert (suite.run()[0], suite.ran) == (0, ["test_a", "test_b", "test_c"])
 
 
+def test_a_reworded_docstring_of_the_product_repeats_nothing_and_repairs_nothing(tmp_path):
+    suite = Suite(tmp_path, a=f"{IN_NAT}def test_a(): pass", b=FAILS_ONCE)
+    suite.edit("dsd_node/relay/server.py", "LIMIT = 3\n")
+    suite.run()
+    suite.edit("dsd_node/relay/server.py", '"""Its reason."""\n')
+    assert (suite.run(), suite.ran) == ((1, "1 of 2 files passed, 1 failed"), [])
+    suite.edit("dsd_node/relay/server.py", "LIMIT = 4\n")
+    assert (suite.run()[0], suite.ran) == (0, ["test_a", "test_b"])
+
+
 def test_a_wrong_token_is_not_tried_again_on_the_same_code(tmp_path):
     suite = Suite(tmp_path, a="def test_a(): pass", b=FAILS_ONCE)
     failed = 1, "1 of 2 files passed, 1 failed"

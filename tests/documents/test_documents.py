@@ -42,8 +42,8 @@ test_operations.py."""
 PROMPT = re.compile(r"^\w*\$ +(.*)$")
 SERVER = "server$ "
 """The prompt of the first command of a swarm across machines."""
-IN_NAMESPACES = "docs/PUBLIC.md"
-"""tests/faults/nat/test_public_swarm.py runs its commands."""
+IN_NAMESPACES = ("README.md", "docs/SWARMS.md")
+"""tests/faults/install and tests/faults/nat run their commands."""
 CLIS = {"dsd-client": client_cli, "dsd-node": node_cli}
 
 
@@ -51,12 +51,12 @@ def blocks(document: str, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", (ROOT / document).read_text(), re.DOTALL | re.MULTILINE)
 
 
-def console_blocks(*, but: str = "") -> list[str]:
-    return [block for name in DOCUMENTS if name != but for block in blocks(name, "console")]
+def console_blocks(*, but: tuple[str, ...] = ()) -> list[str]:
+    return [block for name in DOCUMENTS if name not in but for block in blocks(name, "console")]
 
 
 def commands(*, on_one_machine: bool = False) -> list[list[str]]:
-    found = console_blocks(but=IN_NAMESPACES if on_one_machine else "")
+    found = console_blocks(but=IN_NAMESPACES if on_one_machine else ())
     return [line for block in found if not (on_one_machine and SERVER in block) for line in commands_in(block)]
 
 
@@ -169,10 +169,22 @@ def test_the_pages_that_code_and_messages_name_exist() -> None:
 
 
 def test_the_readmes_commands_need_neither_git_nor_an_operator_that_windows_powershell_lacks() -> None:
-    scripts = [block for language in ("sh", "console", "powershell") for block in blocks("README.md", language)]
+    places = [(page, language) for page in ("README.md", "docs/INSTALL.md") for language in ("sh", "powershell")]
+    scripts = [block for page, language in (*places, ("README.md", "console")) for block in blocks(page, language)]
     lines = "".join(scripts).splitlines()
     assert len(lines) > 10
     assert [line for line in lines if re.search(r"\bgit\b|&&|\|\||\?\?|\\$", line)] == []
+
+
+def test_the_volunteers_command_in_the_readme_is_one_that_the_tests_of_a_public_swarm_run() -> None:
+    (command,) = (block for block in blocks("README.md", "console") if block.startswith("volunteer$ "))
+    assert command in blocks("docs/SWARMS.md", "console")
+
+
+def test_the_readmes_targets_of_make_exist() -> None:
+    targets = re.findall(r"`make (\w+)`", (ROOT / "README.md").read_text())
+    assert targets == ["test", "demo"]
+    subprocess.run(["make", "--dry-run", *targets], cwd=ROOT, check=True, capture_output=True)
 
 
 def test_no_command_has_a_comment_which_zsh_would_pass_as_arguments() -> None:

@@ -21,7 +21,7 @@ from tests.releases import ROOT
 
 __all__ = ["light_install"]
 
-HOME_PAGES = ("TUTORIAL", "HOME", "CLUB", "INSTALL", "GPUS")
+HOME_PAGES = ("HOME", "SWARMS", "INSTALL", "GPUS")
 
 
 def test_bench_writes_a_report_unless_a_comparison_is_asked_for():
@@ -81,5 +81,6 @@ def test_no_help_names_the_other_programs(name):
 
 @pytest.mark.parametrize("page", HOME_PAGES)
 def test_no_home_page_sends_its_reader_to_another_program_for_a_command_of_dsd(page):
-    text = (ROOT / f"docs/{page}.md").read_text("utf-8")
+    """A public swarm is run without `dsd up`, so its part of SWARMS.md does not count."""
+    text = (ROOT / f"docs/{page}.md").read_text("utf-8").partition("\n## A public swarm\n")[0]
     assert re.findall(rf"dsd-(?:node|client) (?:{'|'.join(cli.commands)})\b", text) == []

@@ -1,7 +1,8 @@
-"""The README's first steps as they are printed: the installer, `dsd up` on two PCs of a LAN, and a call to real SmolLM2."""
+"""The README's first steps as they are printed: the installer, `dsd up` on two PCs of a LAN, and calls to real SmolLM2."""
 
 import json
 import os
+import re
 import shutil
 import subprocess
 
@@ -14,6 +15,8 @@ from tests.faults.home.machines import lan
 from tests.faults.nat.programs import ROOT, SECONDS
 
 __all__ = ["lan"]
+
+README = (ROOT / "README.md").read_text("utf-8")
 
 
 def break_git(tmp_path, monkeypatch):
@@ -29,8 +32,8 @@ def installed(tmp_path, monkeypatch):
     """The folder with the commands of a real install. Its source is this checkout, so that uncommitted changes count."""
     if missing := [tool for tool in ("uv", "curl", "pwsh") if not shutil.which(tool)]:
         pytest.skip(f"{' and '.join(missing)} not found")
-    commands = [block.strip() for block in blocks("README.md", "sh")[:2]]
-    assert commands == ["sh install.sh", "powershell -ExecutionPolicy Bypass -File install.ps1"]
+    assert blocks("README.md", "sh") == ["sh install.sh\n"]
+    assert "`powershell -ExecutionPolicy Bypass -File install.ps1`" in README
     home = tmp_path / "installed"
     home.mkdir()
     break_git(tmp_path, monkeypatch)
@@ -51,7 +54,7 @@ def new_pc(lan, name, programs):
 
 def test_two_pcs_answer_with_smollm2_after_the_readmes_first_commands(smollm2, lan, installed):
     founding, joining = blocks("README.md", "console")[0].splitlines()
-    [(place, call)] = HTTP_CALL.findall((ROOT / "README.md").read_text("utf-8"))
+    [(place, call)] = HTTP_CALL.findall(README)
     assert place == "choices[0].message.content"
     first, second = (new_pc(lan, name, installed) for name in ("first", "second"))
 
@@ -71,6 +74,12 @@ def test_two_pcs_answer_with_smollm2_after_the_readmes_first_commands(smollm2, l
         assert "smollm2" in response["model"].lower()
         assert "Paris" in response["choices"][0]["message"]["content"]
 
-    [script] = blocks("README.md", "powershell")
+    [python] = re.findall(r"`~/(\S+/python)`", README)
+    [program] = blocks("README.md", "python")
+    with second.start(installed.parents[1] / python, "-c", program, stdout=subprocess.PIPE) as asking:
+        assert "Paris" in asking.communicate(timeout=SECONDS)[0]
+    assert asking.returncode == 0
+
+    [script] = (block for block in blocks("docs/INSTALL.md", "powershell") if "Invoke-RestMethod" in block)
     with second.start("pwsh", "-NoProfile", "-Command", script, stdout=subprocess.PIPE) as shell:
         assert "Paris" in shell.communicate(timeout=SECONDS)[0]

@@ -222,7 +222,7 @@ def assert_screenshot_is_encoded_on_the_gpu(pc):
 
 def test_two_real_cards_of_12_gb_serve_the_readmes_model_to_claude_code_and_then_a_second_model(pcs):
     first, second = pcs
-    founding, joining, switching = commands_in("".join(blocks("README.md", "console")[:2]))
+    founding, joining, switching = (line for line in commands_in("".join(blocks("README.md", "console"))) if line[0] == "dsd")
     [adding] = re.findall(r"`(dsd up --also .*?)`", README)
     model = switching[-1]
 

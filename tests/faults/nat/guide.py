@@ -1,4 +1,4 @@
-"""People in network namespaces who follow docs/PUBLIC.md and a swarm's status page."""
+"""People in network namespaces who follow a public swarm's steps in docs/SWARMS.md, and its status page."""
 
 import json
 import re
@@ -27,7 +27,8 @@ class Guide:
 
     def __init__(self, programs, hosts, stand_ins):
         self._programs, self._hosts, self._stand_ins = programs, hosts, stand_ins
-        self._lines = re.findall(r"^\w+\$ .*$", (ROOT / "docs/PUBLIC.md").read_text("utf-8"), re.MULTILINE)
+        steps = (ROOT / "docs/SWARMS.md").read_text("utf-8").partition("\n## A public swarm\n")[2]
+        self._lines = re.findall(r"^\w+\$ .*$", steps, re.MULTILINE)
         self.untyped = set(self._lines)
 
     def type(self, beginning, *more, on=None):

@@ -1,4 +1,4 @@
-"""The club of docs/CLUB.md, and what its routers count while nobody uses it."""
+"""The club of docs/SWARMS.md, and what its routers count while nobody uses it."""
 
 import json
 import time

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/CLUB.md in four homes behind routers. The toy model stands in for the named one."""
+"""Runs the club of docs/SWARMS.md in four homes behind routers. The toy model stands in for the named one."""
 
 import json
 import re
@@ -76,7 +76,7 @@ def test_three_friends_form_a_club_invite_a_guest_and_revoke_a_member(internet, 
             stack.enter_context(closing(machine))
         for port in (4100, 5100):
             homes["north"].forward(port, machines["north"].host)
-        steps = (ROOT / "docs/CLUB.md").read_text("utf-8").partition("\n## ")[0]
+        steps = (ROOT / "docs/SWARMS.md").read_text("utf-8").partition("\n## A club\n")[2].partition("\n#")[0]
         tutorial = Tutorial(machines, homes["north"].router.ip, steps)
 
         north = tutorial.type("north$ dsd up")

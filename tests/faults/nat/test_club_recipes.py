@@ -1,4 +1,4 @@
-"""Runs the README's club, and the recipes of docs/CLUB.md for homes that cannot forward a port. All homes have one subnet."""
+"""Runs the recipes of docs/SWARMS.md for two friends, and for homes that cannot forward a port. All homes have one subnet."""
 
 import json
 import signal
@@ -34,26 +34,26 @@ def machine(internet, tmp_path):
         yield create
 
 
-def readme_club(internet, machine):
-    """Type the README's commands. Only east holds the whole model, and no hole can be punched to it."""
+def two_friends(internet, machine):
+    """Type the page's first commands. Only east holds the whole model, and no hole can be punched to it."""
     home = internet.home()
     first, east = machine("first", home.host()), machine("east", internet.home(symmetric=True).host(), "0.5")
     first.environment["DSD_LAYERS"], east.environment["DSD_LAYERS"] = "0:2", "0:8"
     for port in (4100, 5100):
         home.forward(port, first.host)
-    readme = Tutorial({"first": first, "east": east}, home.router.ip, commands_in("README.md", "--announce"))
-    founder = readme.type("first$ dsd up")
+    recipe = Tutorial({"first": first, "east": east}, home.router.ip, commands_in("docs/SWARMS.md", "first$ "))
+    founder = recipe.type("first$ dsd up")
     founder.wait_for("^serving: ")
-    assert "expels no running node" in readme.type("first$ dsd revoke --shared")
-    code = readme.type("first$ dsd invite east").split()[-1]
-    member = readme.type("east$ dsd up")
+    assert "expels no running node" in recipe.type("first$ dsd revoke --shared")
+    code = recipe.type("first$ dsd invite east").split()[-1]
+    member = recipe.type("east$ dsd up")
     member.wait_for("^ready: ")
-    assert readme.remaining == []
+    assert recipe.remaining == []
     return first, east, founder, member, code
 
 
 def test_a_paused_founder_relays_and_after_a_power_cut_invites_and_revokes(internet, machine, programs):
-    first, east, founder, member, code = readme_club(internet, machine)
+    first, east, founder, member, code = two_friends(internet, machine)
     guest = programs.client(internet.home().host(), code, timeout=15)
     expected = guest.complete(60)["tokens"]
     assert_no_warnings((first, founder), (east, member))
@@ -88,7 +88,7 @@ def test_a_paused_founder_relays_and_after_a_power_cut_invites_and_revokes(inter
 
 
 def test_a_running_guest_that_is_revoked_after_the_founder_has_paused_is_told_so(internet, machine, programs):
-    first, east, founder, member, _ = readme_club(internet, machine)
+    first, east, founder, member, _ = two_friends(internet, machine)
     guest = machine("guest")
     using = guest.up("--join", code := first.dsd("invite", "guest").stdout.split()[-1])
     using.wait_for("^ready: ")
@@ -118,7 +118,7 @@ def test_a_small_server_connects_homes_that_forward_no_port(internet, machine):
     with (server.directory / "sitecustomize.py").open("a") as blocked:
         blocked.write("; sys.modules.update(llama_cpp=None)")
     machines = {"north": north, "east": east, "server": server}
-    recipe = Tutorial(machines, server.host.ip, commands_in("docs/CLUB.md", "server$ "))
+    recipe = Tutorial(machines, server.host.ip, commands_in("docs/SWARMS.md", "server$ "))
     founder = recipe.type("north$ dsd up")
     founder.wait_for("^serving: ")
     recipe.type("north$ dsd revoke --shared")
@@ -153,7 +153,7 @@ def test_a_vpn_without_multicast_connects_homes_that_forward_no_port(internet, m
         )
         vpn.configure(f"address add 100.64.0.254/32 dev {name}", f"link set {name} up", f"route add {ip} dev {name}")
         host.configure("route add 100.64.0.0/10 via 100.64.0.254 dev tailscale0 onlink")
-    recipe = Tutorial({"north": north, "east": east}, "", commands_in("docs/CLUB.md", "100.64.0.1"))
+    recipe = Tutorial({"north": north, "east": east}, "", commands_in("docs/SWARMS.md", "100.64.0.1"))
     founder = recipe.type("north$ dsd up")
     founder.wait_for("^serving: ")
     recipe.type("north$ dsd revoke --shared")

@@ -1,4 +1,4 @@
-"""The first steps of docs/PUBLIC.md: a founder on a server, and a volunteer and a user behind their home routers.
+"""The public swarm of docs/SWARMS.md: a founder on a server, and a volunteer and a user behind their home routers.
 
 The toy model stands in for the real one, and needs two machines too.
 """

@@ -1,4 +1,4 @@
-"""Three volunteers and a drafter follow the status page and docs/PUBLIC.md, with real SmolLM2, while a user chats."""
+"""Three volunteers and a drafter follow the status page and docs/SWARMS.md, with real SmolLM2, while a user chats."""
 
 import os
 import re

@@ -108,6 +108,19 @@ class CountTokensRequest(Body):
 
 
 class MessagesRequest(CountTokensRequest):
+    """A request for a message.
+
+    - Messages may hold text, images, thinking, tool use and results, documents and search results. Redacted thinking and the
+      blocks of server tools are skipped. A last message from the assistant is continued.
+    - A system message's `clear_at` and effort are obeyed, and so are `tool_addition` and `tool_removal`.
+    - The `tool_choice` "any" makes one call, unless `disable_parallel_tool_use` is false. A tool's `input_examples` join its
+      description. Tools with `defer_loading` are shown at once, and one whose `allowed_callers` lack "direct" gets a 400.
+    - Without `thinking`, or with `between_tools`, reasoning is off. If the template has no switch, it is lowered and hidden.
+      Signatures are not checked, and `display` has no effect.
+    - `context_management` clears thinking as asked. Its other edits get a 400, and so do a continued `thread`, `compaction`,
+      `container`, `mcp_servers`, `output_config.task_budget` and `resumption.token`.
+    """
+
     max_tokens: int = Field(ge=0, le=2**31 - 1, description="Maximum number of tokens to generate; 0 only fills the cache.")
     stop_sequences: Annotated[list[Text], Field(max_length=MAX_STOPS)] | None = None
     temperature: float | None = Field(None, ge=0, le=2)

@@ -48,6 +48,12 @@ class ContextFile(Body):
 
 
 class InfillRequest(NativeFields):
+    """A request for the text between `input_prefix` and `input_suffix`.
+
+    If the context is too short, the first files of `input_extra` are dropped. If the prefix and the suffix alone are too long,
+    the text nearest the cursor stays, with a quarter of the space for the suffix.
+    """
+
     input_prefix: Text
     input_suffix: Text
     prompt: Text | None = Field(None, description="Text that is appended to input_prefix.")

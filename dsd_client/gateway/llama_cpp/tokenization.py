@@ -22,7 +22,10 @@ from dsd_client.token_bytes import token_bytes
 
 
 class TokenizeRequest(TemplateFields):
-    """One of `content`, `prompt` and `messages` is required."""
+    """One of `content`, `prompt` and `messages` is required.
+
+    By default a BOS token is added to vLLM's `prompt`, but not to llama.cpp's `content`.
+    """
 
     model: Text | None = None
     content: Text | None = Field(None, description="llama.cpp's field. No BOS is added by default.")

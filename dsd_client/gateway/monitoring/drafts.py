@@ -12,7 +12,7 @@ SOURCES = {"recall": "the draft cache", "ngram": "n-gram lookup", "swarm": "a dr
 
 
 class Drafts(TypedDict):
-    """`source` is for display, and null without drafts. `tokens_per_round` is of the latest completions, if there are any."""
+    """`source` is for display, and null without drafts. `tokens_per_round` is of the last 16 completions, if there are any."""
 
     source: str | None
     tokens_per_round: float | None

@@ -40,7 +40,10 @@ class Load(TypedDict):
 
 
 class Waiting(TypedDict):
-    """Why the gateway does not serve the model yet: it was started with --wait, or the swarm is switching."""
+    """Why the gateway does not serve the model yet: it was started with --wait, or the swarm is switching.
+
+    `reason` is "peers", "layers", "loading", "upgrade" or "hub".
+    """
 
     reason: str
     message: str
@@ -56,12 +59,17 @@ class Departed(TypedDict):
 
 
 class Download(TypedDict):
+    """The progress of a download: `loaded_bytes` of its `total_bytes` have arrived."""
+
     loaded_bytes: int
     total_bytes: int
 
 
 class Reasoning(TypedDict):
-    """The settings that the model's template knows, and what holds for a request that names none."""
+    """The reasoning settings that the model's template knows (`choices`), and whether a number of tokens can bound it.
+
+    `default` and `default_budget` hold for a request that names none.
+    """
 
     choices: list[str]
     default: str | None
@@ -70,10 +78,23 @@ class Reasoning(TypedDict):
 
 
 class SwarmView(TypedDict):
-    """A snapshot of the swarm. `coverage` counts the peers that serve each layer; `is_covered` means that none has zero.
+    """A snapshot of the swarm, for the default model or the one that the request names.
 
-    `outage` names the machines that have left with layers that no other has, and says what to do. `also` describes the
-    models that are loaded beside this one.
+    - `model`, `context_length` and `takes_images` describe that model. While the gateway waits, `model` may be "", and the
+      length is 0.
+    - `default_model` and `other_models` are served, and `stored_models` are only on the nodes' disks.
+    - `also` has the other loaded models and all second models, each with its `name`, `machines`, `is_second`, `context_length`,
+      and a `problem` unless it takes requests. `status --json` prints the same list.
+    - `next_model` is being downloaded for a switch, and `next_download` is the progress over all machines.
+    - `projector_download` is the progress of the projector that an image waits for.
+    - `peers` has an object for each peer, with the fields of the Python SDK's `PeerView`. Peers report these values themselves,
+      so only `peer_id` identifies one, and a `name` may contain markup.
+    - `coverage` counts the peers that serve each layer, and `is_covered` says whether requests can be served.
+    - `missing_memory_bytes` is about how much memory one more machine would need to complete the model.
+    - `outage_cause` names the machines whose absence stops the model, and `outage` adds what to do.
+    - `set_aside` has a sentence for each machine that runs another protocol.
+    - `has_volunteers` says whether the swarm is public and has other machines than this one, which can read prompts.
+    - `has_controls` says whether /v1/dsd/machine exists, and `is_paired` whether this is the port of paired devices.
     """
 
     model: str

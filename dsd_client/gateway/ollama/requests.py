@@ -40,6 +40,8 @@ class ModelRequest(Body):
 
 
 class ShowRequest(ModelRequest):
+    """A model's name. A stored model's `vision`, `thinking` and `insert` are known only if it was described while served."""
+
     name: Text | None = Field(None, description="The earlier name of `model`.")
 
 
@@ -128,6 +130,11 @@ class OllamaTool(FunctionTool):
 
 
 class OllamaChatRequest(GenerationFields):
+    """A chat. A tool call that the token limit cuts off is dropped.
+
+    `truncate: false` refuses an input that does not fit. `shift: false` still lets a chat drop its old turns.
+    """
+
     messages: list[OllamaMessage] | None = Field(None, description="Without any, the model is only loaded.")
     tools: Annotated[list[OllamaTool], Field(max_length=MAX_TOOLS)] | None = None
 
@@ -148,6 +155,12 @@ class OllamaChatRequest(GenerationFields):
 
 
 class GenerateRequest(GenerationFields):
+    """A completion of one prompt. A request without input only switches the swarm to its model, and wakes no node.
+
+    `template` may use only `.System`, `.Prompt`, `.Suffix`, `.Response`, `if` and `else`. Unless `truncate` or `shift` is
+    false, a `context` that does not fit loses its middle, and an infill the text far from the cursor.
+    """
+
     prompt: Text | None = Field(None, description="Without one, the model is only loaded.")
     suffix: Text | None = Field(None, description="The text after the completion, for models with fill-in-the-middle tokens.")
     system: Text | None = None

@@ -70,6 +70,20 @@ class AllowedToolChoice(Body):
 
 
 class ChatRequest(Asked, TemplateFields):
+    """A chat completion.
+
+    - `tool_choice: "none"` keeps the tools in the prompt, so that the prefix cache still holds. It forbids an answer that
+      starts like a call, with `<`, `{` or `[{`.
+    - `verbosity` adds a sentence to the system prompt if it is "low" or "high".
+    - `continue_final_message` and `add_generation_prompt` work as in vLLM. A continued message can have neither a schema nor a
+      required call.
+    - llama.cpp's `samplers` must be in the order `penalties`, `top_k`, `top_p`, `min_p`. `temperature` may stand anywhere after
+      `penalties`, but always applies before `top_p`.
+    - `repetition_penalty` covers the whole context, as in vLLM. With `repeat_last_n`, all three penalties cover only that many
+      of the latest tokens, including the prompt's.
+    - With `ignore_eos`, a stop string or a schema can still end the text.
+    """
+
     messages: list[Message] = Field(min_length=1)
     logprobs: StrictBool | None = None
     top_logprobs: int | None = Field(None, ge=0, le=MAX_TOP_COUNT)
@@ -103,6 +117,12 @@ class ChatRequest(Asked, TemplateFields):
 
 
 class CompletionRequest(Asked):
+    """A text completion, without the chat template. A `max_tokens` of 0 only prefills the prompt.
+
+    `echo` with `logprobs` scores each prompt token but the first, from the unmodified logits. Unless the gateway has
+    `--no-prefix-cache`, each key's scores are cached for five minutes, so shared few-shot examples are scored once.
+    """
+
     prompt: (
         Text
         | Annotated[list[Text], Field(min_length=1, max_length=MAX_BATCH)]

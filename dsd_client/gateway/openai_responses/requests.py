@@ -40,6 +40,17 @@ class ImageOptions(Body):
 
 
 class ResponseRequest(GenerationFields, TemplateFields):
+    """A request for a response. It takes the fields of a chat completion too, except `response_format`, `n` and `logprobs`.
+
+    - The effort and the format of a `configuration_update` item replace those of the request.
+    - `reasoning.context: "current_turn"` drops the reasoning before the last question. "all_turns" keeps it if the template
+      can.
+    - A tool has the type `function`, `namespace` or `custom`. A custom tool's regex is enforced, but its Lark grammar is only
+      shown to the model. The model does not see hosted tools, and a `tool_choice` that demands one gets a 400.
+    - `background`, `conversation`, `prompt`, `context_management`, `moderation`, `personality`, `reasoning.mode: "pro"` and a
+      `compaction_trigger` item get a 400.
+    """
+
     input: Text | list[InputItem] = Field(default_factory=list)
     instructions: Text | None = None
     previous_response_id: Text | None = Field(None, description="Response to continue; `input` holds only the new items.")

@@ -25,7 +25,8 @@ PREFIX = "/v1/dsd/machine"
 class Machine(TypedDict):
     """The state of this machine's node. `is_paused` is the owner's wish, which `state` follows after draining.
 
-    `is_needed` means that a pause would stop the model. `drafter` says why there is no draft model yet, and `problem` what
+    So a pause and a resume return at once, without waiting for the change. `is_founder` means that this machine has created the
+    swarm, and `is_needed` that a pause would stop the model. `drafter` says why there is no draft model yet, and `problem` what
     keeps the node from being of use; both may be empty.
     """
 

@@ -9,11 +9,10 @@ from typing import Any
 
 from dsd_client.chat.answer_reserve import keeps_reserve
 from dsd_client.chat.generator import TextGenerator
-from dsd_client.chat.history import ChatHistory
-from dsd_client.chat.inline_reasoning import with_inline_reasoning_split
+from dsd_client.chat.history import REASONING, ChatHistory
 from dsd_client.chat.messages import FunctionTool, InvalidRequest, Message, has_image, to_template_messages
 from dsd_client.chat.old_reasoning import TokenLimits, shorten, without_old_reasoning
-from dsd_client.chat.output_format import OutputFormat, tag_ids
+from dsd_client.chat.output_format import OutputFormat, detect_reasoning_format, tag_ids
 from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.reasoning_budget import with_budget
@@ -26,12 +25,15 @@ from dsd_client.chat.tools.schemas import constrain_tools
 from dsd_client.surrogates import replace_surrogates
 from dsd_client.token_cache import TokenCache
 from dsd_core.errors import ErrorText, UsageError
+from dsd_engine.chat.reasoning_formats import REASONING_TAGS, ReasoningTags
 from dsd_engine.chat.tool_formats import TAGGED, detect_tool_format
 from dsd_engine.grammar.schema import Schema, schema_grammar
 
 MAX_CACHED_CALL_GRAMMARS = 16
 """The number of tool lists whose grammar is kept. An agent resends its list at every step, and 300 tools take seconds."""
 _call_grammars = OrderedDict[bytes, tuple[str, Mapping[str, Schema]]]()
+APP_TAGS = REASONING_TAGS["<think>"]
+"""The tags in which apps store the reasoning of any model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,3 +241,29 @@ async def _grammar_of_calls(
     if len(_call_grammars) > MAX_CACHED_CALL_GRAMMARS:
         _call_grammars.popitem(last=False)
     return built
+
+
+def with_inline_reasoning_split(messages: Sequence[dict[str, Any]], tokenizer: Any, ending: Ending) -> list[dict[str, Any]]:
+    """Move the reasoning of earlier answers out of their content, where some apps keep it.
+
+    To a model without reasoning tags a block is text, and a continued message stays as it is.
+    """
+    tags = detect_reasoning_format(tokenizer).thoughts
+    if tags is None:
+        return list(messages)
+    earlier = len(messages) - (ending is Ending.CONTINUED)
+    return [*(split_inline_reasoning(message, tags) for message in messages[:earlier]), *messages[earlier:]]
+
+
+def split_inline_reasoning(message: Mapping[str, Any], own_tags: ReasoningTags) -> dict[str, Any]:
+    """Return a template's message with a closed block at the start of an assistant's content moved to its reasoning."""
+    if message["role"] != "assistant":
+        return dict(message)
+    for tags in (own_tags, APP_TAGS):
+        opens, content = tags.opens.strip(), message["content"].lstrip()
+        if content.startswith(opens) and tags.closes in content:
+            thought, _, rest = content.removeprefix(opens).partition(tags.closes)
+            content = rest.lstrip("\n").removeprefix(tags.content).removesuffix(tags.content_closes)
+            thoughts = dict.fromkeys(filter(None, (message.get(REASONING, "").strip(), thought.strip())))
+            return {**message, "content": content, **({REASONING: "\n".join(thoughts)} if thoughts else {})}
+    return dict(message)

@@ -18,7 +18,6 @@ from dsd_client.chat_store.chat_rows import ChatRows, Kind, open_header
 from dsd_client.chat_store.errors import ChatDamaged, ChatNotFound, QuotaExceeded
 from dsd_client.chat_store.records import Answer, Chat, ChatHeader, SearchHit, TokenState, Turn, new_id, no_such_turn
 from dsd_client.chat_store.sealing import OWNER, Checksum, Encryption, Seal
-from dsd_client.chat_store.search import find_text
 from dsd_client.chat_store.typed_lines import forget_typed
 from dsd_core.sizes import format_bytes
 
@@ -30,6 +29,8 @@ MAX_HITS = 50
 """The default number of chats that a search returns."""
 DAMAGED_TITLE = "(damaged)"
 NO_FILES: Mapping[str, bytes] = MappingProxyType({})
+EXCERPT_MARGIN = 40
+"""The characters of an excerpt on each side of the match."""
 
 
 class HeaderChanges(TypedDict, total=False):
@@ -266,3 +267,36 @@ def _prompts(chat: Chat) -> set[str]:
 
 def _attachment_keys(chat: Chat) -> set[str]:
     return {attachment.key for turn in chat.turns for attachment in turn.attachments}
+
+
+def find_text(chat: Chat, query: str) -> SearchHit | None:
+    """Return the first place in any version of a chat that has `query`, literally but in any case.
+
+    There is no index, since one would reveal the words of encrypted chats, and keep deleted ones.
+    """
+    wanted = query.casefold()
+    for turn_id, text in _texts(chat):
+        folded = text.casefold()
+        if (at := folded.find(wanted)) >= 0:
+            start = at if len(folded) == len(text) else _unfolded_offset(text, at)
+            excerpt = text[max(0, start - EXCERPT_MARGIN) : start + len(query) + EXCERPT_MARGIN]
+            return SearchHit(chat.header, turn_id, " ".join(excerpt.split()))
+    return None
+
+
+def _texts(chat: Chat) -> Iterator[tuple[str | None, str]]:
+    """Yield the searched texts with the ids of their turns, those of the version that is shown first."""
+    yield None, chat.header.title
+    for turn in {turn.id: turn for turn in (*chat.path, *chat.turns)}.values():
+        yield turn.id, turn.prompt
+        yield turn.id, turn.answer.content.text
+        yield from ((turn.id, attachment.name) for attachment in turn.attachments)
+
+
+def _unfolded_offset(text: str, folded_offset: int) -> int:
+    """Return the offset in `text` for one in its casefold, in which a letter such as ß has become two."""
+    for offset, character in enumerate(text):
+        folded_offset -= len(character.casefold())
+        if folded_offset < 0:
+            return offset
+    return len(text)

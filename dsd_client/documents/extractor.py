@@ -8,10 +8,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from dsd_client.documents.files import PDF_TYPE, Document, InlineFile, InvalidDocument, require_size
+from dsd_client.documents.files import (
+    MAX_CHARACTERS,
+    PDF_TYPE,
+    Document,
+    InlineFile,
+    InvalidDocument,
+    require_size,
+    too_much_text,
+)
 from dsd_client.documents.pdf_process import RETRY_SECONDS, read_pdf
-from dsd_client.documents.text_files import decode_text
 from dsd_core.errors import ErrorText, OutOfCapacity
+from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, decode
 
 MAX_RUNNING = 2
 """The most PDFs that are read at once. With two, one slow file does not hold up all others."""
@@ -22,6 +30,9 @@ PDF_START = re.compile(rb"(?:\xef\xbb\xbf)?\s{0,64}%PDF-\d")
 
 Outcome = Document | ErrorText
 """A PDF's text, or why it has none."""
+MAX_BYTES_PER_CHARACTER = 4
+OFFICE_SIGNATURES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
+"""The first bytes of ZIP files, as which office programs save, and of their older format."""
 
 
 class Extractor:
@@ -102,3 +113,21 @@ def _naming(name: str) -> Iterator[None]:
         yield
     except InvalidDocument as error:
         raise InvalidDocument(ErrorText.of(error).after(f"cannot read {name}")) from None
+
+
+def decode_text(content: bytes) -> str:
+    """Return the text of a file in UTF-8, UTF-16 or UTF-32, with LF as line end and none at its end. Raises InvalidDocument.
+
+    So neither the encoding nor the line ends make a difference to the prompt.
+    """
+    if content.startswith(OFFICE_SIGNATURES):
+        raise InvalidDocument("it is an office document or an archive", "export it as a PDF or as text")
+    if len(content) > MAX_BYTES_PER_CHARACTER * MAX_CHARACTERS:
+        raise too_much_text()
+    try:
+        text = decode(content).rstrip("\n")
+    except NotText as error:
+        raise InvalidDocument(str(error), SAVE_AS_UTF_8, "as a PDF") from None
+    if len(text) > MAX_CHARACTERS:
+        raise too_much_text()
+    return text

@@ -1,14 +1,17 @@
 """Markdown that arrives in chunks: which blocks are complete, and how they are rendered."""
 
 import re
+from itertools import pairwise
 
 from markdown_it import MarkdownIt
+from markdown_it.token import Token
 from rich.markdown import Markdown
-
-from dsd_client.terminal.table_bars import parse_keeping_cells
 
 _FENCE = re.compile(r" {0,3}(```+|~~~+)")
 _PARSER = MarkdownIt("commonmark", {"html": False}).enable(["strikethrough", "table"])
+DELIMITER_ROW = re.compile(r"[\s>|:]*-[-\s|:]*")
+BAR = re.compile(r"(?<!\\)\|")
+FORMULA_OR_CODE = re.compile(r"`[^`]+`|\$\$.+?\$\$|\\\(.+?\\\)|\\\[.+?\\\]|(?<![\w$])\$(?=\S)[^$]*[^\s$]\$(?![\w$])")
 
 
 class AnswerMarkdown(Markdown):
@@ -70,3 +73,42 @@ def fence_after(line: str, fence: str) -> str:
         return found[1]
     closes = found[1].startswith(fence) and not line.strip().strip(fence[0])
     return "" if closes else fence
+
+
+def parse_keeping_cells(parser: MarkdownIt, text: str) -> list[Token]:
+    """Parse Markdown. In a row with surplus cells, the bars in formulas and code stay text, and then any others.
+
+    Markdown itself splits a table's row at every bar, and drops the surplus cells.
+    """
+    if "|" not in text:
+        return parser.parse(text)
+    lines = text.split("\n")
+    for index, (header, delimiter) in enumerate(pairwise(lines)):
+        if "|" in delimiter and DELIMITER_ROW.fullmatch(delimiter):
+            lines[index] = _with_formulas_whole(header, len(_inner_bars(delimiter)) + 1)
+    # Only the parser knows which of these lines are tables, and not code.
+    tables = [token.map for token in parser.parse("\n".join(lines)) if token.type == "table_open" and token.map]
+    escaped = text.split("\n")
+    for start, end in tables:
+        columns = len(_inner_bars(lines[start + 1])) + 1
+        escaped[start:end] = [_with_columns(row, columns) for row in lines[start:end]]
+    return parser.parse("\n".join(escaped))
+
+
+def _inner_bars(row: str) -> list[int]:
+    """Return the offsets of the bars between a row's cells."""
+    start, end = len(row) - len(row.lstrip("> \t")), len(row.rstrip()) - 1
+    return [bar.start() for bar in BAR.finditer(row) if start < bar.start() < end]
+
+
+def _with_formulas_whole(row: str, columns: int) -> str:
+    if len(_inner_bars(row)) < columns:
+        return row
+    return FORMULA_OR_CODE.sub(lambda match: BAR.sub(r"\\|", match[0]), row)
+
+
+def _with_columns(row: str, columns: int) -> str:
+    row = _with_formulas_whole(row, columns)
+    for offset in reversed(_inner_bars(row)[columns - 1 :]):
+        row = f"{row[:offset]}\\{row[offset:]}"
+    return row

@@ -15,7 +15,6 @@ from typing import Any, NoReturn, TypeVar
 import click
 
 from dsd_core.cli import child_process, standard_streams, stop_signals
-from dsd_core.cli.core_dumps import disable_core_dumps
 from dsd_core.cli.process_list import hide_secret_arguments
 from dsd_core.errors import DsdError, StorageFull, without_codes
 from dsd_core.system.event_loop import new_event_loop
@@ -30,6 +29,8 @@ MIN_KEY_CHARACTERS = 8
 _OWN_VARIABLES = {} if "GRPC_ENABLE_FORK_SUPPORT" in os.environ else {"GRPC_ENABLE_FORK_SUPPORT": "0"}
 """On macOS every child process is forked, and gRPC's fork handlers can abort it before its exec. No command needs them, but
 a program that imports the SDK may."""
+NO_CORE_BYTES = 1
+"""Less than any dump. With 0, Linux would still pipe one to a collector, such as Ubuntu's Apport."""
 
 
 def main(command: click.Command, program: str, *, terminated: int = TERMINATED) -> NoReturn:
@@ -147,3 +148,17 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
     except ImportError:  # uvloop does not support Windows.
         return new_event_loop
     return uvloop.new_event_loop
+
+
+def disable_core_dumps() -> None:
+    """Keep a crash from writing the memory to the disk, with its prompts and the keys of the prefix cache.
+
+    This lowers the soft limit of this process and its later children. `prlimit --core` raises it again for debugging.
+    """
+    if sys.platform == "win32":
+        return
+    import resource
+
+    _, hard = resource.getrlimit(resource.RLIMIT_CORE)
+    if hard != 0:
+        resource.setrlimit(resource.RLIMIT_CORE, (NO_CORE_BYTES, hard))

@@ -1,15 +1,18 @@
 """A private swarm's node in its switches of model: it passes orders on, follows them, and gives them if it is the founder."""
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from typing import Any
 
 from dsd_core.membership.orders import Order, OrderedModel
-from dsd_core.membership.record import Role
+from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.network.access.founder import is_restored, next_sequence, sign_order
 from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
 from dsd_core.wire.v1 import switch_pb2_grpc
+from dsd_engine.loader.shared_models import peer_file_of
+from dsd_engine.model.interface import Model
+from dsd_engine.weights.sharing.peer_weights import vouched_for
 from dsd_node.membership.swarm_membership import SwarmMembership
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
@@ -24,7 +27,6 @@ from dsd_node.switching.coordinator import Coordinator
 from dsd_node.switching.demand import SwitchService
 from dsd_node.switching.follower import Follower
 from dsd_node.switching.order_book import OrderBook
-from dsd_node.switching.replaced_file import newer_root
 
 Planner = Callable[[str | OrderedModel], ServingPlan]
 """A function that finds a model and plans it for this machine. It is called in a worker thread."""
@@ -115,3 +117,18 @@ class Participation:
             self.follower = Follower(choice, self._membership.gossiper, self._book, current, loader, plan_later, newer)
             jobs.append(self.follower.run())
         return jobs
+
+
+def newer_root(model: Model, records: Sequence[PeerRecord], secret: bytes) -> str | None:
+    """Return the root that has replaced that of `model`, "" while the founder hashes its file, or None if it is current.
+
+    An edit that the fingerprint does not sample leaves a model's identity as it was, so no switch is ordered. Only the root
+    of its hash list changes.
+    """
+    file = peer_file_of(model)
+    if file is None or file.listed.origin:  # The list of a hub model grows, but its weights stay.
+        return None
+    info = vouched_for(model.shape, records, secret, None)
+    if not info.root:
+        return "" if info.is_hashing else None
+    return None if info.root == file.model.root else info.root

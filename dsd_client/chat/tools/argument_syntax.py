@@ -4,14 +4,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from dsd_client.chat.output_format import CHARACTERS_PER_TOKEN, TAG, ReasoningBudget, tokens_in
-from dsd_client.chat.tools.argument_text import text_before
 from dsd_core.errors import UsageError
 from dsd_engine.chat.tool_formats import ITEM, NAMESPACE, PYTHON_LITERALS, QUOTE, Keyed
 from dsd_engine.grammar.cases import Case
 from dsd_engine.grammar.json_syntax import JsonSyntax, intended_kinds
 from dsd_engine.grammar.rules import Rules
 from dsd_engine.grammar.schema import Schema
-from dsd_engine.grammar.strings import ANYTHING, quoted
+from dsd_engine.grammar.strings import ANYTHING, quoted, without_early_end
 
 NEWLINE = r'"\n"?'
 """The newline that models may put after any argument."""
@@ -248,3 +247,15 @@ class NestedSyntax(BareKeys):
         opens, closes = (self._rules.terminal(f'{quoted(bracket)} {key} ">"') for bracket in ("<", "</"))
         value = self.value(values)
         return value and f"{self._namespace} {opens} {value} {closes} {'' if self._forced else NEWLINE}"
+
+
+def text_before(case: Case, end: str, *, is_token: bool) -> str:
+    """Return the terminal of a case's strings where `end` follows, or "" for any string.
+
+    Raises UsageError if an enum value contains `end`.
+    """
+    choices = case.choices_of("string")
+    if any(f"{choice}{end}".index(end) < len(choice) for choice in choices):
+        raise UsageError("an enum value in the schema contains a closing tag of this model's tool call format", "change it")
+    guards = [] if choices or is_token else [without_early_end(part, end) for part in case.parts]
+    return " & ".join(filter(None, [case.text, *guards]))

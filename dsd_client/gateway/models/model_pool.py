@@ -12,13 +12,16 @@ from typing import Any
 
 from dsd_client.client import Client
 from dsd_client.gateway.models.served_model import ServedModel, advertised_name
-from dsd_client.gateway.models.stored_client import StoredClient
+from dsd_client.peers.model_choice import open_served
+from dsd_client.peers.swarm import Swarm
+from dsd_client.target_model import TargetModel
 from dsd_core.errors import ErrorText, NoPeers, OutOfCapacity, PeerLost, TimedOut, UsageError, VocabularyMismatch
 from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.planning.needs import SwarmModel, ordered_model
 from dsd_core.planning.switch.stored import StoredModel
 from dsd_core.system.tasks import cancel_all
+from dsd_engine.model.interface import Model
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +33,24 @@ FAILURE_SECONDS = 3.0
 """Seconds for which a failed load is reported again instead of repeated, since a load may call the hub."""
 MAX_EXTRA_SEEDS = 4
 """The number of a model's nodes through which its client joins if no seed peer answers."""
+
+
+class StoredClient(Client):
+    """The client of a model that is only stored. It tokenizes and validates requests, and needs no pipeline."""
+
+    def __init__(self, stored: StoredModel, options: Mapping[str, Any]) -> None:
+        super().__init__(**{**options, "drafter": "none", "audit": None, "keep": False})
+        self.stored = stored
+
+    async def context_length(self) -> int:
+        return self.stored.context_tokens
+
+    async def _open_model(self, swarm: Swarm) -> Model:
+        await swarm.roster.served_models(wait=False)  # Peers may have to send the header.
+        return await open_served(ordered_model(self.stored.model), swarm, self.stored.model.weights_root)
+
+    async def _first_context_length(self, swarm: Swarm, target: TargetModel) -> int:
+        return self.stored.context_tokens
 
 
 class ModelPool:

@@ -13,9 +13,8 @@ from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.endpoint import STREAM, caller_of, generate
 from dsd_client.gateway.models.embedding_cards import embedding_cards, find_any_card
-from dsd_client.gateway.models.model_cards import list_cards
+from dsd_client.gateway.models.model_cards import ModelCard, list_cards
 from dsd_client.gateway.openai.choices import ChatFormatter, CompletionFormatter, Envelope
-from dsd_client.gateway.openai.models import model_entry
 from dsd_client.gateway.openai.requests import ChatRequest, CompletionRequest
 from dsd_client.gateway.openai.schemas import ChatCompletion, Completion, Model, Models
 from dsd_client.gateway.openai.writer import ChoicesWriter
@@ -77,3 +76,33 @@ async def translate_completion(
 
 def _text(prompt: str | list[int], tokenizer: Any) -> str:
     return prompt if isinstance(prompt, str) else str(tokenizer.decode(prompt))
+
+
+def model_entry(card: ModelCard, default_reasoning: str | None = None) -> Model:
+    """Return an entry of /v1/models, with each fact under every name that clients look for."""
+    entry: Model = {
+        "id": card.name,
+        "object": "model",
+        "created": 0,
+        "owned_by": "dsd",
+        "max_model_len": card.context_length,  # vLLM
+        "context_length": card.context_length,  # OpenRouter
+        "meta": {"n_ctx": card.context_length, "n_ctx_train": card.max_positions},  # llama.cpp
+        "status": {"value": "loaded" if card.is_served else "loading" if card.is_loading else "unloaded"},  # llama.cpp's router
+        "type": "model",
+        "display_name": card.name,
+        "lifecycle": "active",
+        "created_at": "1970-01-01T00:00:00Z",
+        "max_input_tokens": card.context_length,
+    }
+    if card.is_second:
+        entry["is_second"] = True
+    if default_reasoning is not None and not card.embeds:
+        entry["default_reasoning"] = default_reasoning
+    if card.embeds:
+        entry["architecture"] = {"input_modalities": ["text"], "output_modalities": ["embeddings"]}
+    elif card.takes_images is not None:
+        inputs = ["text", "image"] if card.takes_images else ["text"]
+        entry["architecture"] = {"input_modalities": inputs, "output_modalities": ["text"]}
+        entry["capabilities"] = {"vision": card.takes_images, "image_input": {"supported": card.takes_images}}
+    return entry

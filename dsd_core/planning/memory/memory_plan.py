@@ -8,14 +8,13 @@
 """
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cache, cached_property
 from itertools import combinations
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.planning.memory import objective
-from dsd_core.planning.memory.bisection import first_true
 from dsd_core.planning.memory.hardware import Hardware
 from dsd_core.planning.memory.layout import CACHE_STEP, PASS_ROWS, TILE_ROWS, MemoryLayout
 from dsd_core.planning.memory.layout_search import LayoutSearch, Scored
@@ -273,3 +272,16 @@ class MemoryPlanner:
         least = min(alone.tokens, max(workload.cells_for(kept), self._least.tokens))
         counts = range(GPU_CONVERSATIONS if layout.gpus else CPU_CONVERSATIONS, alone.sessions, -1)
         return next(filter(None, (widest(sessions, least) for sessions in counts)), alone)
+
+
+def first_true(values: range, holds: Callable[[int], bool], guess: int) -> int:
+    """Return the index of the first value for which `holds` is true, or `len(values)`. It must be true for all later ones.
+
+    `guess` is the expected index. If it is right, two values are tested. It mostly is, since sizes are nearly linear.
+    """
+    guess = max(0, min(guess, len(values)))
+    if guess < len(values) and not holds(values[guess]):
+        return bisect_left(values, True, guess + 1, key=holds)
+    if guess == 0 or not holds(values[guess - 1]):
+        return guess
+    return bisect_left(values, True, 0, guess - 1, key=holds)

@@ -7,7 +7,7 @@
     <- the replies to that request
 
 A message on a link is a session's id, the id of its frame's parent, a count of tokens, those as int32, and their hidden
-states as float32, if any. All is little-endian. The parent's side is in `../passes/linked_pass.py`.
+states as float32, if any. All is little-endian. The parent's side is in `../passes/forward_pass.py`.
 """
 
 import struct

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsd_client.chat.inline_reasoning import split_inline_reasoning
+from dsd_client.chat.request import split_inline_reasoning
 from dsd_engine.chat.reasoning_formats import REASONING_TAGS
 
 THINK = REASONING_TAGS["<think>"]

@@ -6,10 +6,10 @@ import random
 
 import pytest
 
-from dsd_client.documents import files, text_files
+from dsd_client.documents import extractor, files
+from dsd_client.documents.extractor import decode_text
 from dsd_client.documents.files import InlineFile, InvalidDocument, clean_name
 from dsd_client.documents.parts import document_in
-from dsd_client.documents.text_files import decode_text
 from dsd_client.images.files import DROPPED, OVERSIZED
 
 pytestmark = pytest.mark.quick
@@ -117,7 +117,7 @@ def test_a_text_is_the_same_in_every_encoding_and_with_any_line_ends():
     ],
 )
 def test_a_file_that_is_no_readable_text_is_refused_with_its_cause(monkeypatch, content, cause):
-    monkeypatch.setattr(text_files, "MAX_CHARACTERS", 100)
+    monkeypatch.setattr(extractor, "MAX_CHARACTERS", 100)
     with pytest.raises(InvalidDocument, match=cause):
         decode_text(content)
 

@@ -13,7 +13,7 @@ from dsd_client.gateway.models.model_cards import _describe_other
 from dsd_client.gateway.models.model_picker import ModelPicker
 from dsd_client.gateway.models.model_router import ModelRouter
 from dsd_client.gateway.models.served_model import ServedModel
-from dsd_client.gateway.openai.models import model_entry
+from dsd_client.gateway.openai.routes import model_entry
 from dsd_client.gateway.protocol.errors import NotReady
 from dsd_client.gateway.protocol.inference import InferenceRequest, Infill, RawPrompts
 from dsd_client.peers.other_models import refusals_of_other_models

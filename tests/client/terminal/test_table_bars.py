@@ -3,7 +3,7 @@
 import pytest
 from markdown_it import MarkdownIt
 
-from dsd_client.terminal.table_bars import parse_keeping_cells
+from dsd_client.terminal.markdown_blocks import parse_keeping_cells
 
 PARSER = MarkdownIt("commonmark").enable("table")
 HEADER = "| a | b |\n|---|---|\n"

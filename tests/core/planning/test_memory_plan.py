@@ -5,9 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_core.planning.memory.bisection import first_true
 from dsd_core.planning.memory.hardware import Gpu, Hardware
-from dsd_core.planning.memory.memory_plan import MemoryPlanner
+from dsd_core.planning.memory.memory_plan import MemoryPlanner, first_true
 from dsd_core.planning.memory.model_parts import Ends, LayerParts, ModelParts
 from dsd_core.planning.memory.packing import MAX_PREALLOCATED_CELLS, Demand, Packer
 from dsd_core.planning.memory.workload import Workload

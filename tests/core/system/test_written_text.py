@@ -10,7 +10,7 @@ import pytest
 
 from dsd_client.bench.questions import read_prompts
 from dsd_client.commands.generate import read_schema
-from dsd_client.documents.text_files import decode_text
+from dsd_client.documents.extractor import decode_text
 from dsd_client.gateway.http.keys import read_keys
 from dsd_core.cli.settings import read_table
 from dsd_core.errors import DsdError

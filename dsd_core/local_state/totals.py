@@ -1,5 +1,6 @@
 """What a node has given to its swarms since its first start, and the file in its data directory that keeps it."""
 
+import math
 from dataclasses import asdict, astuple, dataclass
 from pathlib import Path
 from typing import Annotated, Literal
@@ -9,7 +10,7 @@ from pydantic import Field
 from dsd_core.errors import UsageError
 from dsd_core.network import private_file
 from dsd_core.network.private_json import read_json, write_json
-from dsd_core.sizes import format_bytes
+from dsd_core.sizes import MIB, format_bytes
 
 FILE, VERSION = "totals.json", 1
 HOUR_SECONDS = 3600
@@ -32,8 +33,15 @@ class Totals:
 
     def describe(self) -> str:
         requests = f"{self.served_requests:,} request{'s' * (self.served_requests != 1)}"
-        hours = f"{self.served_seconds / HOUR_SECONDS:,.1f} hours"
-        return f"{requests} and {self.computed_tokens:,} tokens in {hours}, with {format_bytes(self.sent_bytes)} sent"
+        sent = format_bytes(self.sent_bytes) if self.sent_bytes >= MIB else f"{math.ceil(self.sent_bytes / 1024)} KiB"
+        return f"{requests} and {self.computed_tokens:,} tokens in {_duration(self.served_seconds)}, with {sent} sent"
+
+
+def _duration(seconds: int) -> str:
+    if seconds >= HOUR_SECONDS:
+        return f"{seconds / HOUR_SECONDS:,.1f} hours"
+    count, unit = (seconds // 60, "minute") if seconds >= 60 else (seconds, "second")
+    return f"{count} {unit}{'s' * (count != 1)}"
 
 
 @dataclass(frozen=True, slots=True)

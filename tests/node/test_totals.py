@@ -88,3 +88,16 @@ async def test_the_record_states_the_totals_and_an_idle_node_renews_it_only_hour
             metrics.on_sent(100)
             await asyncio.sleep(HOUR_SECONDS / 2)
     assert [(each.served_seconds // HOUR_SECONDS, each.served_requests) for each in described] == [(2, 45), (3, 45), (4, 45)]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "sent_bytes", "text"),
+    [
+        (45, 300, "45 seconds, with 1 KiB"),
+        (61, 200 << 10, "1 minute, with 200 KiB"),
+        (HOUR_SECONDS - 1, 1 << 20, "59 minutes, with 1 MiB"),
+        (HOUR_SECONDS, 1 << 30, "1.0 hours, with 1.0 GiB"),
+    ],
+)
+def test_totals_are_described_in_units_that_fit_them(seconds, sent_bytes, text):
+    assert Totals(seconds, 1, 20, sent_bytes).describe() == f"1 request and 20 tokens in {text} sent"

@@ -21,7 +21,7 @@ from dsd_core.membership.record import PeerRecord, is_same_model
 from dsd_launcher.home import Home
 from dsd_launcher.speed_advice import LABEL
 from dsd_launcher.swarm_machines import open_swarm, running_machines, seeds_of
-from dsd_node.forecast.context_advice import ContextAdvisor, unplanned_advice
+from dsd_node.forecast.context_advice import SET_BY_VOLUNTEERS, ContextAdvisor, unplanned_advice
 
 SETTLE_SECONDS = 30.0
 """How long a report waits for a pipeline. It takes longer only if other machines have to load more layers."""
@@ -40,7 +40,8 @@ def advise_context(home: Home | None, tokens: int) -> str:
     if home and (swarm := command.run(_running_swarm(home, SETTLE_SECONDS))):
         with suppress(DsdError):
             return swarm.advisor.remedy(tokens)
-    return unplanned_advice(tokens)
+    is_public = home is not None and seeds_of(home, is_default_home=False).anchor is None
+    return SET_BY_VOLUNTEERS if is_public else unplanned_advice(tokens)
 
 
 def report_context(home: Home, wanted: int | None) -> list[str]:
@@ -72,11 +73,12 @@ def print_faster_setting(directory: Path) -> None:
 
 async def _running_swarm(home: Home, seconds: float) -> _RunningSwarm | None:
     """Wait up to `seconds` until the swarm has a pipeline, and ask its stages for their context."""
-    swarm = open_swarm(seeds_of(home, is_default_home=False))
+    seeds = seeds_of(home, is_default_home=False)
+    swarm, is_public = open_swarm(seeds), seeds.anchor is None
     try:
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while (found := await _with_pipeline(home, swarm)) is None:  # noqa: ASYNC110 - a swarm sends no events
+                while (found := await _with_pipeline(home, swarm, is_public=is_public)) is None:  # noqa: ASYNC110 - no events
                     await asyncio.sleep(POLL_SECONDS)
                 return found
         return None
@@ -84,12 +86,13 @@ async def _running_swarm(home: Home, seconds: float) -> _RunningSwarm | None:
         await swarm.close()
 
 
-async def _with_pipeline(home: Home, swarm: Swarm) -> _RunningSwarm | None:
+async def _with_pipeline(home: Home, swarm: Swarm, *, is_public: bool) -> _RunningSwarm | None:
     with suppress(DsdError):
         source = await find_target(None, swarm)
         if context_length := (await survey(swarm, source.shape)).context_length:
             records = swarm.roster.listed.alive
-            return _RunningSwarm(ContextAdvisor(source, running_machines(home, records)), records, context_length)
+            advisor = ContextAdvisor(source, running_machines(home, records), is_public)
+            return _RunningSwarm(advisor, records, context_length)
     return None
 
 

@@ -12,6 +12,8 @@ from dsd_node.forecast.machines import SwarmMachine
 from dsd_node.forecast.swarm_plan import SwarmPlan, plan_swarm
 from dsd_node.forecast.wording import describe_faster, format_rate
 
+SET_BY_VOLUNTEERS = "in a public swarm, that also depends on the memory and the settings of other people's machines"
+
 
 @dataclass(frozen=True, slots=True)
 class ContextAdvisor:
@@ -19,12 +21,16 @@ class ContextAdvisor:
 
     source: Model
     machines: Sequence[SwarmMachine]
+    is_public: bool = False
+    """In a public swarm, the user can run commands on this machine only."""
 
     def remedy(self, tokens: int) -> str:
         """Plan the cheapest way to a context of `tokens`, and name its commands, machines and price.
 
         If a smaller file is cheaper still, it follows as an alternative, since it changes the answers.
         """
+        if self._has_strangers():
+            return SET_BY_VOLUNTEERS
         present = self._present_plan()
         if not present.stages:
             return unplanned_advice(tokens)
@@ -45,7 +51,14 @@ class ContextAdvisor:
 
     def faster_setting(self) -> str:
         """Name a shorter context with which fewer weights spill, or return "" if there is none."""
-        return describe_faster(plan_with_faster_setting(self.source, self.machines, is_patient=False))
+        plan = plan_with_faster_setting(self.source, self.machines, is_patient=False)
+        own = {machine.name for machine in self.machines if machine.is_own}
+        if self.is_public and plan.faster and not own.issuperset(plan.faster.machines):
+            return ""
+        return describe_faster(plan)
+
+    def _has_strangers(self) -> bool:
+        return self.is_public and not all(machine.is_own for machine in self.machines)
 
     def _cheaper_file(self, remedy: Remedy | None, present: SwarmPlan, tokens: int) -> SmallerFile | None:
         """Return a smaller file if the present one has no `remedy`, or if it wins back speed that the `remedy` costs."""

@@ -9,7 +9,7 @@ import pytest
 from dsd_core.errors import ModelUnavailable
 from dsd_core.sizes import GIB
 from dsd_engine.weights.hub.listing import Listing
-from dsd_node.forecast.context_advice import ContextAdvisor
+from dsd_node.forecast.context_advice import SET_BY_VOLUNTEERS, ContextAdvisor
 from dsd_node.forecast.longer_context import Change, cheapest_remedy
 from dsd_node.forecast.swarm_plan import plan_swarm
 from tests.node.forecast.test_swarm_plan import holding, hub, model_named, pcs
@@ -119,3 +119,11 @@ def test_without_the_hub_the_advice_stays_with_the_present_file(monkeypatch):
     advice = describe_remedy(source, machines, TOKENS)
     assert advice.startswith("run `dsd up --context-length 65536`")
     assert "dsd use" not in advice
+
+
+def test_a_volunteer_of_a_public_swarm_gets_no_command_for_other_peoples_machines():
+    desk, den = running("10.6+10.6")
+    source, machines = model_named(MODEL), [replace(desk, is_own=True), den]
+    assert "on desk and den" in ContextAdvisor(source, machines).faster_setting()
+    public = ContextAdvisor(source, machines, is_public=True)
+    assert (public.remedy(TOKENS), public.faster_setting()) == (SET_BY_VOLUNTEERS, "")

@@ -45,6 +45,7 @@ from dsd_node.metrics import Metrics
 from dsd_node.model_warnings import warn_about_model
 from dsd_node.node_config import NodeConfig, parse_layers
 from dsd_node.node_status import NodeStatus
+from dsd_node.outdated_options import require_current_options
 from dsd_node.pauses import Pauses, release_memory
 from dsd_node.phase import NodePhase
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
@@ -236,7 +237,10 @@ class Node:
         config = self._config
         model, records = await self._presence.choose_model()
         if config.role is Role.TARGET:
-            return await self._presence.claim_layers(await asyncio.to_thread(self._first_plan, model, records), records)
+            plan = await asyncio.to_thread(self._first_plan, model, records)
+            if config.model is None and self._presence.has_served_before:
+                await asyncio.to_thread(require_current_options, config, plan)
+            return await self._presence.claim_layers(plan, records)
         plan = await asyncio.to_thread(self._drafter_plan, records)
         if config.layers is not None and parse_layers(config.layers) != plan.all_layers:
             raise InvalidSpan(f"a drafter holds a whole model, and {config.layers} is a part of one", "leave --layers out")

@@ -50,6 +50,11 @@ class Presence:
         """Whether the node was told of a swarm, now or at an earlier start."""
         return False
 
+    @property
+    def has_served_before(self) -> bool:
+        """Whether an earlier start has served a model in a swarm."""
+        return False
+
     def is_reachable(self) -> bool:
         return self.endpoints.reachability is not Reachability.UNREACHABLE
 

@@ -132,6 +132,10 @@ class SwarmPresence(Presence):
         return bool(self._switching and self._switching.follower and self._switching.follower.is_preparing)
 
     @property
+    def has_served_before(self) -> bool:
+        return bool(self._membership.earlier_model)
+
+    @property
     def has_seeds(self) -> bool:
         return self._membership.has_seeds or self._membership.has_code
 

@@ -31,6 +31,7 @@ from dsd_node.metrics import Metrics
 from dsd_node.node import Load, Node
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
+from dsd_node.outdated_options import OutdatedOptions
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.prefix_expiry import expire_hourly
 from dsd_node.saved_totals import keep_totals
@@ -48,6 +49,16 @@ async def serve(
     With automatic layer placement, the node switches to other layers when the swarm is faster or complete that way.
     """
     require_sound_libraries()
+    status = status or NodeStatus(config)
+    while True:
+        try:
+            return await _serve(config, load, status, keeps_totals=keeps_totals)
+        except OutdatedOptions as outdated:
+            log.warning("%s", outdated)
+            config = outdated.config
+
+
+async def _serve(config: NodeConfig, load: Load | None, status: NodeStatus, *, keeps_totals: bool) -> None:
     seeds = find_seeds(config.join, private=config.private, data_dir=config.data_dir)
     secret, invitation = seeds.secret, seeds.invitation
     ends = transport(config.data_dir, insecure_loopback=config.insecure_loopback, secret=secret, invitation=invitation)
@@ -55,7 +66,7 @@ async def serve(
         raise UsageError("nodes without TLS cannot gossip", "leave out --join, and give the client each node's address")
     if isinstance(ends, Secure) and seeds.secret:
         seeds, ends = _as_founder(seeds, ends, config.data_dir)
-    metrics, status = Metrics(), status or NodeStatus(config)
+    metrics = Metrics()
     async with AsyncExitStack() as cleanup:
         lock = cleanup.enter_context(DirectoryLock(config.data_dir))
         await cleanup.enter_async_context(in_background(expire_hourly(config.data_dir, lock)))

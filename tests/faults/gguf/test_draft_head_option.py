@@ -1,7 +1,9 @@
 """`dsd-node start` with and without `--draft-head`, as processes: the head that runs, and the errors for a bad one."""
 
+import json
 import subprocess
 import sys
+from contextlib import contextmanager
 
 import numpy as np
 import pytest
@@ -133,3 +135,28 @@ def test_a_bad_named_head_stops_the_node_with_one_line(qwen35, tmp_path):
         code, line = refusal(target, name, tmp_path)
         assert code == error.exit_code, line
         assert complaint in line
+
+
+@contextmanager
+def serving(data_dir, *options):
+    """Run a node, and yield its ready event and the file of its log."""
+    command = [sys.executable, "-m", "dsd_node", "start", "--json", "--listen", "127.0.0.1:0", "--data-dir", data_dir, *options]
+    log = data_dir.with_suffix(".log")
+    with log.open("w") as errors, subprocess.Popen(command, stdout=subprocess.PIPE, stderr=errors) as node:
+        try:
+            ready = next((event for event in map(json.loads, node.stdout) if event["event"] == "ready"), None)
+            assert ready, log.read_text()
+            yield ready, log
+        finally:
+            node.kill()
+
+
+def test_a_members_layers_and_head_for_an_earlier_model_do_not_block_its_start(qwen35, tmp_path):
+    model = qwen35.without_mtp().write(tmp_path / "tiny.gguf")
+    head = eagle3_for(qwen35).changed({"tokenizer.ggml.tokens": list(map(str, range(260)))}).write(tmp_path / "head.gguf")
+    with serving(tmp_path / "founder", "--model", model, "--private") as (founder, _):
+        with serving(tmp_path / "member", "--join", founder["join"]):
+            pass
+        with serving(tmp_path / "member", "--layers", "4:30", "--draft-head", head) as (member, log):
+            assert member["layers"][1] <= 6
+            assert "so it starts as with --layers auto --draft-head auto" in log.read_text()

@@ -59,7 +59,12 @@ class InstallCommands(TypedDict):
 
 
 class PublicStatus(TypedDict):
-    """The content of status.json. `coverage` counts the machines that serve each layer."""
+    """The content of status.json. `coverage` counts the machines that serve each layer.
+
+    No machine serves or loads `missing_layers`, and one more machine would need `missing_memory_bytes` for them. `drafters`
+    are listed once the model has been complete. `repository` is None unless anyone may clone it. The three commands are None
+    if the swarm is offline or private, or if the gateway has joined it by loopback, a token or saved peers.
+    """
 
     model: str | None
     is_ready: bool

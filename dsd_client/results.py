@@ -149,7 +149,7 @@ class Stats:
     """An estimate of how much longer the completion would have taken, had its `relaxed` drafts been rejected."""
 
     relaxed_note: str = field(default="", kw_only=True)
-    """What relaxing did, such as "12 tokens relaxed, about 1.1 s saved", or why it did nothing; "" if it was not asked for."""
+    """It says what relaxing did ("12 tokens relaxed, about 1.1 s saved") or why it did nothing, and is "" without it."""
 
     reasoning_closed: bool = field(default=False, kw_only=True)
     """Whether DSD closed the reasoning, to leave room for the answer before the token limit or the context's end."""

@@ -1,4 +1,4 @@
-"""What `dsd pause`, `resume`, `down`, `logs` and `service` act on: a `dsd up`, or a node that was started by hand.
+"""`dsd pause`, `resume`, `down`, `logs` and `service` act on an instance: a `dsd up`, or a node that was started by hand.
 
 Either holds the lock of its directory while it runs, publishes its state there, and takes the owner's wishes as marker files.
 So only the owner can control it, that needs no port, and it works while the gateway is down.
@@ -29,7 +29,7 @@ class Wish(StrEnum):
 class Instance(ABC):
     directory: Path
     name: str
-    """What a message calls it."""
+    """Messages call the instance by this name."""
     start_command: str
     """The command that starts it again, in backticks."""
 

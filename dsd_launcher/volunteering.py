@@ -1,4 +1,4 @@
-"""What `dsd up` tells a volunteer before it joins a public swarm."""
+"""Describes the terms that a volunteer sees before `dsd up` joins a public swarm."""
 
 import click
 

@@ -42,7 +42,7 @@ class NodeStatus:
         self._served_seconds = 0.0
         """The time in SERVING_PHASES before the present phase."""
         self.earlier_totals = Totals()
-        """What the node gave in its earlier runs."""
+        """The node gave these totals in its earlier runs."""
         self.work: Callable[[], Totals] = Totals
         """Returns the requests, tokens and bytes of this run."""
         self.downloaded_at = -math.inf

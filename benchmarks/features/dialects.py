@@ -18,7 +18,7 @@ class Api:
     thinking: Json
     prompt_tokens: Callable[[Json], int]
     marks: Mapping[str, str]
-    """What a stream contains if it has `text`, `reasoning` or a `call`."""
+    """A stream contains these if it has `text`, `reasoning` or a `call`."""
 
     def body(self, messages: Sequence[Json], tokens: int, functions: Sequence[Json] = (), **fields: Any) -> Json:
         tools = {"tools": list(map(self.tool, functions))} if functions else {}

@@ -1,4 +1,4 @@
-"""What a node has given to its swarms since its first start, and the file in its data directory that keeps it."""
+"""Keeps the totals that a node has given to its swarms since its first start, in a file of its data directory."""
 
 import math
 from dataclasses import asdict, astuple, dataclass

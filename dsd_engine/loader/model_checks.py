@@ -28,7 +28,7 @@ from dsd_engine.weights.hub.file_stamp import file_stamp
 
 @dataclass(frozen=True, slots=True)
 class ModelChecks:
-    """What clients will make of a model's chat and tool formats, and its default sampling."""
+    """Says what clients will make of a model's chat and tool formats, and gives its default sampling."""
 
     chat: FormatSupport
     tools: FormatSupport

@@ -1,4 +1,4 @@
-"""What the doctor observes about this machine and its swarm."""
+"""Collects the doctor's observations about this machine and its swarm."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

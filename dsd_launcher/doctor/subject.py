@@ -1,4 +1,4 @@
-"""What the doctor examines: a `dsd up`, a node of `dsd-node start`, or a machine that has neither. Each gets the same checks
+"""The doctor examines a `dsd up`, a node of `dsd-node start`, or a machine that has neither. Each gets the same checks
 of the machine. The members of a private swarm are then asked about each other, whereas strangers only dial this machine back.
 """
 
@@ -38,7 +38,7 @@ class Subject:
     """The running node's note on its build of llama.cpp, if it publishes one."""
     has_service: bool = False
     notes: Sequence[Finding] = ()
-    """What it says about itself."""
+    """The subject reports this about itself."""
     checks_model: bool = False
     checks_port: bool = False
     """Whether to test its identity, its port, and the way in from its peers."""

@@ -29,10 +29,10 @@ MAX_CONTEXT_TOKENS = 10**9
 
 
 class Kind(Enum):
-    """What an option is about, which decides how long it stays saved."""
+    """An option's subject decides how long it stays saved."""
 
     LIMIT = auto()
-    """What the machine gives, reveals or accepts. It holds in any swarm, and even a start that fails saves it."""
+    """It bounds what the machine gives, reveals or accepts. It holds in any swarm, and even a start that fails saves it."""
     ADDRESS = auto()
     MODEL = auto()
     """The model, and how it runs."""

@@ -1,4 +1,4 @@
-"""What `dsd down`, `dsd pause` and `dsd logs` need of a node that no `dsd up` supervises.
+"""Lets `dsd down`, `dsd pause` and `dsd logs` act on a node that no `dsd up` supervises.
 
 As under `dsd up`, the owner's wishes are marker files in a directory that nobody else can write to. No port takes them.
 """

@@ -1,4 +1,4 @@
-"""What a node's swarm lacks, whether it has a use for the node, and what an unused node awaits."""
+"""Says what a node's swarm lacks, whether it has a use for the node, and what an unused node awaits."""
 
 from collections.abc import Sequence
 from dataclasses import replace

@@ -18,7 +18,7 @@ import psutil
 TOOL_SECONDS = 30.0
 LOCAL_KEY = r"SYSTEM\CurrentControlSet\Services\SharedAccess\Parameters\FirewallPolicy"
 POLICY_KEYS = (rf"{LOCAL_KEY}\Mdm", r"SOFTWARE\Policies\Microsoft\WindowsFirewall")
-"""What an organisation sets by device management and by group policy. It overrides the local settings."""
+"""An organisation sets these by device management and by group policy. They override the local settings."""
 PROFILE_KEYS = {"Domain": ["DomainProfile"], "Private": ["StandardProfile", "PrivateProfile"], "Public": ["PublicProfile"]}
 TCP, UDP, MDNS_PORT = "6", "17", 5353
 OF_OTHER_PROGRAMS = ("Svc", "AppPkgId", "PFN", "LUOwn")

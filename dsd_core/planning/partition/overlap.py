@@ -1,4 +1,4 @@
-"""What a split gains because its stages compute one answer's drafts at the same time (`speculation/schedules/taking_turns.py`).
+"""Estimates a split's gain from stages that compute one answer's drafts at once (`speculation/schedules/taking_turns.py`).
 
 A right draft costs only the time of the busiest machine, which on the user's includes the draft step. A wrong one costs the
 whole round. So a second CPU speeds up a model that would fit the first. A GPU verifies several drafts in the time of one, which

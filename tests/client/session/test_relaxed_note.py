@@ -1,4 +1,4 @@
-"""What an answer says about relaxed acceptance, and the estimate of the time that it has saved."""
+"""An answer says what relaxed acceptance has done, and estimates the time that it has saved."""
 
 import io
 from dataclasses import replace

@@ -1,6 +1,11 @@
-"""The Python SDK for a DSD swarm, and the `dsd-client` command built on it.
+"""The Python SDK for a DSD swarm, the HTTP gateway, and the `dsd-client` command.
 
-Everything but the errors is imported lazily to keep `--help` fast.
+Start at `client.py`, which connects to a swarm and makes single requests. `sdk/`, `gateway/` and `commands/` are built on it. A
+request is rendered by `chat/`, routed by `peers/`, and decoded by `session/` with drafts from `drafters/`. `failover/` decides
+what happens when a stage is lost.
+
+`detokenizer.py` does incremental detokenization. `token_cache.py` keeps the token ids of earlier turns, so that host work grows
+only with a turn's new tokens. Everything but the errors is imported lazily to keep `--help` fast.
 """
 
 from typing import TYPE_CHECKING, Any

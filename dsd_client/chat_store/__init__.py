@@ -1,1 +1,5 @@
-"""The store of chats that the terminal and the web page share. Start at store.py."""
+"""The store of chats that the terminal and the web page share, in SQLite.
+
+Start at `store.py`, which holds one person's chats. `records.py` says what a chat consists of, `database.py` has the schema and
+the transactions, and `sealing.py` encrypts the chats of guests. docs/FORMATS.md lists the stored format.
+"""

@@ -1,1 +1,5 @@
-"""What the programs of one machine tell each other through the data directory."""
+"""What the programs of one machine tell each other through the data directory.
+
+Start at `home_files.py`, which reads the setup and the state of `dsd up`. `node_files.py` does the same for nodes that
+`dsd-node start` runs. docs/FORMATS.md lists the stored formats.
+"""

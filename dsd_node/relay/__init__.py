@@ -6,4 +6,7 @@
                                       ------- ticket --------------->
                                       <------ new connection, ticket
       <========================= bytes are copied ==================>
+
+Start at `server.py`, which is the relay, and then read `client.py`, the relayed node's side. `survey.py` finds nearby relays.
+The bytes are copied by `dsd_core/network/relaying/`.
 """

@@ -1,1 +1,5 @@
-"""The routes /v1/embeddings, in OpenAI's format, and /v1/rerank, in that of Cohere and Jina."""
+"""The routes /v1/embeddings, in OpenAI's format, and /v1/rerank, in that of Cohere and Jina.
+
+Start at `routes.py`. `admission.py` bounds the memory of all these requests together. They need no node, since
+`dsd_client/embeddings/` computes them on this machine.
+"""

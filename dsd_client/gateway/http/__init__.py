@@ -1,1 +1,6 @@
-"""What all routes share over HTTP: middleware, authentication, request bodies and streamed responses."""
+"""What all routes share over HTTP: middleware, authentication, request bodies and streamed responses.
+
+Start at `edge.py`, which every request passes before it is parsed, and then read `endpoint.py`, which answers the generation
+routes. `keys.py` checks API keys, `callers.py` checks hosts and origins, and `owner.py` recognises the machine's owner.
+`backlog.py` and `large_bodies.py` bound what requests can cost.
+"""

@@ -1,4 +1,16 @@
-"""Speculation policies, which decide when to draft and which drafts to send.
+"""The schedules of speculation, which decide when to draft and which drafts to send.
+
+`blocking.py` is the schedule of DSD (arXiv 2511.11733): a block of drafts crosses all stages as one frame, and is verified in
+one round. `pipelined_trees.py` is the pipelined speculation of DSI (arXiv 2405.14105): the client drafts and sends while
+earlier frames are still in flight.
+
+Start at `policy.py`, the interface, and then read those two. `streaming.py` is the default policy, for which `schedule.py`
+picks a schedule at each step. `taking_turns.py` and `idle_drafting.py` are for drafting on a stage's device, and `with_head.py`
+is for a draft head.
+
+`plan.py` does the planning from costs, which `cost_model.py` measures. `frame_size.py` keeps a frame's size steady where
+CUDA graphs make that pay. The safeguards against a wrong plan are `guard.py`, `loss_limit.py`, `replica_account.py` and
+`retry.py`.
 
 These changes are tempting, but did harm with the toy model, on emulated stages or in simulation:
 

@@ -1,1 +1,5 @@
-"""The client's side of a draft model that runs whole draft requests in its worker process (`worker/draft_server.py`)."""
+"""The client's side of a GGUF draft model, which runs whole draft requests in its worker process.
+
+Start at `client.py`. `request_queue.py` batches the requests of concurrent sessions, and `loan.py` borrows memory that the
+node's KV cache does not need yet. The worker's side is `../worker/draft_server.py`.
+"""

@@ -3,6 +3,16 @@
 llama.cpp sees a span as a model with fewer layers. Some architectures derive sliding windows, RoPE use or scaling from the
 layer index or count, and would silently compute wrong results. Unlisted architectures are therefore never split, and every
 entry is tested with a tiny model.
+
+To add an architecture:
+
+1. Run `python -m tests.engine.weights.gguf.try_cuts ARCHITECTURE`. It writes a tiny random model, cuts it at every layer, and
+   prints which cuts give the whole model's logits. `--like FAMILY` chooses the supported family that this model imitates. You
+   can also pass a small GGUF file.
+2. Give the model its settings in `tests/engine/weights/gguf/tiny_models.py`. Include every optional feature of the real one,
+   such as shared KV caches, or a cut may pass there and fail on the real model.
+3. Add its rules here until the command's `matching` and `allowed by DSD` agree. Set `min_version` if the bundled build lacks
+   it, and add it to docs/MODELS.md.
 """
 
 from collections.abc import Callable, Mapping

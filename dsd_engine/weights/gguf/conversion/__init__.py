@@ -1,1 +1,6 @@
-"""Convert safetensors checkpoints to GGUF and quantise them locally, for the llama.cpp backend."""
+"""Converts safetensors checkpoints to GGUF and quantises them locally, for the llama.cpp backend.
+
+Start at `file.py`, a virtual GGUF file whose byte ranges are converted on demand. `architectures.py` maps the settings and
+tensor names, and `numbers.py` does the quantisation. `encoders.py` converts models for embeddings and reranking, and
+`vision.py` a projector.
+"""

@@ -2,6 +2,8 @@
 
 This is MQ's history buffer. Without it, a batch job would evict each turn of a new conversation before the next could reuse it.
 A caller's prompt is only ever compared with that caller's own.
+
+A batch of conversations cannot be told from other conversations, and counts as such.
 """
 
 from collections.abc import Hashable, Mapping

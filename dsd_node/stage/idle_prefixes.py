@@ -4,6 +4,9 @@ Without llama.cpp's kv_rows, a pass attends up to the highest cell in use, whoev
 converts a quantised KV cache up to that cell. What either costs differs much between backends, since some skip masked cells.
 So a stage measures it, and swaps only if a request's passes repay the copies.
 All prefixes leave, also the request's own: it then comes back into the lowest cells.
+
+The swap delays that request's first token, and the next turn of each conversation. A stage with an expert cache cannot time the
+cells apart from the misses, so it swaps only the prefixes that have long been unused.
 """
 
 import asyncio

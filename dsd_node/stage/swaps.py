@@ -1,4 +1,7 @@
-"""Swaps between a device and host memory, in steps that leave running sessions their passes."""
+"""Swaps between a device and host memory, in steps that leave running sessions their passes.
+
+A prefix that exceeds the free host memory goes to the disk, or is dropped.
+"""
 
 import time
 from collections.abc import Callable

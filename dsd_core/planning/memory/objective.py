@@ -4,6 +4,8 @@
 
 The lowest score wins. A draft head or a draft model divides it by a fixed gain. If the user has given a context, it is the only
 one that is scored.
+
+A node scores its span without knowing the other stages, so it may give up speed for a context that another stage cannot hold.
 """
 
 import math

@@ -4,6 +4,9 @@
 
 Only the hops between stages carry hidden states, so the slowest uplink belongs last. Transfers and users count only where
 members are distant from each other. On a LAN the user is assumed to be beside the first stage, and the hops form a ring.
+
+A user's machine is one that founded the swarm, or that regularly gets requests from its own LAN. Links measure noisily, so a
+swarm may keep the order in which its homes arrived.
 """
 
 from collections.abc import Sequence

@@ -3,6 +3,8 @@
 A right draft costs only the time of the busiest machine, which on the user's includes the draft step. A wrong one costs the
 whole round. So a second CPU speeds up a model that would fit the first. A GPU verifies several drafts in the time of one, which
 leaves little for a split to gain, so this applies only where every member computes on a CPU and has a draft model.
+
+The price is that the model stops while any of those machines is away.
 """
 
 from collections.abc import Sequence

@@ -3,6 +3,8 @@
 The sample depends on the client's key by rendezvous hashing. Clients therefore spread over the whole swarm, and each one
 keeps seeing the nodes that have cached its prefixes, whichever member it asks. A client that names landmarks gets half of its
 sample from the nodes near them.
+
+A gateway keeps its sample however busy those pipelines are.
 """
 
 import hashlib

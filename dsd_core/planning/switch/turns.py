@@ -2,6 +2,8 @@
 
 A switch stops the swarm and empties its prefix caches, so the served model first gets a turn. The turn ends early once the
 model has been idle for as long as a switch takes: waiting longer would cost more than switching back.
+
+A turn ignores how many people wait. A later move of layers may start a download, although the switch itself needs none.
 """
 
 import math

@@ -5,6 +5,9 @@
 
 In rounds, the verdicts wait for the head, and its drafts return with the tip. Pipelined, the tip leaves while the head drafts,
 as in DSI, and a rejection is known sooner. But the head then runs after every frame, and the stages need new graphs.
+
+In rounds, one GPU works at a time. A further frame in flight would gain a hybrid little: it is of use only if all drafts before
+it were right, and needs a new graph for every pass.
 """
 
 from dataclasses import dataclass, replace

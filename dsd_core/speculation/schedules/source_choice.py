@@ -7,6 +7,9 @@ In a trial the model drafts, and the head adds one step, which shows its hit rat
 clock too, because its steps and frames cost host time that no stage reports.
 
 Sessions in groups hold no trials: each would wait for the sources of all the others, so the clock says nothing about its own.
+
+A short trial can pick the slower source, and a model that would be about a tenth faster may stay unused. Trials become rarer
+while the winner stays the same.
 """
 
 from collections.abc import Callable

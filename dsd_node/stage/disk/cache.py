@@ -11,6 +11,8 @@ Nothing here fails a request. Whatever goes wrong with a file, the prompt is pre
 
 Sliding-window models write each block twice. A hybrid rewrites its recurrent states on every turn, and also its whole KV cache
 if it has a sparse-attention indexer or a sliding window.
+
+A conversation that fills the whole disk budget has no copy there during a write.
 """
 
 import asyncio

@@ -1,6 +1,29 @@
 """`make llama`: prints what a release of llama.cpp breaks, and writes the lock file if it breaks nothing.
 
 It exits with 1 after a failure of the release, and with 2 if it cannot check it.
+
+`TAG=b12651` downloads a release's source and CPU archive. `SOURCE=FOLDER` takes a checkout or an unpacked `llama-cpp-python`
+instead, and compiles it with CMake unless `LIBRARY=FILE` names a build. `ONLY="llama qwen35"` selects families. The command
+needs a C++ compiler. It prints the release's new architectures, and checks in this order:
+
+1. The release has every archive that `setup` may ask for. Their sizes and checksums come from GitHub's API, with which CI
+   compares the lock file weekly.
+2. The source has the architectures, the graph tensor names, Metal's error line and the expert cache's counts.
+3. A small compiled program measures the slots, structs, constants and each function's argument count. After a failure here,
+   no library is built or loaded.
+4. The library has the exports, and the log lines that steer DSD.
+5. The spans of each family's tiny model give the whole model's logits, also after rejected drafts, and equal passes reuse
+   their graph.
+6. If `clang-19` is installed, the emulated CUDA card passes the self-test.
+
+It runs no projector, and compares no argument types. To adopt a release, edit the files in dsd_engine/llama_cpp/native/:
+
+1. Run `make llama TAG=...`, and repair what it prints. An unlisted version is tried with the layouts and quirks of the newest
+   listed one.
+2. Add the version to `RELEASES` in layouts.py, and run the command again. A pass with nothing but `TAG` writes the lock file.
+3. Set `SOURCE_PACKAGE` in library.py to a `llama-cpp-python` of that release, which the fault groups compile and use. Until
+   then, name a build in `DSD_LLAMA_LIBRARY`. `make test` uses the bundled build.
+4. Run `make faults`, update the libraries in docs/GPUS.md, and commit.
 """
 
 import argparse
@@ -148,7 +171,7 @@ def _path(text: str) -> Path:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="make llama", description=__doc__)
+    parser = argparse.ArgumentParser(prog="make llama", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--tag", help="a release on GitHub, whose source and CPU archive are downloaded")
     parser.add_argument("--source", type=_path, help="a folder with the source, which is compiled")
     parser.add_argument("--library", type=_path, help="a finished build of that source")

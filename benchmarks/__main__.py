@@ -11,43 +11,37 @@ from importlib import import_module
 from benchmarks.interpreter import describe_python
 from dsd_core.cli.command import INTERRUPTED, TERMINATED, cancelled_by_sigterm
 
-GROUPS = {
-    "embeddings": ("embeddings",),
-    "overhead": (
-        *("row_coding", "torch_paths", "thin", "relay", "hub_start", "installed_size", "windows", "chat_start"),
-    ),
-    "speculation": ("ablation", "planner", "simulated", "overlap"),
-    "placement": ("homes", "settling", "staying", "returning", "distant_homes", "clubs", "peer_lists", "what_fits", "absences"),
-    "papers": ("law", "table1", "communication", "shared_host"),
-    "acceptance": ("margins", "activations", "rotated_error", "kv_error"),
-    "drafts": ("drafters", "heads", "trimming", "record", "fit_ranking", "translation"),
-    "images": ("images",),
-    "serving": ("fairness", "disk_prefixes", "streams", "prefill_passes", "memory", "big_moe", "passes", "switch", "visitors"),
-}
 MODULES = {
-    "devices": "benchmarks.devices",
-    "timeline": "benchmarks.timeline.command",
-    "real_models": "benchmarks.real_models",
-    "two_machines": "benchmarks.two_machines.command",
+    "ablation": "benchmarks.speculation.ablation",
+    "absences": "benchmarks.placement.absences",
     "batch": "benchmarks.two_machines.batch",
-    "chart": "benchmarks.chart",
-    "eviction": "benchmarks.eviction.replay",
-    **{name: f"benchmarks.{group}.{name}" for group, names in GROUPS.items() for name in names},
-    "public_swarm": "benchmarks.public_swarm.command",
     "by_hand": "benchmarks.placement.by_hand",
-    "features": "benchmarks.features.command",
-    "second_model": "benchmarks.serving.second_model",
+    "chart": "benchmarks.chart",
+    "communication": "benchmarks.papers.communication",
+    "devices": "benchmarks.devices",
+    "embeddings": "benchmarks.embeddings.embeddings",
+    "eviction": "benchmarks.eviction.replay",
     "expert_cache": "benchmarks.serving.expert_cache",
-    "many_users": "benchmarks.serving.many_users",
-    "weights": "benchmarks.weights.transfer",
-    "storage": "benchmarks.weights.storage",
-    "schema_descriptions": "benchmarks.real_models.schema_descriptions",
+    "features": "benchmarks.features.command",
+    "fit_ranking": "benchmarks.drafts.fit_ranking",
+    "kv_error": "benchmarks.acceptance.kv_error",
+    "margins": "benchmarks.acceptance.margins",
+    "memory": "benchmarks.serving.memory",
+    "public_swarm": "benchmarks.public_swarm.command",
+    "real_models": "benchmarks.real_models",
+    "record": "benchmarks.drafts.record",
+    "rotated_error": "benchmarks.acceptance.rotated_error",
+    "shared_host": "benchmarks.papers.shared_host",
+    "table1": "benchmarks.papers.table1",
+    "timeline": "benchmarks.timeline.command",
+    "trimming": "benchmarks.drafts.trimming",
+    "two_machines": "benchmarks.two_machines.command",
+    "what_fits": "benchmarks.placement.what_fits",
 }
-"""The module whose `main` runs each benchmark."""
-NEED_INPUT_FILES = ("real_models", "two_machines", "record", "fit_ranking", "translation", "weights", "storage")
+"""The module whose `main` runs each benchmark. Each backs a figure of BENCHMARKS.md, or is named there as a tool."""
+NEED_INPUT_FILES = ("real_models", "two_machines", "record", "fit_ranking")
 NEED_TOOLS = (
-    "devices", "embeddings", "many_users", "installed_size", "windows", "hub_start", "rotated_error", "what_fits", "timeline",
-    "batch", "chart", "expert_cache", "kv_error", "schema_descriptions", "features",
+    "devices", "embeddings", "rotated_error", "what_fits", "timeline", "batch", "chart", "expert_cache", "kv_error", "features",
 )  # fmt: skip
 
 

@@ -9,9 +9,7 @@ from rich.console import Console
 from rich.table import Table
 
 from dsd_client.bench.comparison import MODES, Comparison, Mode, Plan
-from dsd_client.bench.questions import read_prompts
 from dsd_client.bench.report import ComparisonReport, require_plots
-from dsd_client.commands.demo import PROMPTS
 
 WIDTH = 120
 
@@ -66,11 +64,6 @@ class Workload:
         Console(width=WIDTH).print(report.table(), *tables)
         if self.out is not None:
             report.write(self.out)
-
-
-def first_prompts(file: Path | None, count: int | None) -> list[str]:
-    """Return the first `count` prompts of a JSON Lines file, or of the demo's examples."""
-    return read_prompts(file, count) if file is not None else list(PROMPTS[:count])
 
 
 def numbers(text: str) -> list[float]:

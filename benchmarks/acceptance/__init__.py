@@ -1,1 +1,1 @@
-"""Speed and accuracy of relaxed acceptance, and audit tolerances."""
+"""Numerical errors: of compressed hidden states, of a quantised KV cache, and between honest machines."""

@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from benchmarks.acceptance.activations import FRAME_ROWS, pipeline_logits
+from benchmarks.acceptance.pipeline_logits import FRAME_ROWS, pipeline_logits
 from benchmarks.real_models.model_files import model_file
 from dsd_core.speculation.sampling.sampling import log_probs
 from dsd_core.wire.activations import Activations

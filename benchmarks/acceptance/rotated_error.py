@@ -22,7 +22,7 @@ import numpy as np
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from benchmarks.acceptance.activations import FRAME_ROWS, pipeline_logits
+from benchmarks.acceptance.pipeline_logits import FRAME_ROWS, pipeline_logits
 from benchmarks.real_models.model_files import model_file
 from dsd_core.activations import rotated
 from dsd_core.activations.choice import coarsest_format, weight_bits

@@ -17,7 +17,7 @@ from benchmarks.devices import as_gpu
 from benchmarks.devices.agent_models import DRAFTER_LAYERS, TARGET_LAYERS, AgentModels
 from benchmarks.devices.cards import Cards
 from benchmarks.devices.coding_agent import HTTP_PORT, MODEL_NAME, request
-from benchmarks.devices.machines import THIS_CHECKOUT, Machine, Machines, Program, emulated_machines
+from benchmarks.devices.machines import Machine, Machines, Program, emulated_machines
 from benchmarks.devices.swarm import START_SECONDS, swarm
 from dsd_core.errors import DsdError, TimedOut
 from testbed.emulation.device_time import Gpus
@@ -41,11 +41,11 @@ class Bed:
     """Without them, the GPUs' memory has no limit."""
 
     @contextmanager
-    def machines(self, checkout: Path = THIS_CHECKOUT) -> Iterator[Machines]:
+    def machines(self) -> Iterator[Machines]:
         profile = self.profile
         gpus = Gpus(profile, TARGET_LAYERS, DRAFTER_LAYERS, rebuild_share=profile.rebuild_share, attention=profile.attention)
         gpus = replace(gpus, recurrent_layers=self.models.recurrent_layers, kv_values=KV_VALUES if self.cards else 0)
-        with emulated_machines(gpus, self.count, self.uplink, checkout=checkout) as machines:
+        with emulated_machines(gpus, self.count, self.uplink) as machines:
             library = machines.all[0].folder / "skipped_layers.so"
             subprocess.run(["cc", "-O3", "-shared", "-fPIC", SKIPPED_LAYERS, "-o", library, "-ldl"], check=True)
             changed = []

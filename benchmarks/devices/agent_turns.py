@@ -11,7 +11,6 @@ that in which no GPU computes, so it includes the links.
 
 A hybrid on `dense-12gb` has the memory of two cards: its stages get the KV cache that the planner gives Qwen3.8 27B on them,
 and another conversation asks for a title before each run. More agents or deeper ones may need larger `--cards`.
-`--against` a checkout of 0.11.0 or earlier needs `--cards unlimited`.
 """
 
 import argparse
@@ -29,15 +28,13 @@ from pathlib import Path
 from rich.console import Console
 
 from benchmarks.devices import agent_report, settings
-from benchmarks.devices.agent_models import BLOCK_VALUES, cached_models
-from benchmarks.devices.agent_report import MAX_DECODE_ROWS
+from benchmarks.devices.agent_models import cached_models
 from benchmarks.devices.agent_runs import MAX_ATTEMPTS, MAX_PAID_DEPTH, Contender, Length, Work, alternate, longest_conversation
 from benchmarks.devices.agent_servers import Bed, Server, gateway
 from benchmarks.devices.cards import MODEL, PROFILE, README_CARDS, UNLIMITED, Cards, Demand
 from benchmarks.devices.coding_agent import Agent, Titles
 from benchmarks.devices.llama_server import LlamaServer
 from benchmarks.option_types import list_of, not_negative, positive
-from benchmarks.serving.served_swarm import add_against_option
 from dsd_core.errors import UsageError
 from testbed.emulation.gpu_profiles import LINKS, PROFILES, Profile
 
@@ -82,7 +79,6 @@ def _parser() -> argparse.ArgumentParser:
     add("--profile", choices=PROFILES, default="dense", help="(%(default)s)")
     cards = f"whose memory {MODEL} is planned for, or {UNLIMITED} ({README_CARDS} for hybrids on two of {PROFILE})"
     add("--cards", metavar="GB+GB", help=cards)
-    add("--host-only", action="store_true", help="narrow rows, free attention and fast prefill: depth then costs only the host")
     add("--link", choices=LINKS, default="lan", help="(%(default)s)")
     add("--machines", type=positive, default=2, metavar="N", help="(%(default)s)")
     add("--agents", type=list_of(positive), default="1", metavar="N,...", help="at the same time (%(default)s)")
@@ -95,20 +91,16 @@ def _parser() -> argparse.ArgumentParser:
     add("--result-tokens", type=positive, default=100, metavar="N", help="of each turn's tool result (%(default)s)")
     add("--tokens", type=positive, default=128, metavar="N", help="of each answer (%(default)s)")
     add("--flags", type=shlex.split, default=[], help="of DSD's gateway, such as --flags='--speculation off'")
-    add("--without-tools", action="store_true", help="also time DSD on the same texts without offering tools")
     add("--without-late-inputs", action="store_true", help="also time DSD with no frame sent ahead of its inputs")
-    settings.add_rpc_option(parser)
+    add("--rpc", type=Path, metavar="DIR", help="also run llama.cpp's RPC, whose programs are in DIR")
     add("--rpc-drafts", type=list_of(int), default="0,1,2,3,4,6,8,12", metavar="K,...", help="draft lengths (%(default)s)")
-    further = "also time the best RPC with these, such as --rpc-options='--spec-draft-p-min 0.3'; may be repeated"
-    add("--rpc-options", type=shlex.split, action="append", default=[], metavar="OPTIONS", help=further)
-    add_against_option(parser)
     add("--models", type=Path, default=Path("build/models"), metavar="DIR", help="reused or made (%(default)s)")
     return parser
 
 
 async def main(arguments: Sequence[str]) -> None:
     given = _parser().parse_args(arguments)
-    profile = _host_only(PROFILES[given.profile]) if given.host_only else PROFILES[given.profile]
+    profile = PROFILES[given.profile]
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(max(given.agents) + 1))
     async with AsyncExitStack() as stack:
         gateways: dict[str, Server] = {}
@@ -141,7 +133,7 @@ def _bed(target: Target, profile: Profile, given: argparse.Namespace) -> Bed:
 def _cards(target: Target, given: argparse.Namespace) -> Cards | None:
     """Plan the memory of a target's stages, or return None if it is unlimited. Raises UsageError."""
     are_hybrids = all(TARGETS[name].is_hybrid for name in given.targets)
-    is_readmes_pair = are_hybrids and given.profile == PROFILE and given.machines == 2 and not given.host_only
+    is_readmes_pair = are_hybrids and given.profile == PROFILE and given.machines == 2
     name = given.cards or (README_CARDS if is_readmes_pair else UNLIMITED)
     if name == UNLIMITED:
         return None
@@ -153,25 +145,17 @@ def _cards(target: Target, given: argparse.Namespace) -> Cards | None:
 
 
 async def _start_gateways(name: str, bed: Bed, given: argparse.Namespace, stack: AsyncExitStack) -> dict[str, Server]:
-    """Start DSD for the target `name`, once for each checkout and variant, and return the gateways by their labels."""
+    """Start DSD for the target `name`, once for each variant, and return the gateways by their labels."""
     target = TARGETS[name]
     flags = [*given.flags, *target.flags]
     start = partial(gateway, models=bed.models, flags=flags, has_drafter=target.has_drafter, has_head=target.has_head)
     variants = [True, False] if given.without_late_inputs else [True]
     gateways = {}
-    for (suffix, checkout), has_late_inputs in product(settings.checkouts(given.against).items(), variants):
-        label = f"DSD{suffix}" + f", {name}" * (given.targets != ["llama"]) + ", no late inputs" * (not has_late_inputs)
-        machines = stack.enter_context(bed.machines(checkout))
+    for has_late_inputs in variants:
+        label = "DSD" + f", {name}" * (given.targets != ["llama"]) + ", no late inputs" * (not has_late_inputs)
+        machines = stack.enter_context(bed.machines())
         gateways[label] = await stack.enter_async_context(start(machines, has_late_inputs=has_late_inputs))
     return gateways
-
-
-def _host_only(profile: Profile) -> Profile:
-    """Return hardware that decodes like the profile's, but attends for free and prefills 20,000 tokens per second."""
-    decode = {rows: ms for rows, ms in profile.target.items() if rows <= MAX_DECODE_ROWS}
-    fixed_ms = 1.5 * decode[MAX_DECODE_ROWS]
-    target = decode | {64: fixed_ms, 4096: fixed_ms + 200}
-    return Profile(BLOCK_VALUES, target, profile.drafter, head_ms=profile.head_ms, sampling=profile.sampling)
 
 
 async def _measure(
@@ -179,34 +163,25 @@ async def _measure(
 ) -> tuple[list[Contender], list[Contender]]:
     """Return DSD's contenders and RPC's, with their timed runs."""
 
-    def team(**fields: object) -> list[Agent]:
-        return [Agent(number, depth, agents, bed.profile.sampling, **fields) for number in range(agents)]
-
     work = _work(given)
-    own = [Contender(name, server, team()) for name, server in gateways.items()]
-    if given.without_tools:
-        plain, first = team(tools=[]), own[0].server
-        with first.machines.free_prefill():
-            for agent, twin in zip(plain, own[0].agents, strict=True):
-                await asyncio.to_thread(agent.pad_like, twin, first.machine)
-        own.append(Contender("DSD without tools", first, plain))
+    own = [
+        Contender(name, server, [Agent(number, depth, agents, bed.profile.sampling) for number in range(agents)])
+        for name, server in gateways.items()
+    ]
     for contender in own:
         contender.titles = Titles() if bed.cards else None
         print(f"{contender.name}: prefilling about {depth:,} tokens for each agent", file=sys.stderr)
         await contender.fill(is_free=depth > MAX_PAID_DEPTH)
         await contender.run(replace(work, turns=1))  # DSD learns what passes cost at this depth.
     async with AsyncExitStack() as stack:
-        rivals = await _start_rivals(bed, agents, depth, given, stack) if given.rpc else []
+        rivals: list[Contender] = []
+        if given.rpc:
+            untuned = LlamaServer(given.rpc, bed, stack.enter_context(bed.machines()), agents, depth)
+            best = await untuned.at_its_best(given.rpc_drafts)
+            rivals.append(await stack.enter_async_context(best.warm()))
 
         def is_sure() -> bool:
             return given.margin is None or agent_report.is_sure(own, rivals, given.margin / 100)
 
         await alternate([*own, *rivals], work, Length(given.runs, is_sure, 60 * given.minutes), given.attempts)
     return own, rivals
-
-
-async def _start_rivals(bed: Bed, agents: int, depth: int, given: argparse.Namespace, stack: AsyncExitStack) -> list[Contender]:
-    """Start llama-server with its best drafts, and once more for each of `--rpc-options`."""
-    best = await LlamaServer(given.rpc, bed, stack.enter_context(bed.machines()), agents, depth).at_its_best(given.rpc_drafts)
-    others = [replace(best, machines=stack.enter_context(bed.machines()), options=options) for options in given.rpc_options]
-    return [await stack.enter_async_context(each.warm()) for each in (best, *others)]

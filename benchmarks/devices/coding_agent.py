@@ -80,12 +80,6 @@ class Agent:
         with request(machine, "POST", CHAT_PATH, json.dumps(self._fields | {"max_tokens": 2})) as response:
             return int(json.load(response)["usage"]["prompt_tokens"])
 
-    def pad_like(self, other: "Agent", machine: Machine) -> None:
-        """Lengthen the conversation to the other's. DSD samples by seed and position, so both then get the same answers."""
-        tokens = other.prefill(machine)
-        while (missing := tokens - self.prefill(machine)) > 0:
-            self.messages[-1]["content"] += " a" * max(1, missing - 2)  # The first may split the token before it.
-
     def turn(self, machine: Machine, tokens: int) -> Turn:
         """Block until the server on `machine` has streamed an answer of `tokens` tokens. Raises DsdError."""
         streamed = {"stream": True, "stream_options": {"include_usage": True}}

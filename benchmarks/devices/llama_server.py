@@ -17,17 +17,17 @@ from statistics import fmean, median
 
 import numpy as np
 
-from benchmarks.baselines.llama_rpc import REJECTION_SAMPLING, rpc_option, rpc_server, tensor_split
-from benchmarks.devices import rpc
 from benchmarks.devices.agent_models import ACCEPTANCE, TARGET_CONTEXT, TARGET_LAYERS
 from benchmarks.devices.agent_runs import Contender, Work
 from benchmarks.devices.agent_servers import Bed, Server
 from benchmarks.devices.coding_agent import HTTP_PORT, Agent, Titles, request
 from benchmarks.devices.machines import Machines
+from benchmarks.llama_rpc import REJECTION_SAMPLING, rpc_option, rpc_server, tensor_split
 from dsd_core.address import Address
 from testbed.emulation.internet import Uplink
 from testbed.processes import ENDS_WITH_PARENT
 
+RPC_PORT = 50052
 PROBE = Work(turns=1, result_tokens=0, answer_tokens=48)
 """Enough to time a round of drafts, and to warm a server up."""
 SPARE_TOKENS = 8192
@@ -50,8 +50,6 @@ class LlamaServer:
     """Whether the drafts come from the target's MTP head instead of the drafter."""
     drafts: int = 0
     """The draft length, of which 0 means no drafts."""
-    options: Sequence[str] = ()
-    """Further options, which override the others."""
 
     async def at_its_best(self, draft_lengths: Sequence[int]) -> "LlamaServer":
         """Return the setting with the fastest of the draft lengths.
@@ -109,7 +107,7 @@ class LlamaServer:
         self.machines.internet.set_uplinks(Uplink())
         async with AsyncExitStack() as stack:
             for machine in reversed(others):
-                address = Address(machine.host.ip, rpc.PORT)
+                address = Address(machine.host.ip, RPC_PORT)
                 await stack.enter_async_context(rpc_server(self.programs, address, 1, machine.launcher, machine.new_socket))
                 addresses.append(address)
             split = *rpc_option(addresses), "-ngl", "99", "--tensor-split", tensor_split(TARGET_LAYERS, self.bed.count)
@@ -126,7 +124,7 @@ class LlamaServer:
     @property
     def _name(self) -> str:
         source = "head" if self.uses_head else "drafter"
-        return " ".join([f"RPC, {source}, k = {self.drafts}" if self.drafts else "RPC, plain", *self.options])
+        return f"RPC, {source}, k = {self.drafts}" if self.drafts else "RPC, plain"
 
     @asynccontextmanager
     async def _started(self, split: Sequence[str] = (), launcher: Sequence[str] = ()) -> AsyncIterator[Server]:
@@ -144,7 +142,7 @@ class LlamaServer:
             source = ["draft-mtp"] if self.uses_head else drafter
             command += ["--spec-type", *source, "--spec-draft-n-max", self.drafts, *REJECTION_SAMPLING]
         # It does not end with its stdin.
-        whole = *launcher, *ENDS_WITH_PARENT, *map(str, command), *self.options
+        whole = *launcher, *ENDS_WITH_PARENT, *map(str, command)
         async with self.machines.all[0].run("llama-server", *whole) as program:
             try:
                 server = Server(self.machines, program)

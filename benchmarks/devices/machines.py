@@ -16,7 +16,7 @@ from benchmarks.devices import as_gpu
 from dsd_core.cli.child_process import SUPERVISED_VARIABLE, stop_child
 from dsd_core.errors import DsdError, UsageError
 from testbed.emulation.device_time import Gpus, PassLog, local_gpu_variable
-from testbed.emulation.internet import Host, Internet, Nat, Traffic, Uplink, unavailable
+from testbed.emulation.internet import Host, Internet, Uplink, unavailable
 from testbed.processes import require_running
 
 THIS_CHECKOUT = Path(__file__).resolve().parents[2]
@@ -97,11 +97,6 @@ class Machines:
     internet: Internet
     log: PassLog
 
-    @property
-    def traffic(self) -> list[Traffic]:
-        """What each machine has sent and received so far."""
-        return [machine.host.traffic for machine in self.all]
-
     @contextmanager
     def free_prefill(self) -> Iterator[None]:
         """Let passes of 16 rows or more take no time on the GPUs during the block."""
@@ -114,23 +109,20 @@ class Machines:
 
 
 @contextmanager
-def emulated_machines(
-    gpus: Gpus, count: int, uplink: Uplink, *, nat: Nat | None = None, checkout: Path = THIS_CHECKOUT
-) -> Iterator[Machines]:
-    """Create machines that run the code of `checkout`. With `nat`, all but the first are behind routers. Raises UsageError."""
+def emulated_machines(gpus: Gpus, count: int, uplink: Uplink) -> Iterator[Machines]:
+    """Create machines that run this checkout's code. Raises UsageError."""
     if problem := unavailable():
         raise UsageError(f"{problem}; BENCHMARKS.md lists what the test bed needs")
-    is_lan = nat is None and uplink.is_lan
-    with TemporaryDirectory(prefix="dsd-devices-") as temporary, Internet(uplink, is_lan=is_lan) as internet:
+    with TemporaryDirectory(prefix="dsd-devices-") as temporary, Internet(uplink, is_lan=uplink.is_lan) as internet:
         environment, log = gpus.install(Path(temporary))
         startup = Path(temporary, "startup")
         startup.mkdir()
         shutil.copy(as_gpu.__file__, startup / "sitecustomize.py")
-        environment |= ISOLATED | {"PYTHONPATH": f"{checkout}{os.pathsep}{startup}", "PYTHONSAFEPATH": "1"}
+        environment |= ISOLATED | {"PYTHONPATH": f"{THIS_CHECKOUT}{os.pathsep}{startup}", "PYTHONSAFEPATH": "1"}
         machines = []
         for index in range(count):
             folder = Path(temporary, f"machine-{index + 1}")
             folder.mkdir()
-            host = internet.host(nat=nat if index else None)
+            host = internet.host()
             machines.append(Machine(host, folder, environment | {"DEVICE": str(folder / "gpu")}))
         yield Machines(machines, internet, log)

@@ -1,17 +1,11 @@
 """Finished requests on emulated machines, and what the GPUs computed for them."""
 
-import random
-import string
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from dsd_core.errors import DsdError
 from testbed.emulation.device_time import Piece
-from testbed.emulation.internet import Traffic
-
-PREFIX_TOKENS = 4
-"""The wide pair's tokenizer starts a text with BOS and the three bytes of a word boundary. Then each letter is a token."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,16 +13,12 @@ class Request:
     """A finished request, with the pieces of passes before its first token and after it."""
 
     stats: Mapping[str, Any]
-    """The fields of `Stats`, which differ between checkouts."""
-    log_probs: Sequence[float | None]
+    """The fields of `Stats`."""
     prefill: Sequence[Piece]
     decode: Sequence[Piece]
-    traffic: Sequence[Traffic]
-    """What each machine sent and received meanwhile."""
-    token_ids: Sequence[int]
 
     @classmethod
-    def of(cls, reply: Mapping[str, Any], pieces: Sequence[Piece], traffic: Sequence[Traffic]) -> "Request":
+    def of(cls, reply: Mapping[str, Any], pieces: Sequence[Piece]) -> "Request":
         """Read a reply of user_process.py."""
         first_token_at = reply["started"] + reply["stats"]["seconds_to_first_token"]
         prefill, decode = list[Piece](), list[Piece]()
@@ -36,8 +26,7 @@ class Request:
             # A stage on the client's machine may begin the next pass before the client has read its clock.
             middle = piece.started + piece.device_seconds / 2
             (prefill if middle < first_token_at else decode).append(piece)
-        log_probs = [entry["log_prob"] for entry in reply.get("logprobs", ())]
-        return cls(reply["stats"], log_probs, prefill, decode, traffic, reply["token_ids"])
+        return cls(reply["stats"], prefill, decode)
 
     @property
     def ttft_seconds(self) -> float:
@@ -46,23 +35,6 @@ class Request:
     @property
     def tpot_ms(self) -> float:
         return float(1000 * (self.stats["seconds"] - self.ttft_seconds) / max(1, self.stats["new_tokens"] - 1))
-
-
-def total(requests: Iterable[Request], name: str) -> int:
-    """Return the sum of a count of `Stats`."""
-    return sum(request.stats[name] for request in requests)
-
-
-def acceptance(requests: Sequence[Request]) -> float:
-    """Return the share of the positions with a draft at which one was accepted, as `Stats.acceptance` does."""
-    accepted = total(requests, "accepted")
-    return accepted / max(1, accepted + total(requests, "rejections"))
-
-
-def first_choices_right(requests: Sequence[Request]) -> float:
-    """Return how often the draft model's first choice was right. The acceptance also counts its other candidates."""
-    kinds = [kind for request in requests if (kind := request.stats["drafts"].get("model"))]
-    return float(sum(kind["right"] * kind["judged"] for kind in kinds) / (sum(kind["judged"] for kind in kinds) or 1))
 
 
 def require_emulation(pieces: Sequence[Piece]) -> None:
@@ -80,8 +52,3 @@ def overrun(pieces: Sequence[Piece]) -> float:
     """Return by what share the passes took longer than on their devices, because the CPU had not finished."""
     late = sum(max(0.0, piece.cpu_seconds - piece.device_seconds) for piece in pieces)
     return late / (sum(piece.device_seconds for piece in pieces) or 1.0)
-
-
-def random_prompt(seed: int, tokens: int) -> str:
-    """Return a text that the wide pair reads as `tokens` tokens."""
-    return "".join(random.Random(seed).choices(string.ascii_letters, k=max(1, tokens - PREFIX_TOKENS)))

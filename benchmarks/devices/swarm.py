@@ -37,7 +37,7 @@ class User:
 
         Each request has a caller of its own by default, so that it gains nothing from the caches of an earlier one.
         """
-        number, traffic_before = next(self._numbers), self._machines.traffic
+        number = next(self._numbers)
         asked = {"number": number, "prompt": prompt, "max_new_tokens": tokens, "caller": str(number), **options}
         self._program.write_line(json.dumps(asked | {"temperature": temperature}))
         try:
@@ -48,10 +48,9 @@ class User:
             raise
         if "error" in reply:
             raise DsdError(reply["error"])
-        traffic = [now.since(before) for now, before in zip(self._machines.traffic, traffic_before, strict=True)]
         pieces = self._machines.log.since(reply["started"])
         require_emulation(pieces)
-        return Request.of(reply, pieces, traffic)
+        return Request.of(reply, pieces)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,9 +71,7 @@ class Swarm:
 
 
 @asynccontextmanager
-async def swarm(
-    machines: Machines, model: str, *, all_options: Sequence[str] = (), last_options: Sequence[str] = ()
-) -> AsyncIterator[Swarm]:
+async def swarm(machines: Machines, model: str, *, all_options: Sequence[str] = ()) -> AsyncIterator[Swarm]:
     """Start nodes with equal spans, in the machines' order. They are told only their layers, and how to find each other.
 
     On a LAN the swarm is private, as that of `dsd up` is.
@@ -82,7 +79,6 @@ async def swarm(
     join, is_private = f"{machines.all[0].host.ip}:{PORT}", machines.internet.is_lan
     options = [["--layers", layers] for layers in spans(find_model(model).shape.num_layers, len(machines.all))]
     options[0] += "--listen", f"0.0.0.0:{PORT}", *["--private"] * is_private
-    options[-1] += last_options
     async with AsyncExitStack() as stack:
         nodes: list[Program] = []
         for machine, own in zip(machines.all, options, strict=True):

@@ -1,6 +1,6 @@
 """A user's client in a process of its own: it reads requests from stdin, and prints each result, as lines of JSON.
 
-The file is run by its path, on an emulated machine, with any checkout from 5111c3e3 on. It imports only the public SDK.
+The file is run by its path, on an emulated machine. It imports only the public SDK.
 """
 
 import asyncio

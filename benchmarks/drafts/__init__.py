@@ -1,1 +1,1 @@
-"""The draft cache and n-gram lookup as drafters."""
+"""Recorded drafts, the draft cache's ranking, and trimmed draft heads."""

@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.overhead.gateway import gateway
+from benchmarks.embeddings.gateway import gateway
 from dsd_engine.llama_cpp.embeddings.source import ModelSource, provide
 from dsd_engine.loader.embedding_catalogue import DEFAULT_EMBEDDER
 from dsd_engine.model.cpu_cores import THREADS_VARIABLE, default_threads

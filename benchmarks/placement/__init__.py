@@ -1,1 +1,1 @@
-"""Layer placement: how close unequal machines come to the best split, and how soon."""
+"""Memory plans for catalogue models, and machines that come and go."""

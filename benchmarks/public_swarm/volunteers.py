@@ -11,7 +11,7 @@ from itertools import pairwise
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from benchmarks.placement.virtual_swarm import MB, SizedModel
+from benchmarks.public_swarm.sized_model import MB, SizedModel
 from dsd_core.activations.choice import link_row_bytes
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId, handle_of

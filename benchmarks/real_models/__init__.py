@@ -1,4 +1,4 @@
-"""Speculation on real models: live over emulated links, and replayed from recordings in virtual time."""
+"""Speculation on real models, replayed from recordings in virtual time."""
 
 from benchmarks.real_models.command import main
 

@@ -2,15 +2,13 @@
 
     python -m benchmarks real_models answers --family granite
     python -m benchmarks real_models answers --dataset mt_bench --data DIR
-    python -m benchmarks real_models answers --live --prompts 3 --tokens 96          on an idle machine
 
 The answers are computed in batches without a network, and their time is replayed on three simulated homes with GPUs. The speed
 "on the same text" replays an answer again with its relaxed drafts rejected. That is precise, but blind to what a changed word
 does to later drafts. The speeds "against the exact answers" include this, and vary with the texts. A drafter with another
 tokenizer is translated, as a client would do it; the replay does not charge its further passes.
 
-The models' outputs are saved under --out, so the same command resumes. With --live, real nodes answer on emulated homes, and
-the same texts are replayed; delete live.json there after changing the rule. Intervals are at 95 %, bootstrapped over prompts.
+The models' outputs are saved under --out, so the same command resumes. Intervals are at 95 %, bootstrapped over prompts.
 Granite's template puts the date into each prompt, so its runs resume only on the same day. `llama-quantize` must be on PATH.
 
 The rule applies its full tolerance to the drafts that would likely be in flight. `blocking` would not send all of them, so its
@@ -27,25 +25,20 @@ import math
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import closing, suppress
-from dataclasses import replace
+from contextlib import closing
 from itertools import product
 from pathlib import Path
-from statistics import fmean
 
 from benchmarks.option_types import list_of, not_negative, positive
 from benchmarks.real_models.divergence import quantised_divergence
-from benchmarks.real_models.intervals import ratio_of_means, ratio_of_rates
 from benchmarks.real_models.lengths import print_lengths
-from benchmarks.real_models.live_answers import LIVE_SEED, RULES, DraftsAlong, LiveAnswers, LiveSettings
-from benchmarks.real_models.measured_answers import INTERVAL, MeasuredAnswer, divergence_text, print_speeds, print_text
+from benchmarks.real_models.measured_answers import MeasuredAnswer, divergence_text, print_speeds, print_text
 from benchmarks.real_models.model_files import PAIRS, PUBLISHER, Pair, model_file
 from benchmarks.real_models.prompts import PROSE, Prompt, load_prompts, read_records, read_texts
 from benchmarks.real_models.quality import load_batched, load_whole, print_accuracy
 from benchmarks.real_models.quality_answers import SAMPLED_TEMPERATURE, Follower
 from benchmarks.real_models.recorded_drafters import Drafter, TranslatedDrafter
 from benchmarks.real_models.recording import Reader, Recording, finish_all
-from benchmarks.real_models.replay import replayed_seconds
 from dsd_client.session.relaxation import AcceptanceOptions
 from dsd_client.session.token_classes import key_tokens, token_texts
 from dsd_client.target_model import TargetModel
@@ -73,8 +66,7 @@ async def main(arguments: Sequence[str]) -> None:
     _make_missing_models(given)
     name = f"positions_{given.precision}" if given.precision else "positions"
     with closing(Recording(given.out / f"{name}.sqlite")) as recording:
-        run = _Run(given, recording)
-        await (run.live() if given.live else run.replayed())
+        await _Run(given, recording).replayed()
 
 
 class _Run:
@@ -112,47 +104,6 @@ class _Run:
         if given.unquantised:
             answers = arms[given.drafters[0], given.tolerances[0]][: min(finished, given.quantised_prompts)]
             await self._print_quantised([each for each in answers if each.sampled])
-
-    async def live(self) -> None:
-        """Time answers on emulated homes, and print them beside the replay of the same texts."""
-        given, drafter = self._given, self._given.drafters[0]
-        pair = Pair(given.target, drafter)
-        settings = LiveSettings(pair, given.tolerances[0], self._candidates, given.tokens, given.slowdown)
-        saved = LiveAnswers(given.out / "live.json", settings)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._deadline - time.monotonic()):
-                await saved.measure(self._prompts)
-        prompts = [prompt for prompt in self._prompts if all(saved.get(prompt, rule) for rule in RULES)]
-        if len(prompts) < len(self._prompts):
-            print(RESUME, file=sys.stderr)
-        if not prompts:
-            return
-        self._deadline = math.inf  # The drafts for the replay take seconds.
-        live_rates, replayed_rates = {}, {}
-        for rule in RULES:
-            answers = [answer for prompt in prompts if (answer := saved.get(prompt, rule))]
-            seeded = [replace(prompt, index=LIVE_SEED) for prompt in prompts]
-            readers = [
-                DraftsAlong(prompt, answer.completion, drafter, self._drafter(prompt, drafter))
-                for prompt, answer in zip(seeded, answers, strict=True)
-            ]
-            await self._finish([[each] for each in readers])
-            lengths, seconds = [len(each.completion) for each in answers], [each.seconds for each in answers]
-            replayed = [
-                replayed_seconds(answer.completion, reader.drafts, "blocking")
-                for answer, reader in zip(answers, readers, strict=True)
-            ]
-            live_rates[rule] = list(zip(lengths, seconds, strict=True))
-            replayed_rates[rule] = list(zip(lengths, replayed, strict=True))
-            print(
-                f"{given.dataset}, {pair}, {rule}, live in blocking: {sum(lengths)} tokens,",
-                f"{sum(each.relaxed for each in answers) / sum(lengths):.1%} relaxed;",
-                f"{1000 * sum(seconds) / sum(lengths):.1f} ms a token,",
-                f"{INTERVAL.format(*ratio_of_means(seconds, replayed))} times the replay;",
-                f"CPU overrun {fmean(each.overrun for each in answers):.2f}",
-            )
-        for name, rates in (("live", live_rates), ("replayed", replayed_rates)):
-            print(f"  {name}: {INTERVAL.format(*ratio_of_rates(rates['adaptive'], rates['exact']))} times the exact speed")
 
     def _new_answers(self) -> dict[tuple[str, float], list[MeasuredAnswer]]:
         """Return an unwritten answer to each prompt, for each drafter and tolerance."""
@@ -234,10 +185,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--minutes", type=not_negative, default=math.inf, metavar="N", help="stop computing then, and report what is finished")
     add("--precision", choices=("int8", "bf16"), help="of Llamas from the hub; int8 is fast on any CPU, and bf16 with AMX")
     add("--only-accuracy", action="store_true", help="of gsm8k: skip the divergences and the replays, which saves a fifth")
-    add("--live", action="store_true", help="only check the replay on emulated homes, with the first drafter and tolerance")
-    add("--slowdown", type=positive, default=12, metavar="N", help="the factor on all times of --live (%(default)s)")
     add("--models", type=Path, default=Path("build/models"), metavar="DIR", help="GGUF files, reused or made (%(default)s)")
-    add("--out", type=Path, default=Path("build/real_models"), metavar="DIR", help="outputs and times (%(default)s)")
+    add("--out", type=Path, default=Path("build/real_models"), metavar="DIR", help="the models' outputs (%(default)s)")
     return parser
 
 
@@ -246,7 +195,7 @@ def _make_missing_models(given: argparse.Namespace) -> None:
     publisher, name = FAMILIES[given.family]
     if not given.target:
         given.target = str(model_file(given.models, f"{name}-Q4_K_M", publisher))
-        if given.quantised_prompts and not (given.live or given.only_accuracy):
+        if given.quantised_prompts and not given.only_accuracy:
             given.unquantised = str(model_file(given.models, f"{name}-F16", publisher))
     if not given.drafters:
         given.drafters = [str(model_file(given.models, PAIRS["main"].drafter))]

@@ -1,1 +1,1 @@
-"""The llama.cpp backend, constrained decoding and prefix caching, on real models."""
+"""A stage's memory: planned against resident bytes, and the expert cache."""

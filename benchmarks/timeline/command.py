@@ -2,7 +2,7 @@
 
     python -m benchmarks timeline --tokenizer VOCABULARY --template TEMPLATE --depths 500
 
-It runs `devices agent_turns` with the same options, of which it suits one agent, one depth and one checkout. Times are medians
+It runs `devices agent_turns` with the same options, of which it suits one agent and one depth. Times are medians
 over all rounds. Blank space is gRPC, the link, and the waking of threads. Each probe adds some tens of microseconds.
 """
 

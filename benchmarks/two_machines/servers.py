@@ -15,9 +15,9 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from benchmarks.baselines.llama_rpc import REJECTION_SAMPLING
 from benchmarks.devices.machines import Program
-from benchmarks.overhead.two_hosts import two_machines
+from benchmarks.llama_rpc import REJECTION_SAMPLING
+from benchmarks.two_machines.namespaces import two_machines
 from benchmarks.two_machines.requests import Server, fetch
 from dsd_client.gateway.monitoring.drafts import SOURCES
 from dsd_core.errors import DsdError, TimedOut, UsageError

@@ -30,8 +30,8 @@ BRANCH_SLACK = 256
 AUTO_LANES = 1
 """The number of lanes for `--lanes auto`.
 
-With streaming, a second lane is at best 8 % faster, often no faster and sometimes slower, and doubles the wasted computation
-(`python -m benchmarks simulated --lanes 2`).
+With streaming, a second lane is at best 8 % faster, often no faster and sometimes slower, and doubles the wasted computation.
+That was measured in virtual time, on a grid of simulated pipelines.
 """
 NEAR_TIE_NATS = {"float32": 1e-4, "bfloat16": 5e-2, "float16": 1e-2, "quantised": 0.5, "quantised mixture": 0.5}
 """The margin in nats below which a token choice is a near tie, by the stages' dtype or quantised arithmetic.

@@ -74,9 +74,10 @@ llama.cpp's backends also choose other experts than each other. That moved logit
 their choices stayed within the tolerance of a mixture (tests/faults/gguf/test_vulkan_outliers.py).
 """
 ACTIVATION_TOLERANCE_NATS = {"fp32": 0.0, "bf16": 0.25, "rot8": 0.5, "rot6": 2.0, "rot5": 2.5, "rot4": 4.0}
-"""The minimum audit tolerance by the format of hidden states between stages (`python -m benchmarks activations`).
+"""The minimum audit tolerance by the format of hidden states between stages, in nats.
 
 Each exceeds the largest change in the gap between two likely tokens of SmolLM2-1.7B on four stages, though for bf16 barely.
+The changes were measured against uncompressed hidden states, at every position of a text.
 For rot8, rot5 and rot4 that is of `python -m benchmarks rotated_error`; that of rot6 is extrapolated from them.
 """
 

@@ -1,9 +1,9 @@
-"""Fast paths that cut Python overhead in transformers. `python -m benchmarks torch_paths` measures each.
+"""Fast paths that cut Python overhead in transformers.
 
 They are independent of the model family. A module is replaced only if the replacement gives the same results.
 
 A token of the toy model takes 21 % more CPU time without the fused norm, 11 % more with module hooks, and 6 % more without the
-weight layouts of `linear.py`. On SmolLM2-135M these gains are within the noise.
+weight layouts of `linear.py`. On SmolLM2-135M these gains are within the noise. Each was timed by switching it off.
 """
 
 import math

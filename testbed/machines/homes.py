@@ -18,7 +18,7 @@ import psutil
 
 from dsd_core.local_state.home_files import Phase
 from dsd_launcher.home import Home
-from testbed.processes import run_to_end, spawn_async
+from testbed.processes import spawn_async
 
 STEP_SECONDS = 600.0
 """The limit for a start or a switch, which may include a download."""
@@ -64,13 +64,6 @@ class Users:
                     self.failures.append(f"{response.status_code} {response.text[-300:]}")
                     await asyncio.sleep(0.5)
 
-    async def answer_after(self, moment: float) -> float:
-        """Wait for an answer that ends after `moment`, and return its end."""
-        async with asyncio.timeout(STEP_SECONDS):
-            while not (ends := [end for end in self.answers if end > moment]):  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
-        return min(ends)
-
 
 async def url_once_serving(directory: Path) -> str:
     async with asyncio.timeout(STEP_SECONDS):
@@ -83,11 +76,6 @@ def up(home: Path, *arguments: str) -> AbstractAsyncContextManager[asyncio.Strea
     """Run `dsd up` on loopback, and yield its output. A home that has run before keeps its ports."""
     ports = () if home.exists() else (f"--listen=127.0.0.1:{free_port()}", f"--port={free_port()}")
     return on_half_the_cores(*_dsd("up", home), *arguments, *ports, "--no-browser")
-
-
-async def use(home: Path, model: str) -> None:
-    if (await run_to_end(*_dsd("use", home), model, seconds=STEP_SECONDS)).returncode:
-        raise SystemExit(f"`dsd use {model}` has failed")
 
 
 def _dsd(command: str, home: Path) -> tuple[str, ...]:

@@ -7,11 +7,6 @@ from dsd_engine.llama_cpp.model import WEIGHT_LAYOUT_KEYS, GgufModel
 from dsd_engine.weights.gguf.format import Value, encode, lay_out
 
 
-def file_of(model: GgufModel, folder: Path) -> Path:
-    """Return the model's local file, writing one to `folder` if it has none."""
-    return model.weights.local_path or write_whole(model, folder / "model.gguf")
-
-
 def write_whole(model: GgufModel, path: Path, overrides: Mapping[str, Value] | None = None) -> Path:
     """Write the model with its metadata and tokenizer to `path`, joining the parts of a split file.
 

@@ -1,27 +1,24 @@
 """The device test bed: its passes and links take their emulated time, and its steps run at tiny sizes."""
 
+import random
 import socket
+import string
 import subprocess
 import sys
 import time
-from argparse import Namespace
 from concurrent.futures import ThreadPoolExecutor
 from statistics import fmean
 
 import pytest
 
-from benchmarks import real_models
-from benchmarks.baselines.llama_rpc import RpcDrafts, tensor_split
 from benchmarks.devices import main
 from benchmarks.devices.agent_models import DRAFTER_CONTEXT
 from benchmarks.devices.coding_agent import Turn
-from benchmarks.devices.decode import PUBLISHED
 from benchmarks.devices.host_time import host_ms_per_round
-from benchmarks.devices.machines import THIS_CHECKOUT, emulated_machines
-from benchmarks.devices.requests import passes, random_prompt
-from benchmarks.devices.settings import Setting, selected
+from benchmarks.devices.machines import emulated_machines
+from benchmarks.devices.requests import passes
 from benchmarks.devices.swarm import swarm
-from benchmarks.serving import big_moe
+from benchmarks.llama_rpc import tensor_split
 from dsd_engine.weights import toy_model
 from testbed.emulation.device_time import Gpus, Piece
 from testbed.emulation.gpu_profiles import Profile
@@ -38,12 +35,16 @@ pytestmark = [
 ]
 
 PROFILE = Profile(256, {1: 20, 2: 30, 4: 34}, {1: 3, 2: 3})
-SMALL = "--repeats 1 --width 256 --vocabulary 1000"
 
 
 @pytest.fixture(autouse=True)
 def _span_files_are_temporary(tmp_path, monkeypatch):
     monkeypatch.setenv("HF_HOME", str(tmp_path / "cache"))
+
+
+def random_prompt(seed, tokens):
+    """Return a text of `tokens` tokens. The wide pair's tokenizer begins with four, and then each letter is one."""
+    return "".join(random.Random(seed).choices(string.ascii_letters, k=max(1, tokens - 4)))
 
 
 def rows_of(printed):
@@ -139,7 +140,7 @@ from dsd_engine.llama_cpp.native.library import find
 library = ctypes.CDLL(str(find()), ctypes.RTLD_GLOBAL)
 if "GGML_BACKEND_PATH" in os.environ:
     assert library.ggml_backend_load(os.environb[b"GGML_BACKEND_PATH"])
-runpy.run_module("benchmarks.baselines.llama_loop", run_name="__main__")
+runpy.run_module("testbed.reference.llama_loop", run_name="__main__")
 """
 
 
@@ -150,7 +151,7 @@ async def test_llama_cpp_computes_the_target_on_the_local_gpu_and_a_drafter_besi
         [machine] = machines.all
         launcher = *machine.launcher, *(machine.with_local_gpu() if has_local_gpu else ())
         async with JsonProcess(*launcher, sys.executable, "-c", LLAMA_LOOP_WITH_BACKEND, pair.target, 1, 1) as loop:
-            tpot_seconds = await loop.ask(["decode", [1], 4, 1])
+            tpot_seconds = await loop.ask([[1], 4, 1])
         pieces = machines.log.since(0)
     assert {piece.is_stage for piece in pieces} == {has_local_gpu}
     assert [piece.device_seconds for piece in pieces] == pytest.approx([pass_seconds] * len(pieces))
@@ -169,25 +170,9 @@ def test_only_stages_get_cpu_tags_of_their_own():
         assert len({real, tag("dsd_node", launcher), tag("dsd_node", launcher)}) == 3
 
 
-def test_a_grid_takes_its_missing_values_from_the_first_published_setting():
-    assert selected(Namespace(profiles=None, machines=None, links=None), PUBLISHED) == list(PUBLISHED)
-    assert selected(Namespace(profiles=["host"], machines=None, links=None), PUBLISHED) == [Setting("host", 2, "lan")]
-
-
 def test_rpc_is_cut_where_dsd_is():
     assert tensor_split(2, 2) == "0.5,2.5"
     assert tensor_split(12, 3) == "3.5,4,5.5"
-    assert RpcDrafts.parse("12@0.4") == RpcDrafts(12, 0.4)
-
-
-async def test_decode_and_prefill_report_each_selected_setting(tmp_path, capsys):
-    await main(f"--profiles dense --machines 1 --tokens 12 {SMALL} --models {tmp_path} --against {THIS_CHECKOUT}".split())
-    speed, default, _, prefill, other_prefill = rows_of(capsys.readouterr().out)
-    assert speed[0] == prefill[0] == "dense, 1 machine"
-    assert other_prefill[0] == f"dense, 1 machine ({THIS_CHECKOUT.name})"
-    assert float(speed[1]) > 50, "a pass takes 54 ms"
-    assert float(default[1]) > 0.3, "the wide drafter is mostly right"
-    assert prefill[3] == "12", "the largest pass"
 
 
 async def test_deep_agent_turns_cost_the_stages_and_the_drafter_only_their_new_tokens(quiet, tmp_path, capsys):
@@ -203,16 +188,6 @@ async def test_deep_agent_turns_cost_the_stages_and_the_drafter_only_their_new_t
     assert int(deep[2]) < int(deep_work[4]) < 1000, "the drafter's rows per turn"
     assert min(map(float, deep_work[5:])) > 0, "each kind of process is counted"
     assert float(deep_work[2]) > float(shallow_work[2]) + 2, "attention to 16,000 cells adds 4 ms to a stage's pass"
-
-
-async def test_second_chat_counts_what_a_hybrid_prefills_again(tmp_path, capsys):
-    vocabulary, template = build_family("bpe-gguf", tmp_path).file, tmp_path / "chat.jinja"
-    template.write_text(TEMPLATE)
-    sizes = f"--profile fast-moe --system-tokens 300 --document-tokens 500 --runs 1 --models {tmp_path}"
-    await main(["second_chat", f"--tokenizer={vocabulary}", f"--template={template}", *sizes.split()])
-    for _, _, prompt, prefilled, ttft in rows_of(capsys.readouterr().out):
-        assert 0 < int(prefilled.split()[0]) < int(prompt) / 4
-        assert float(ttft.split()[0]) > 50
 
 
 def test_the_hosts_time_is_that_in_which_no_gpu_computes():
@@ -250,60 +225,12 @@ async def test_a_race_on_cards_has_late_inputs_after_a_title_and_can_leave_them_
     assert float(with_late[-1]) > 0 == float(without_late[-1])
 
 
-async def test_homes_reports_the_path_and_the_cost_of_another_user(tmp_path, capsys):
-    await main(f"homes --paths direct,symmetric-nat --tokens 12 --prompt-tokens 200 {SMALL} --models {tmp_path}".split())
-    _, _, direct, relayed, busy = rows_of(capsys.readouterr().out)
-    assert (direct[-2], relayed[-2]) == ("direct", "relayed in 1 of 1")
-    assert float(direct[6]) > 4, "the bits of a value"
-    assert float(busy[-1]) > 0, "the other user's tokens per second"
-
-
-async def test_the_head_computes_on_a_device_too(capsys):
-    await main(["head", "--machines", "2", "--repeats", "1", "--tokens", "24"])
-    [(_, _, _, _, accepted, head_passes, _)] = rows_of(capsys.readouterr().out)
-    assert min(float(accepted), float(head_passes)) > 0
-
-
-async def test_both_machines_of_dsd_up_find_the_drafter(capsys):
-    await main(["up", "--repeats", "1", "--tokens", "8"])
-    assert [row[0] for row in rows_of(capsys.readouterr().out)][1:] == ["first machine", "second machine"]
-
-
-async def test_acceptance_reports_the_loss_beside_the_gain(tmp_path, capsys):
+async def test_acceptance_compares_a_draft_model_with_the_draft_cache(tmp_path, capsys):
     (tmp_path / "test.jsonl").write_text(lines(*({"question": question} for question in QUESTIONS)))
     target, drafter = f"{toy_model.TARGET_NAME}:Q8_0", f"{toy_model.DRAFTER_NAME}:Q8_0"
     files = ["--target", target, "--drafter", drafter, "--data", str(tmp_path)]
-    sizes = (
-        "--datasets gsm8k --tokens 8 --machines 2 --slowdown 1 --parallel 1 --link lan --profile moe-cuda --modes default,off"
-    )
-    await main(["acceptance", *files, *sizes.split()])
-    *speeds, exact, relaxed, adaptive = rows_of(capsys.readouterr().out)
-    assert [row[0] for row in speeds] == ["default", "default, adaptive", "off"]
-    assert [row[:2] for row in (exact, relaxed)] == [["default", "gsm8k"], ["default, adaptive", "gsm8k"]]
-    assert float(exact[2].split()[0]) == pytest.approx(float(speeds[0][2]), abs=0.011), "there is only one dataset"
-    assert float(adaptive[3]) < 0, "a log-probability"
-    own = ["--modes", "recall", "--exact", "--temperature", "0.7", "--ask", QUESTIONS[0]]
-    await main(["acceptance", *files, *sizes.split(), *own])
-    assert [(row[0], row[2]) for row in rows_of(capsys.readouterr().out)] == [("recall", "1.00")]
-
-
-async def test_live_answers_are_compared_with_their_replay_and_are_saved(tmp_path, capsys, monkeypatch):
-    target, drafter = f"{toy_model.TARGET_NAME}:Q8_0", f"{toy_model.DRAFTER_NAME}:Q8_0"
-    command = ["answers", "--live", "--target", target, "--drafters", drafter, "--out", str(tmp_path)]
-    command += ["--prompts", "1", "--tokens", "8", "--slowdown", "1"]
-    await real_models.main(command)
-    printed = capsys.readouterr().out
-    assert "exact, live in blocking: 8 tokens, 0.0% relaxed" in printed
-    assert [printed.count(each) for each in ("times the replay", "times the exact speed")] == [2, 2]
-    monkeypatch.setattr("benchmarks.real_models.live_answers.emulated_machines", None)
-    await real_models.main(command)
-    assert capsys.readouterr().out == printed
-
-
-async def test_big_moe_compares_a_node_with_llama_cpp_and_with_its_plan(tmp_path, capsys):
-    sizes = "--layers 2 --experts 8 --vocabulary 512 --tokens 32 --repeats 1 --memory 0.5"
-    await big_moe.main([*sizes.split(), "--models", str(tmp_path)])
-    figures = {name: float(figure) for name, figure in rows_of(capsys.readouterr().out)}
-    assert min(figures.values()) > 0
-    assert figures["rows of the largest pass"] > 512, "--memory covers the attention mask only for a large pass"
-    assert figures["the worker's peak, MiB"] < 1.1 * figures["planned peak, MiB"]
+    sizes = "--datasets gsm8k --tokens 8 --machines 2 --slowdown 1 --link lan --profile moe-cuda --temperature 0.7"
+    await main(["acceptance", *files, *sizes.split(), "--ask", QUESTIONS[0]])
+    model, cache = rows_of(capsys.readouterr().out)
+    assert (model[0], cache[0], cache[2]) == ("draft model", "draft cache", "1.00")
+    assert float(model[2]) == pytest.approx(float(cache[1]) / float(model[1]), rel=0.02)

@@ -1,4 +1,4 @@
-"""The benchmarks of draft heads run, on the toy model's head and on random weights."""
+"""The benchmark of a trimmed draft head runs on random weights, and predicts the gain."""
 
 import re
 import sys
@@ -9,22 +9,12 @@ import psutil
 import pytest
 
 from benchmarks.devices import agent_models
-from benchmarks.drafts import heads, trimming
+from benchmarks.drafts import trimming
 from dsd_core.speculation.drafting.vocabulary_ranges import PREFIXES
 from dsd_engine.weights.gguf.format import encode, lay_out
 from testbed.emulation.virtual_gpu.vocabulary import QWEN3, QWEN35, words
 
 pytestmark = pytest.mark.faults("gguf")
-
-
-async def test_heads_benchmark_finds_equal_acceptance_split_and_unsplit(capsys):
-    await heads.main(["--parts", "split,compare,default,wrong", "--tokens", "32", "--delays", "0", "--repeats", "1"])
-    printed = capsys.readouterr().out
-    whole, split = map(float, re.search(r"unsplit ([\d.]+), 3 stages ([\d.]+)", printed).groups())
-    assert whole > 2
-    assert split == pytest.approx(whole, rel=0.05)
-    assert "the default reaches" in printed
-    assert "head 0.00 tokens per frame" in printed
 
 
 async def test_trimming_times_a_step_for_each_range_of_a_real_vocabulary(capsys):

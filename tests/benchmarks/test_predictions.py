@@ -1,18 +1,10 @@
-"""The predictions and ratios that the benchmarks derive from their measurements."""
+"""The ratios that `table1` derives from its measurements."""
 
 from dataclasses import replace
 
-import pytest
-
-from benchmarks.papers.law import GAP, Prediction, law_ms, simulated_ms, texts
 from benchmarks.papers.table1 import ROWS, speedup
 from dsd_client.bench.comparison import Comparison, Figure
-from testbed.emulation.sleeping_model import Agreement
-from testbed.emulation.virtual_time import Cell, plain
-from testbed.workload import Workload
 
-EFFORT = Workload(prompts=1, tokens=200, plain_tokens=8, repeats=1, lookahead=None, out=None)
-CELL = Cell(stages=4, delay=10.0, draft=2.0, launch=5.0, node=0.25)
 FIGURE = Figure(
     mode="",
     ms_per_token=1.0,
@@ -26,26 +18,6 @@ FIGURE = Figure(
     tokens=100,
     same_text=True,
 )
-
-
-def test_the_latency_law_matches_a_reference_simulation() -> None:
-    """The reference simulation gives 25.0 ms for this cell."""
-    assert law_ms(0.7, 2.0, 5.25, plain(CELL)) == pytest.approx(25.0, abs=0.1)
-
-
-def test_a_wrong_drafter_gives_no_speedup_and_a_perfect_one_hides_the_round_trip() -> None:
-    [never] = texts(Agreement(0.0, shares=(0.0, 0.0, 0.0)), EFFORT)
-    [always] = texts(Agreement(1.0), EFFORT)
-    assert simulated_ms(CELL, never, 1) == pytest.approx(plain(CELL), rel=0.03)
-    assert simulated_ms(CELL, always, 1) < plain(CELL) / 6
-
-
-def test_a_prediction_error_over_the_limit_in_either_direction_is_flagged() -> None:
-    near = Prediction("cell", "linear", measured=110.0, law=100.0, simulated=100.0)
-    assert (near.law_gap, near.is_off) == (pytest.approx(0.1), False)
-    assert replace(near, law=110.0 / (1 + GAP) - 1).is_off
-    assert replace(near, simulated=110.0 / (1 - GAP) + 2).is_off
-    assert not replace(near, law=None).is_off
 
 
 def test_table1_speedup_charges_si_a_forward_pass_per_rejection() -> None:

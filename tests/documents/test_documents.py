@@ -101,8 +101,6 @@ def assert_benchmark(words: list[str]) -> None:
     """It is there, and knows its options: all that it objects to is one of ours."""
     name = ".".join(takewhile(lambda word: not word.startswith("-"), words))
     options = dropwhile(lambda word: not word.startswith("-"), words)
-    if name.startswith("benchmarks.translation."):  # Its parts are subcommands, not modules.
-        name, options = "benchmarks.translation", words[2:]
     with redirect_stderr(io.StringIO()) as said, pytest.raises(SystemExit):
         asyncio.run(import_module(BENCHMARKS.get(name.removeprefix("benchmarks."), name)).main([*options, "--no-such-option"]))
     assert "error: unrecognized arguments: --no-such-option\n" in said.getvalue()

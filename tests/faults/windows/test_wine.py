@@ -1,6 +1,5 @@
 """DSD's Windows build under Wine. The tests share one Wine installation, so they stay in one file, on one worker."""
 
-import re
 import sys
 
 import pytest
@@ -8,7 +7,6 @@ import pytest
 from dsd_client.client import Client
 from dsd_engine.weights import toy_model
 from testbed.emulation.wine import running_node
-from testbed.processes import run_to_end
 from tests.faults.windows.suite import ISOLATED, SMOKE, run_suite
 
 MODEL = "dsd-embedded:F32"
@@ -46,10 +44,3 @@ async def test_a_pipeline_of_a_linux_and_a_windows_node_gives_the_output_of_linu
         result = await mixed.generate(PROMPT, max_new_tokens=32, speculation="blocking", lookahead=3, head_drafts="only")
     assert result.token_ids == expected.token_ids
     assert result.stats.accepted > 0
-
-
-@pytest.mark.usefixtures("wine")
-async def test_the_benchmark_prints_a_ratio():
-    options = "--model", "dsd-embedded:Q8_0", "--tokens", "8", "--repeats", "1"
-    done = await run_to_end(sys.executable, "-m", "benchmarks", "windows", *options)
-    assert float(re.search(r"Wine / Linux: ([\d.]+)", done.stdout)[1]) > 0

@@ -31,7 +31,7 @@ from dsd_node.relay import server as relay_server
 from dsd_node.relay.limits import RelayConfig
 from dsd_node.relay.server import Relay
 from dsd_node.rpc.interceptor import Admission
-from testbed.machines.relay_peers import ANY_PORT, ECHO, relayed_echo
+from testbed.machines.relayed_echo import ANY_PORT, ECHO, relayed_echo
 from tests.conftest import CALLER, eventually, time_limit
 from tests.node.relay.test_client_hello import openssl_hello
 from tests.scale import count

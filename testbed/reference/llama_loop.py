@@ -1,12 +1,11 @@
-"""Run llama.cpp's own decode loop over a whole GGUF model in a separate process, as a baseline.
+"""llama.cpp's own decode loop over a whole GGUF model, as a program that computes without DSD's worker.
 
-It decodes greedily, one forward pass per token, with the library that nodes use. It computes only on request from stdin, so
-its runs can alternate with the swarm's.
+It decodes greedily, with the library that nodes use. Each line of stdin is [prompt, new tokens, sequences] in JSON, and is
+answered with the seconds per decode step.
 """
 
 import ctypes as C
 import json
-import os
 import sys
 import time
 from collections.abc import Sequence
@@ -16,29 +15,9 @@ import numpy as np
 
 from dsd_engine.llama_cpp.native.layouts import Batch
 from dsd_engine.llama_cpp.native.library import OnLog, find, open_library
-from testbed.processes import JsonProcess
 
 POSITIONS = 4096
 _silence = OnLog(lambda level, text, data: None)
-
-
-class LlamaLoop(JsonProcess):
-    """An async context manager for the llama.cpp baseline process."""
-
-    def __init__(self, model: str, threads: int, max_sequences: int = 64) -> None:
-        environment = os.environ | {"OMP_NUM_THREADS": str(threads)}
-        super().__init__(sys.executable, "-m", __name__, model, threads, max_sequences, env=environment)
-
-    async def tpot_seconds(self, prompt: Sequence[int], new_tokens: int, *, sequences: int = 1) -> float:
-        """Return the seconds per decode step for a batch of `sequences` sequences, excluding prefill."""
-        return await self._ask("decode", list(prompt), new_tokens, sequences)
-
-    async def prefill_seconds(self, prompt: Sequence[int]) -> float:
-        """Return the seconds from an empty KV cache to the logits of the prompt's last token."""
-        return await self._ask("prefill", list(prompt))
-
-    async def _ask(self, *request: object) -> float:
-        return float(await self.ask(request))
 
 
 class _Model:
@@ -91,8 +70,7 @@ class _Model:
 def main() -> None:
     model = _Model(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))
     for line in sys.stdin:
-        kind, *arguments = json.loads(line)
-        print(model.prefill_seconds(*arguments) if kind == "prefill" else model.tpot_seconds(*arguments), flush=True)
+        print(model.tpot_seconds(*json.loads(line)), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,1 +1,0 @@
-"""Baselines for comparison: llama.cpp in one process, and with its RPC."""

@@ -1,1 +1,0 @@
-"""The time and memory that DSD adds to a model's own."""

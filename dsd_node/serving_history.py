@@ -3,6 +3,7 @@
     model_revision       a hub model's name, a space, and its commit
     model_root           the root of a model from peers, a space, and its name
     stored-spans.json    the last span of each model, with the files that it was loaded from
+    layers               up to 0.12.0, a line per model with its manifest hash and the layers last served
     last-served/*.json   the span files that no sweep may delete; it lies beside them, not in the data directory
 
 Every function blocks. A write that fails is only a warning.

@@ -3,6 +3,10 @@
 Each transaction has a connection of its own, so any thread may run one. The file has a rollback journal, since a write-ahead
 log would keep deleted text, and fails on network drives. Nothing else in a process may open the file: closing it would release
 SQLite's locks.
+
+The table `chats` has each person's headers, each with the `day` of its last write (day 1 is 0001-01-01), and the ids of deleted
+chats. The table `records` has turns, answers and tokens as JSON (`records.py`), and attachments as bytes. Each body is
+`PADDING`, and then a CRC-32 and the content, or a guest's nonce and ciphertext (`sealing.py`).
 """
 
 import sqlite3

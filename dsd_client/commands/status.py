@@ -120,6 +120,11 @@ def _advise_joining(problem: NotCovered, seeds: Seeds, records: Sequence[PeerRec
 def _as_json(
     name: str, num_layers: int, found: Survey, drafters: Sequence[PeerRecord], records: Sequence[PeerRecord]
 ) -> dict[str, Any]:
+    """Return the output of `--json`.
+
+    `late_inputs` lists why those are off on a LAN. `without_layers` lists dedicated relays, paused machines, and machines that
+    are set aside because they speak another protocol. `sole_relay` is the machine whose loss would disconnect the others.
+    """
     relay = sole_relay(records)
     return {
         "model": name,

@@ -1,4 +1,12 @@
-"""Spot-check one pipeline's output on another, in the background. The policy is in speculation/sampling/audit*.py."""
+"""Spot-check one pipeline's output on another, in the background. The policy is in speculation/sampling/audit*.py.
+
+The client prefers auditors that are as precise as the audited pipeline. After a mismatch, it checks every answer of the peers
+involved until they have passed their probation, or it exits. The contradicted nodes get a report without any text.
+
+A new stage whose audit is cut short by the client's exit gets only random audits for the rest of the day. With images, or
+without a prefix cache, an audit skips the conversation's earlier answers. An audit can evict cached prefixes, so a long default
+audit waits until the client's own have been idle for 30 minutes.
+"""
 
 import asyncio
 import hashlib

@@ -8,6 +8,9 @@ A growing session may exceed its peer's share of the KV cache while capacity is 
 
 Streams can last for hours, so they have their own pool. Gossip uses short unary RPCs, so no number of open streams makes a node
 appear dead to its swarm.
+
+Many keys still get many places in the queue. A peer can also skip the queue by claiming to resume a suspended answer. That
+gives it one permanent session, as one very long answer would.
 """
 
 from collections import Counter, OrderedDict

@@ -1,4 +1,9 @@
-"""The connections to one distant stage, which perform what its `Schedule` decides."""
+"""The connections to one distant stage, which perform what its `Schedule` decides.
+
+Under heavy loss, even these connections use only a part of the link. Images go to the first stage on a single one. A fast link
+that suddenly becomes very slow can be taken for a broken one, so that a running prefill fails over. More patience would delay
+every failover.
+"""
 
 import asyncio
 import logging

@@ -1,4 +1,14 @@
-"""Imports the conversations that releases up to 0.12.0 stored in the browser. docs/FORMATS.md describes their fields."""
+"""Imports the conversations that releases up to 0.12.0 stored in the browser. docs/FORMATS.md says where they are.
+
+The classes below have their stored fields. `updated` is in Unix milliseconds. `firstTurn` is the first turn that is still sent
+to the model, and `firstReasoning` the first whose reasoning is. Each of an output's `origins` is a run: an origin, and a length
+in UTF-16 code units. A turn's `images` are keys of files, and its `stats` are fields of the response's `dsd` object. A
+document's `pages` is null for a text file, and its `warnings` say what was not read.
+
+Version 1 is one JSON object. In version 2, the IndexedDB's store `headers` has the object, with a `title`, a `turnCount` and a
+random `revision`, and its store `turns` has each turn under [id, index]. An unloading page left version 2 as one JSON object.
+The store `images` of the IndexedDB `dsd` has each image, and each document's text in UTF-8, as a Blob under ID.RANDOM.
+"""
 
 import hashlib
 from collections.abc import Iterator

@@ -1,4 +1,9 @@
-"""The network paths to a peer, direct or relayed, and a race for the fastest in the manner of Happy Eyeballs (RFC 8305)."""
+"""The network paths to a peer, direct or relayed, and a race for the fastest in the manner of Happy Eyeballs (RFC 8305).
+
+A peer's own addresses are preferred, then a punched hole, and last a relay. A session keeps the path on which it starts, but
+new sessions take the direct one as soon as it works. A pulled cable is noticed within 2 s, or after about 7 s if neither
+machine sees its link go down. A relay's exit is noticed at once, and a frozen relay after about 7 s.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence

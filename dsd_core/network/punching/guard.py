@@ -1,4 +1,11 @@
-"""Decides which addresses a relay or a peer can make this process dial, and how often. It does no I/O."""
+"""Decides which addresses a relay or a peer can make this process dial, and how often. It does no I/O.
+
+A peer or its relay could name a false address, to make this machine connect to a victim. So punching dials only public
+addresses outside the machine's own subnets, and limits the attempts that get no answer. A node also avoids its router's public
+address, which a client does not know. Until the other end answers, it gets only four fixed bytes, and a relay also a hash.
+
+These rules do not cover the addresses that a peer advertises, or that a client names as the next stage.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass

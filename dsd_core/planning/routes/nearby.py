@@ -4,6 +4,11 @@
 
 Only a landmark speaks for other nodes, and the client has measured that one itself. Any other node can at most claim to be
 near, so no false record joins two continents.
+
+By lying about its round trips, a node can get into the near half of any client's sample. Many liars, or a lying landmark, can
+fill that half. Three rules limit their gain. The client routes by the round trips that it has measured, and a hop between two
+stages counts as at least the difference between the client's round trips to them. The other half of the sample is drawn by the
+client's key. Auditors and saved seeds come only from that half.
 """
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence, Set

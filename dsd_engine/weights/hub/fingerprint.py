@@ -2,6 +2,9 @@
 
 The manifest hash samples one tensor, so it misses fine-tunes that leave that one alone. Peers compare both. The choice of
 samples is part of the protocol: a different choice needs a new field.
+
+A peer that cannot read the samples warns, and is matched by the manifest alone. Neither hash catches a change outside the
+samples, another tokenizer or chat template, or a node that reports a false hash.
 """
 
 import hashlib

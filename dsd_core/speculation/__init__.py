@@ -1,6 +1,6 @@
 """The pure decision logic of speculative decoding over token trees. It uses no clock, randomness, sockets or tensors.
 
-Three ideas of two papers are built here:
+The papers' three ideas are in these files:
 
     DSD (arXiv 2511.11733)         a block of drafts is verified in one round across all stages   `schedules/blocking.py`
     DSI (arXiv 2405.14105)         pipelined speculation: drafting overlaps verification          `schedules/pipelined_trees.py`

@@ -57,7 +57,21 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True)
 class Stats:
-    """The statistics of one request. Counts are tokens unless named otherwise; `seconds` spans the call to the last token."""
+    """The statistics of one request. Counts are tokens unless named otherwise.
+
+    - Speed: `seconds_to_first_token` is the TTFT, with any queueing and the prefill, and `decode_tokens_per_second` the speed
+      after it. `seconds` and `tokens_per_second` span the call to the last token, so a long prompt lowers that speed.
+    - Drafts: `acceptance` is `accepted` over `verified`. `drafted` also counts alternatives, and `drafter_note` says why there
+      were few.
+    - Speculation's work: `bonus`, `recovered`, `wasted` and `near_ties`, and the format of the `activations` on each hop.
+    - Relaxed acceptance: `acceptance_mode`, `acceptance_note`, `relaxed`, `relaxed_note`, `relaxed_seconds_saved`,
+      `drift_nats`, `drift_max_nats` and `kl_bound_nats`.
+    - Schedule: `schedule`, `schedule_reason`, `predicted_tokens_per_second` and `late_frames`.
+    - Prefix cache: `cached_tokens` needed no prefill. `cache_miss`, `cache_note` and `prompt_changed_at` say why others did.
+    - `seen_by` names the nodes that saw the request, and `reasoning_closed` says whether DSD cut the reasoning short.
+
+    Words, such as those of `schedule_reason`, may change between releases.
+    """
 
     prompt_tokens: int
     new_tokens: int

@@ -38,7 +38,21 @@ UNREACHABLE, SUSPECTED, REFUSED, BANNED = "unreachable", "suspected", "refused",
 
 @dataclass(frozen=True, slots=True)
 class PeerView:
-    """The status of one peer. A field is None if it was neither advertised nor measured."""
+    """The status of one peer. A field is None if it was neither advertised nor measured.
+
+    `Client.peers()`, `dsd-client status --json` and GET /v1/dsd/swarm have the same fields, which are described one by one
+    below:
+
+    - Identity: `peer_id`, `address`, `reachability`, `name` and `release`.
+    - Hardware: `gpu`, `memory_bytes`, `layout`, `links` (each with its `kind` and `megabits`) and `nat_paths`.
+    - State: `state`, `layers`, `next_layers`, `loaded_bytes`, `bytes_to_load`, `is_leaving`, `problem` and `problem_code`.
+    - Model: `dtype`, `activations` and `draft_head`.
+    - Role: `is_spare`, `bottleneck`, `lacks_replica` and `is_unconnected`.
+    - Work: `sessions`, `waiting`, `served_requests`, `computed_tokens`, `served_seconds` and `sent_bytes`.
+
+    Peers report these values themselves, so rely only on `peer_id` to identify one. A name has at most 40 characters, and may
+    contain markup.
+    """
 
     address: str
     state: str
@@ -94,7 +108,8 @@ class PeerView:
     is_spare: bool = False
     """Whether the peer says that the fastest pipeline does not need it, and this client's pipeline does not use it."""
     problem_code: str | None = None
-    """The code of `problem` if the peer reports that itself, such as "hub" or "copied_key"."""
+    """The code of `problem` if the peer reports that itself: "hub", "other_model", "copied_key", "stale_token", "announce",
+    "firewall", "local_network", "gpu_memory" or "hours"."""
     layout: str | None = None
     """Which parts of the peer's span lie in which memory: one line of the peer's own text."""
     is_leaving: bool = False

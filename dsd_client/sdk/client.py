@@ -94,7 +94,13 @@ class Client:
     - `trust` lists the only nodes that may see prompts, by peer id or by the name of their invitation. It defaults to the
       list of `dsd up --trust` for its swarm, then $DSD_TRUST, then config.toml. Without any, all nodes are trusted.
 
-    All methods raise subclasses of DsdError.
+    Reuse one client, which keeps its connections and timing estimates. If it cannot connect, the next call tries again. It
+    works on one event loop at a time. Closing is optional: a client that is dropped, or whose event loop or program ends,
+    disconnects without waiting for its audits.
+
+    `generate` describes the arguments that all requests share. All methods raise subclasses of DsdError. A UsageError that
+    wraps another exception, such as pydantic's ValidationError, is also an instance of that class. Exceptions from the
+    program's own callbacks pass through unchanged.
     """
 
     def __init__(
@@ -192,13 +198,27 @@ class Client:
     ) -> ChatAnswer[Any, Result]:
         """Return the answer to a user's message, or to several messages in OpenAI's format.
 
-        - `system` is the system prompt. `history` holds the earlier messages, and gets this turn appended.
+        It takes the arguments of `generate`, but `max_tokens` defaults to the rest of the context. These are its own:
+
+        - `system` is the system prompt, and replaces that of `history`.
+        - `history` is a `History`, or any list of earlier messages. It gets this turn appended, unless the request fails or is
+          cancelled. Tool calls that have run are appended in any case.
         - `schema` is a JSON Schema, or any type that pydantic can validate. The answer's `value` is the parsed output.
+        - `reasoning_effort` is "none", "minimal", "low", "medium", "high", "xhigh" or "max".
+        - `template` sets chat template variables, such as `enable_thinking` and `reasoning_budget` (in tokens). They override
+          those that `reasoning_effort` sets.
         - `tools` are Python functions, or dicts in OpenAI's format. `tool_choice` is "auto" (the default), "none", "required",
           a tool's name or function, or OpenAI's object.
-        - `run_tools` runs the model's calls and asks again, for at most so many rounds, or ten if it is True. `on_call` is told
-          of each call before it runs.
-        - `template` sets chat template variables. They override those that `reasoning_effort` sets.
+        - `run_tools` runs the model's calls and asks again, for at most so many rounds, or ten if it is True. The model then
+          has to answer in words. A forced `tool_choice` holds for the first round, and `max_tokens` for each.
+        - `on_call(call)` comes before each call, on the event loop. It must not block, but may be async. If it raises, the
+          request ends without that call.
+
+        Calls run one after the other: an async function on the client's event loop, and a plain one in a thread of its own. A
+        timeout or a cancellation cancels an async tool. A plain one runs on, but does not delay the program's exit.
+
+        The answer has the `text`, `thoughts`, `calls`, `value`, `result` and `stats` of the last round, the earlier rounds in
+        `steps`, `warnings`, and the `message` to append to a conversation.
         """
         return await self._answer(messages, ChatSettings.of(schema, **options))
 
@@ -211,7 +231,11 @@ class Client:
     def stream_chat(self, messages: Messages, *, schema: object = None, **options: Unpack[ChatOptions]) -> ChatStream[Any]: ...
 
     def stream_chat(self, messages: Messages, *, schema: object = None, **options: Unpack[ChatOptions]) -> ChatStream[Any]:
-        """Stream an answer, with the arguments of `chat`. Each chunk has the delta, and the total so far in `answer`."""
+        """Stream an answer, with the arguments of `chat`. Each chunk has the delta, and the total so far in `answer`.
+
+        That answer's `result` is None until the last chunk. With `run_tools`, every round is streamed, and each round of tools
+        is followed by an empty chunk with the new `answer.steps`. `chunk.calls` holds a `CallDelta` for each piece of a call.
+        """
 
         async def chunks() -> AsyncGenerator[ChatChunk, None]:
             async with aclosing(self._turn(messages, ChatSettings.of(schema, **options), is_streamed=True)) as turn:
@@ -236,9 +260,14 @@ class Client:
         self, inputs: Iterable[Messages] | AsyncIterable[Messages], *, schema: object = None, concurrency: int | None = None,
         **options: Unpack[BatchOptions],
     ) -> Stream[ChatAnswer[Any, Result] | DsdError]:  # fmt: skip
-        """Yield the answer or the error of `chat` for each input, in order. Inputs are read only as they are needed.
+        """Yield the answer or the error of `chat` for each input, in order. Only what is wrong for all inputs raises.
 
-        By default, as many requests run at a time as the swarm admits without a queue. `timeout` applies to each.
+        A batch begins with 16 requests at a time. It runs fewer when one has to queue, and up to 128 while none does;
+        `concurrency` fixes the number. `timeout` applies to each request. If the prompts share a long beginning, the first
+        request runs alone, so that the others find that in the prefix cache.
+
+        Inputs are read only as they are needed, so they may be endless. A `Client` reads a plain iterable on its event loop, so
+        that must not block.
         """
         if "history" in options:
             raise UsageError("the inputs of a batch cannot share a history", "pass a list of messages for each input")
@@ -275,7 +304,32 @@ class Client:
         self, prompt: Prompt, *, max_new_tokens: int = MAX_NEW_TOKENS, stop: Sequence[str] = (),
         **options: Unpack[RequestOptions],
     ) -> Result:  # fmt: skip
-        """Return the full completion of a raw prompt (text or token ids)."""
+        """Return the completion of a raw prompt (text or token ids), with `text`, `tokens`, `finish_reason` and `stats`.
+
+        All requests take these arguments:
+
+        - `max_tokens`, or `max_new_tokens`, limits the completion. `stop` is a string or several, which end free text only; the
+          result's `stop_string` names the one that did.
+        - `timeout` limits the whole request in seconds, with its connecting, retries and tools. It then raises TimedOut.
+        - `temperature`, `top_p`, `top_k`, `min_p`, `seed`, `repetition_penalty`, `frequency_penalty` and `presence_penalty`
+          default to `target.sampling`. A dict in `sampling` replaces only the values that it names. A `SamplingParams` replaces
+          all of them, so it is greedy unless it has a `temperature`; its `penalty_window` limits the penalties to that many of
+          the latest tokens.
+        - `choice_index` gives different completions for the same prompt and seed, and `logprobs` reports that many of the
+          likeliest tokens at each position.
+        - `schema` constrains the output as in `chat`, but is not shown to the model. `grammar` is one for llguidance.
+        - `caller` names the end user. Each caller has separate caches.
+        - `speculation`, `lookahead`, `candidates`, `head_drafts`, `lanes`, `standby`, `acceptance`, `tolerance` and
+          `drift_budget` are explained by `dsd-client generate --help`. `latency_factor` is the share of the tolerance to use.
+        - `is_tool_step` and `boundaries` tell a hybrid model where to keep checkpoints, and `chat` sets both. `boundaries` are
+          up to four token counts at which later prompts may branch off. The first is the end of the system prompt, or 0.
+
+        Callbacks report why there is no output yet. They run on the event loop, so they must not block:
+
+        - `on_prefill(done, total)` counts the prompt's tokens, and `on_encode(done, total)` the tiles of its images.
+        - `on_queue(position)` gets the position in the queue, from 1, and None on leaving it.
+        - `on_wait(reason)` names the machine or the layers that the request waits for, and gets None when the wait ends.
+        """
         return await self._result(prompt, max_new_tokens, stop, options)
 
     def stream(
@@ -345,7 +399,10 @@ class Client:
         self, *, positions: int, at_once: bool = False, answer_at: int | None = None, beginning: Sequence[int] = (),
         **options: Unpack[SessionOptions],
     ) -> AsyncIterator[AnswerStream]:  # fmt: skip
-        """Open a session of up to `positions` tokens for repeated requests in token ids. For chats, see `History`."""
+        """Open a session of up to `positions` tokens for repeated requests in token ids. For chats, see `History`.
+
+        The session stays open, so each `ask` sends only the new tokens. An `ask` has no retries.
+        """
         self._keeps_model = True
         await self.connect()
         swarm = await self._connected(Deadline(None))

@@ -1,4 +1,8 @@
-"""Turns a file that a person has saved, or stdin, into text. Every reader of such a file calls `decode`."""
+"""Turns a file that a person has saved, or stdin, into text. Every reader of such a file calls `decode`.
+
+Without a BOM, `charset-normalizer` may refuse UTF-16 or UTF-32 that is mostly symbols, or rarely misread it. UTF-8 at the end
+of a UTF-16 file is refused if it has Windows' line ends, and may otherwise be garbled.
+"""
 
 import json
 import re

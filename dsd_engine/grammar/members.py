@@ -1,4 +1,7 @@
-"""Rules for the members of an object: in the schema's order, or in any order with each at most once."""
+"""Rules for the members of an object: in the schema's order, or in any order with each at most once.
+
+Only 62 properties of an object can be kept from repeating. If 62 or more are required, they come in the schema's order.
+"""
 
 import math
 from collections.abc import Sequence

@@ -1,4 +1,7 @@
-"""Passes the gateway's default of reasoning on to Claude Code, which would otherwise override it with the effort `high`."""
+"""Passes the gateway's default of reasoning on to Claude Code, which would otherwise override it with the effort `high`.
+
+A number of tokens needs the effort `auto` in EFFORT_VARIABLE, under which `/effort` acts only from the next session.
+"""
 
 import os
 from collections.abc import Mapping, Sequence

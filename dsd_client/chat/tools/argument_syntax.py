@@ -1,4 +1,7 @@
-"""Grammars of tool arguments that are not written as JSON: one tag for each argument, nested XML, or Gemma's braces."""
+"""Grammars of tool arguments that are not written as JSON: one tag for each argument, nested XML, or Gemma's braces.
+
+Where strings have no quotes, one cannot contain its own closing tag unless that tag is a token.
+"""
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

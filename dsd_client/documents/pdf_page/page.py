@@ -1,4 +1,12 @@
-"""Reads one page: its text with what was filled in and commented, and what else it shows."""
+"""Reads one page: its text with what was filled in and commented, and what else it shows.
+
+The text keeps the order in which it is drawn, so columns of prose follow each other. What only position carries is added:
+
+- Each row of a table is a line, with spaces that keep each cell in its column. Code and nested lists keep their indentation.
+- A form field's value stands on its label's line, or below a label above it. A field without a label has its name.
+- Tick boxes and radio buttons become `[x]` or `[ ]`, and a list shows only its chosen options.
+- A comment or a highlight stands below its line, as `[Comment by Ada on "the text": Why?]` or `[Marked: "the text"]`.
+"""
 
 import re
 from contextlib import closing

@@ -1,9 +1,12 @@
 """Prints the public API of the importable DSD, of any release, with one line for each thing that a program may rely on.
 
-`f(x)` is a keyword, `f(x@1)` a position, and `f(+x)` a required argument.
+`f(x)` is a keyword, `f(x@1)` a position, and `f(+x)` a required argument. With `--docstrings` it prints the names that
+the docstrings of the exports quote, since docs/PYTHON.md promises those too.
 """
 
 import inspect
+import re
+import sys
 import typing
 from enum import Enum
 
@@ -53,5 +56,13 @@ def public_api():
                 yield from members(f"{name}.{call}.result", returned_by(getattr(value, call)))
 
 
+def names_in_docstrings():
+    """Return the words that `help()` shows in backticks for the exported classes and their members."""
+    classes = [value for name in dsd_client.__all__ if isinstance(value := getattr(dsd_client, name), type)]
+    described = [*classes, *(member for kind in classes for name, member in vars(kind).items() if not name.startswith("_"))]
+    quoted = re.findall(r"`([^`]+)`", " ".join(each.__doc__ or "" for each in described))
+    return sorted(set(re.findall(r"\w+", " ".join(quoted))))
+
+
 if __name__ == "__main__":
-    print(*public_api(), sep="\n")
+    print(*(names_in_docstrings() if "--docstrings" in sys.argv else public_api()), sep="\n")

@@ -41,20 +41,35 @@ def test_current_code_reuses_the_data_directories_of_a_release(released: Path, t
     assert stored <= {path.relative_to(at_client) for path in at_client.rglob("*")}, "nothing of it is lost"
 
 
+def printed_api(checkout: Path, *options: str) -> set[str]:
+    command = [sys.executable, "-s", "-P", public_api.__file__, *options]
+    return set(subprocess.check_output(command, cwd=checkout, env=environment(checkout), text=True).splitlines())
+
+
+def promises_docstrings(checkout: Path) -> bool:
+    return "this manual or their docstrings name" in (checkout / "docs/PYTHON.md").read_text("utf-8")
+
+
 def documented_api(api: set[str], checkout: Path) -> set[str]:
-    """Return the lines of `api` whose members the manual or an example of `checkout` names."""
+    """Return the lines of `api` whose members the manual, an example or a promised docstring of `checkout` names."""
     pages = [checkout / "README.md", *checkout.glob("docs/*.md"), *checkout.glob("examples/*.py")]
     words = set(re.findall(r"\w+", " ".join(page.read_text("utf-8") for page in pages)))
+    if promises_docstrings(checkout):
+        words |= printed_api(checkout, "--docstrings")
     words -= {"images", "pause", "question", "resume"}  # These are only prose there, and no members of `Client`.
     named = {line for line in api if re.match(r"[\w.]+", line)[0].rpartition(".")[2] in words}
     # The constructors of errors are not documented, though their classes are.
     return {line for line in named if not re.match(r"(errors\.\w+|PromptTooLong)\(", line)}
 
 
+def test_the_next_release_must_keep_the_fields_that_only_docstrings_name() -> None:
+    documented = documented_api(set(public_api.public_api()), ROOT)
+    assert {"Stats.late_frames", "PeerView.lacks_replica", "Result.stop_string"} <= documented
+
+
 @pytest.mark.parametrize("released", RELEASES[-1:], indirect=True)
 def test_the_public_api_of_the_latest_release_still_works(released: Path) -> None:
-    command = [sys.executable, "-s", "-P", public_api.__file__]
-    old = set(subprocess.check_output(command, cwd=released, env=environment(released), text=True).splitlines())
+    old = printed_api(released)
     new = set(public_api.public_api())
     documented = documented_api(old, released)
     assert {"Client.default_max_tokens", "Client.generate(prompt@1)"} <= documented

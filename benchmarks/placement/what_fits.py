@@ -1,9 +1,9 @@
-"""Print the tables of docs/SIZING.md. Each figure is what `dsd plan MODEL --machines MACHINES` says.
+"""Print the tables of docs/MEMORY.md. Each figure is what `dsd plan MODEL --machines MACHINES` says.
 
     python -m benchmarks what_fits [--home TEXT] [--model TEXT] [--write]
 
 A stand-in hub on the loopback address serves the models' headers, which have the true shapes. Nothing is run or timed.
-`--write` instead puts all tables, and the planner's figures in the text, into this checkout's docs/SIZING.md and README.md.
+`--write` instead puts all tables, and the planner's figures in the text, into this checkout's docs/MEMORY.md and README.md.
 """
 
 import argparse
@@ -28,9 +28,11 @@ from dsd_node.sizing import Sizing
 from testbed.emulation.virtual_gpu.hollow_hub import hub_of_this_process
 
 ROOT = Path(__file__).parents[2]
-SIZING, README = "docs/SIZING.md", "README.md"
+MEMORY, README = "docs/MEMORY.md", "README.md"
 README_MODEL, README_HOME = "qwen3.8-27b", "11.6+11"
 LINUX_HOME, WINDOWS_HOME = "11.6+11.6", "11+11"
+PAIRS = ("11.6+7.6", "11.6+11.6", "15.6+11.6", "15.6+15.6", "23.6+23.6")
+"""The pairs of cards that hold each of the tables' mixtures."""
 SMALLER_FILE = f"{README_MODEL}:{CATALOGUE[README_MODEL].smaller_quantisation}"
 
 
@@ -70,8 +72,25 @@ class ModelTable(Table):
         plan = plan_for(model, home)
         for_agents = plan if plan.context_length >= AGENT_CONTEXT else plan_for(model, home, AGENT_CONTEXT)
         kv_cache = "q8_0" if any(stage.kv_cache_type == "q8_0" for stage in plan.stages) else "f16"
-        spilled = format_bytes(plan.spilled_bytes) if plan.spilled_bytes else "none"
-        cells = _rate(plan), f"{plan.context_length:,}", kv_cache, spilled, _rate(for_agents)
+        cells = _rate(plan), f"{plan.context_length:,}", kv_cache, _spilled(plan), _rate(for_agents)
+        return _row(f"`{home}`{self.homes[home]}", cells)
+
+
+class MixtureTable(Table):
+    """The plans of one model for pairs of PCs, each compared with the better PC alone."""
+
+    @property
+    def heading(self) -> str:
+        (model,) = self.models
+        title = f"{self.title} for `{model}`, {CATALOGUE[model].file_gigabytes:.0f} GB"
+        return _row(title, ("tokens/s", "context", "weights in RAM", "tokens/s on one PC", "the second PC"))
+
+    def row(self, home: str) -> str:
+        (model,) = self.models
+        plan = plan_for(model, home)
+        alone = plan.tokens_per_second if len(plan.stages) == 1 else plan.alone_tokens_per_second
+        alone_rate = "does not fit" if alone is None else f"{alone:.0f}"
+        cells = _rate(plan), f"{plan.context_length:,}", _spilled(plan), alone_rate, second_pc(plan)
         return _row(f"`{home}`{self.homes[home]}", cells)
 
 
@@ -111,11 +130,9 @@ TABLES = (
         },
     ),
     ModelTable("cards, with the smaller file", (SMALLER_FILE,), dict.fromkeys(("11+11", "11.6+11", "11.6+7.6"), "")),
-    Table(
-        "GPUs, GB",
-        ("qwen3.6-35b", "gemma4-26b", "gpt-oss-120b"),
-        dict.fromkeys(("7.6+7.6", "11.6+7.6", "11.6+11.6", "15.6+11.6", "15.6+15.6", "23.6+7.6", "23.6+23.6"), ""),
-    ),
+    MixtureTable("cards", ("qwen3.6-35b",), dict.fromkeys(("7.6+7.6", *PAIRS), "")),
+    MixtureTable("cards", ("gemma4-26b",), dict.fromkeys(("7.6+7.6", *PAIRS), "")),
+    MixtureTable("cards", ("gpt-oss-120b",), dict.fromkeys(PAIRS, "")),
     Table(
         "machines",
         ("qwen3-8b", "qwen3-coder-30b", "llama3.3-70b", "gpt-oss-120b", "minimax-m2.7"),
@@ -173,7 +190,7 @@ def _host_times() -> str:
 
 
 def _rows_below(heading: str, rows: Callable[[], Sequence[str]]) -> Passage:
-    return Passage(SIZING, rf"{re.escape(heading)}\n.*\n((?:\|.*\n)*)", lambda: "".join(f"{row}\n" for row in rows()))
+    return Passage(MEMORY, rf"{re.escape(heading)}\n.*\n((?:\|.*\n)*)", lambda: "".join(f"{row}\n" for row in rows()))
 
 
 def _passage_of(table: Table) -> Passage:
@@ -181,9 +198,9 @@ def _passage_of(table: Table) -> Passage:
 
 
 FIGURES = (
-    Passage(README, r"predicts\]\(docs/SIZING\.md\S*\)\s+(.* slows that to \d+ and \d+)", _headline),
-    Passage(SIZING, r"(?s)```text\n(.*?)\n```", _example),
-    Passage(SIZING, r"(\S+ ms for each machine and \S+ ms for each draft)", _host_times),
+    Passage(README, r"predicts\]\(docs/MEMORY\.md\S*\)\s+(.* slows that to \d+ and \d+)", _headline),
+    Passage(MEMORY, r"(?s)```text\n(.*?)\n```", _example),
+    Passage(MEMORY, r"(\S+ ms for each machine and \S+ ms for each draft)", _host_times),
     _rows_below(REPORTS_HEADING, lambda: [report.row for report in REPORTS]),
 )
 
@@ -216,16 +233,24 @@ def write_pages() -> None:
 
 
 def cell(plan: SwarmPlan) -> str:
-    """Return the slowest memory that has weights, the context, the tokens per second, and those of one machine."""
-    if not plan.fits:
-        return "no"
-    tier = "CPU" if any(stage.cpu_layers for stage in plan.stages) else "RAM" if plan.spilled_bytes else "GPU"
-    start = f"{tier}, {plan.context_length // 1000}k, {_rate(plan)}"
+    """Return the tokens per second, in bold if the plan uses only one of the machines."""
+    return f"**{_rate(plan)}**" if len(plan.stages) == 1 else _rate(plan)
+
+
+def second_pc(plan: SwarmPlan) -> str:
+    """Return what the second of two machines adds to a plan that fits."""
     if len(plan.stages) == 1:
-        return f"{start} **on one**"
-    alone = "no" if plan.alone_tokens_per_second is None else f"{plan.alone_tokens_per_second:.0f}"
+        return "is unused"
+    if plan.alone_tokens_per_second is None:
+        return "is needed"
+    if not one_machine_is_as_fast(plan):
+        return "adds speed"
     has_context = plan.alone_context_length >= min(plan.context_length, AGENT_CONTEXT)
-    return f"{start} (**{alone}, as good**)" if one_machine_is_as_fast(plan) and has_context else f"{start} ({alone})"
+    return "gains little" if has_context else "adds context"
+
+
+def _spilled(plan: SwarmPlan) -> str:
+    return format_bytes(plan.spilled_bytes) if plan.spilled_bytes else "none"
 
 
 def _rate(plan: SwarmPlan) -> str:

@@ -69,7 +69,10 @@ class Sibling:
 
 
 GENERAL_DRAFTER = Sibling(("<think>", 151667), 28, 1024, "Qwen/Qwen3-0.6B", "Qwen/Qwen3-0.6B-GGUF:Q8_0", 0.64, 114_688)
-"""The drafter of targets without a sibling, through a translation between the tokenizers. docs/DRAFTS.md gives the reasons."""
+"""The drafter of targets without a sibling, through a translation between the tokenizers.
+
+Qwen3-0.6B has the Apache 2.0 licence, knows code and over 100 languages, and is small. Unlike the newer Qwen3.5-0.8B, it is no
+hybrid, so it can draft trees."""
 
 SIBLINGS = (
     Sibling(

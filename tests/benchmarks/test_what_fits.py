@@ -1,13 +1,13 @@
-"""The planner's figures in docs/SIZING.md and README.md stay what `python -m benchmarks what_fits` prints."""
+"""The planner's figures in docs/MEMORY.md and README.md stay what `python -m benchmarks what_fits` prints."""
 
 import pytest
 
-from benchmarks.placement.what_fits import FIGURES, REPORTS, ROOT, SIZING, TABLES, main
+from benchmarks.placement.what_fits import FIGURES, MEMORY, REPORTS, ROOT, TABLES, main
 from testbed.emulation.virtual_gpu.hollow_hub import hub_of_this_process
 
 pytestmark = pytest.mark.faults("depth")
 
-LINES = (ROOT / SIZING).read_text("utf-8").splitlines()
+LINES = (ROOT / MEMORY).read_text("utf-8").splitlines()
 
 
 @pytest.mark.rotating
@@ -37,4 +37,4 @@ async def test_the_command_prints_the_chosen_cells(capsys):
     await main(["--home", "15.6+11.6", "--model", "gemma"])
     *_, row = capsys.readouterr().out.splitlines()
     assert row.startswith("| `15.6+11.6` | ")
-    assert any(line.startswith("| `15.6+11.6` | ") and row.split("|")[2] in line for line in LINES)
+    assert row in LINES

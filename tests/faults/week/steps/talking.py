@@ -11,7 +11,7 @@ from tests.faults.week.steps.step import step
 
 ANSWER_TOKENS, CALL_TOKENS = 12, 120
 SYSTEM_TOKENS = 520
-"""A gateway that has restarted may prefill a shorter prompt without a lookup (docs/CONTEXT.md)."""
+"""A gateway that has restarted may prefill a shorter prompt without a lookup (docs/MEMORY.md)."""
 MAX_PROMPT_TOKENS = 730
 """A conversation that has grown beyond this is left for a new one."""
 SHELF = {"type": "object", "properties": {"shelf": {"enum": list(ascii_lowercase)}}, "required": ["shelf"]}

@@ -6,6 +6,10 @@
 Every frame is still sent whole. A stage passes on only the result of a frame that it has received, and computes it again if the
 late inputs were others. A recurrent stage would then have to replay the answer, so an announcement is a promise: the frame has
 exactly the target's last choice and the head's first candidates.
+
+Late inputs need a lone session with one lane, exact acceptance, no images and uncompressed hops, on the GGUF stages of a
+private swarm on one LAN. A hybrid's chain of drafts also needs snapshots. Lookups, draft models and trees travel as ordinary
+frames, wherever they are predicted to be faster.
 """
 
 from dataclasses import replace

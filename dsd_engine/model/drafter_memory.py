@@ -1,4 +1,7 @@
-"""The KV cache memory of one draft model: a limit in bytes that its sessions share, and each caller's cached prefixes."""
+"""The KV cache memory of one draft model: a limit in bytes that its sessions share, and each caller's cached prefixes.
+
+A draft model that is a hybrid or has a sliding window may read a system prompt once more in the second chat.
+"""
 
 import sys
 import time

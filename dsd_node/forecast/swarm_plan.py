@@ -71,9 +71,13 @@ class FasterSetting:
 
 @dataclass(frozen=True, slots=True)
 class SwarmPlan:
-    """The object `swarm` in the JSON of `dsd plan` and `dsd models`. The rates are estimates, for one short conversation."""
+    """The object `swarm` in the JSON of `dsd plan` and `dsd models`. The rates are estimates, for one short conversation.
+
+    Programs read these fields. `dsd models` has null for a model whose header is not stored.
+    """
 
     fits: bool
+    """Whether the `machines` hold the model."""
     machines: list[str]
     assumptions: list[str]
     """The assumed figures of each machine, as far as it was not measured."""
@@ -81,16 +85,21 @@ class SwarmPlan:
     """Why there are no `stages`: what the machines lack, or that their split cannot be foreseen."""
     stages: tuple[StageReport, ...] = ()
     context_length: int = 0
+    """The tokens that one request may have."""
     draft_head: str = ""
     """The kind of the head that the last stage loads, or ""."""
     lacks_memory_for_head: bool = False
+    """Whether the model has a head that does not fit."""
     head_problem: str = ""
     """The reason why the model's head could not be read, so that the plan is without it; or ""."""
     has_drafter: bool = False
+    """Whether a machine has memory for a draft model."""
     spilled_bytes: int = 0
     """The weights in host memory for lack of GPU memory."""
     download_bytes: int = 0
+    """The layers and the head that the machines lack, without a draft model."""
     tokens_per_second: float | None = None
+    """None if there are no `stages`."""
     alone_tokens_per_second: float | None = None
     """The rate of the best single machine; None if none holds the model."""
     alone_machine: str = ""
@@ -101,7 +110,7 @@ class SwarmPlan:
     kv_conversion_seconds: float = 0.0
     """What q8_0 KV caches add to a round, in a conversation that fills the context."""
     faster: FasterSetting | None = None
-    """Only `faster_context.py` looks for one."""
+    """Only `dsd plan` looks for one (`faster_context.py`), and only if weights spill for the default context."""
 
 
 def plan_swarm(

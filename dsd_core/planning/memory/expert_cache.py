@@ -2,6 +2,17 @@
 
 Cached experts also stay in host memory. So the experts of further layers move there, and their GPU memory becomes the cache.
 The span, the context, the pass size and the draft model's memory stay as planned.
+
+The cache is off by default, because users of llama.cpp found it slower than static placement in these cases (tokens/s):
+
+    static  cached
+    8.0     3.6      PCIe x4, and too little RAM for the model (github.com/Localcrap/llama.cpp)
+    58      53       PCIe 3, with a CPU share of 0; with a draft head, 71 and 46 (a second-hand report)
+    36      34       a laptop on Windows, with a draft head and unpinned memory; 48 with a CPU share of 0.95
+                     (github.com/ebelo/Qwen3.6-35B-A3B-GGUF-RTX-PRO-1000-8GB)
+
+A CPU share of 0 won with a fast link and many hits, and 0.9 to 0.95 otherwise. At 1, the cache never changes once it is full.
+Windows pins only half of the RAM.
 """
 
 from bisect import bisect_left

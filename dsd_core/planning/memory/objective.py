@@ -6,6 +6,10 @@ The lowest score wins. A draft head or a draft model divides it by a fixed gain.
 one that is scored.
 
 A node scores its span without knowing the other stages, so it may give up speed for a context that another stage cannot hold.
+
+The score has two exceptions. A whole model that fits one machine's GPUs spills only for a draft head, a draft model, or
+AGENT_CONTEXT at up to AGENT_SLOWDOWN. And no machine is added to lengthen a context beyond AGENT_CONTEXT, or to raise one that
+is within CONTEXT_SLACK of TARGET_CONTEXT.
 """
 
 import math

@@ -13,6 +13,26 @@ Every committed token's s is thus within `most` · λ of the best. The guarantee
 
 A window gives the late rule (after FLy, arXiv 2511.22972, but within the tolerance): a tolerated draft is committed only once
 that many following positions match. Their drafts are already in the pipeline, so the check costs no extra round trip.
+
+The guarantee. Let p be a token's probability under exact sampling, δ = `most` · λ, and
+
+    high(p) = p / (p + (1 - p) e^-δ)          low(p) = p / (p + (1 - p) e^δ)
+
+Then an answer, or its beginning, is written with a probability between low(p₁) … low(pₙ) and high(p₁) … high(pₙ). Proof:
+
+1. The target gives each token the score log p + G, and chooses the best. The G are independent Gumbel noise, one for each
+   position and token. By the Gumbel-max identity, a token has the best score with probability p. Adding δ to its score
+   multiplies its odds by e^δ. So it comes within δ of the best with probability high(p), and it leads all others by more than
+   δ with probability low(p).
+2. A session commits only a token whose score is within δ of the best. All else that a rule considers can only refuse a draft.
+3. Fix an answer. That fixes every p along it, so each position's scores depend on that position's noise alone, and are
+   independent of the others.
+4. By 2, the answer is written only if each of its tokens is within δ of the best, and it is certainly written if each leads by
+   more than δ. By 1 and 3, these two events have the probabilities high(p₁) … high(pₙ) and low(p₁) … low(pₙ).
+
+The proof never asks why a draft was proposed, sent or accepted. So it covers every drafter and rule, and failovers, which keep
+the seed. It does not bound one token given the text before it, because a decision can depend on later positions' noise.
+`kl_bound` is log(high(p) / p), and 0 where the text alone rules out relaxing. `test_guarantee.py` tries hostile drafters.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 They join the session's tree like those of any other source. `head_plan.py` says how many to ask for, and `source_choice.py`
 whether a draft model drafts instead. Lookups would delay every frame, and seldom beat a head unless a text is being copied.
+
+A head misses the tokens that passed while it was paused, and cached prefixes that were computed without it. It skips no tokens
+that a grammar forces, and more of its drafts are rejected at the end of free text or a string. Beside a head, the draft cache
+learns no top tokens. A client with a draft model asks no head under `blocking` with a fixed lookahead.
 """
 
 from collections import deque

@@ -1,4 +1,8 @@
-"""The kernels of llama.cpp's CPU backend, which differ by build and processor."""
+"""The kernels of llama.cpp's CPU backend, which differ by build and processor.
+
+The bundled build has only AVX2 kernels on x86-64, and no dot-product kernels on Arm Linux. llama.cpp's CPU archive has kernels
+for each generation of processor, and may need Ubuntu 22.04 or newer.
+"""
 
 import ctypes as C
 import re

@@ -1,4 +1,9 @@
-"""Describes what a model loses on the fallback: the wheel, or any other build of llama.cpp before 1.0."""
+"""Describes what a model loses on the fallback: the wheel, or any other build of llama.cpp before 1.0.
+
+With 1.0 on CUDA, Metal and CPUs, a pass reads only the KV cache of its own conversations. Models with latent or sparse
+attention still read all of it, as does CUDA with q8_0. As long as 512 MiB of each GPU stay free, a stage on 1.0 also takes some
+memory beyond its plan, so that a head's taps do not pause the GPU, and copies of recurrent states avoid host memory.
+"""
 
 from dsd_engine.llama_cpp.native.layouts import RELEASES
 from dsd_engine.weights.gguf.families import FAMILIES, UNLISTED, WITHOUT_KV_ROWS

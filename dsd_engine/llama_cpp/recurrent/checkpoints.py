@@ -7,6 +7,19 @@ A checkpoint has no KV cache. It uses the anchor's, so it is valid only while th
 
 A request resumes only from where every stage can. So a finished prefill's checkpoints follow from the prompt's length and
 boundaries, and not from the sizes of its passes, which each stage chooses for itself.
+
+A request replays from the last checkpoint before the place where it leaves the cached text:
+
+- The next turn or tool step replays at most 16 tokens, and the last answer too if the prompt has changed it.
+- Another chat replays nothing of the same tools and system prompt, provided that they have MIN_SYSTEM_TOKENS.
+- A request that replaces the latest question replays fewer than MIN_BOUNDARY_GAP tokens before the change.
+- Another question after the same document in one long message replays that message's last fifth, and at most 512 tokens.
+- An earlier change in a long message replays from 2,048, 8,192 or 32,768 tokens before its end, or else from its start.
+- A request that leaves the text where an earlier one did replays less than a block.
+
+A session that has MAX_CHECKPOINTS makes space by evicting a FORK, BOUNDARY or SPACED one, but never that of the first boundary.
+Checkpoints go to the disk with their conversation. Beside a discrete GPU, the memory plan includes those of its sessions, and
+those of further cached conversations take at most as much host memory as the KV cache has on the GPU.
 """
 
 import sys

@@ -3,6 +3,9 @@
 llama.cpp allocates a state for every sequence of a context, used or not, and snapshots multiply those states. The layout names
 both. Cached prefixes beyond its sequences are swapped out. Running sessions beyond them take memory from the snapshots or the
 cells, which returns once they have ended.
+
+A session reserves six states on a discrete GPU, and eight on a CPU or a Mac. A state of Qwen3.8 27B has 150 MiB across the
+pipeline.
 """
 
 from collections.abc import Iterator

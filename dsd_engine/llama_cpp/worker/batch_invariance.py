@@ -8,6 +8,9 @@ llama.cpp rounds differently in three cases, and quantised activations amplify o
    neither.
 3. Attention sums over KV cells in storage order, and a new token takes the first free cell, which may lie before its ancestors.
    `AppendOnlyCache` prevents that.
+
+It is tested on x86-64 with AVX2, for Q4_K_M, Q5_K_M, Q6_K, IQ4_XS, Q4_1, Q8_0 and F32. The startup check fails for Q4_K_M and
+Q8_0 with Arm's i8mm, as on a DGX Spark or a Graviton 3.
 """
 
 import ctypes as C

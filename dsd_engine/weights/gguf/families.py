@@ -13,6 +13,11 @@ To add an architecture:
    such as shared KV caches, or a cut may pass there and fail on the real model.
 3. Add its rules here until the command's `matching` and `allowed by DSD` agree. Set `min_version` if the bundled build lacks
    it, and add it to docs/MODELS.md.
+
+Some families cost more than their size suggests. Inkling 2 Mini runs some layers several times for each token, with a KV cache
+for each run. The layers from the start of that loop on must share one GPU, though their experts may spill, and spilled weights
+are computed on the CPU even in a prefill. For Llama 4, Mistral Large 4 and other models that scale attention by the position,
+llama.cpp builds a new graph for every token. `qwen4exp` replays whenever its KV cache grows or is swapped out.
 """
 
 from collections.abc import Callable, Mapping

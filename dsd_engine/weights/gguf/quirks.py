@@ -1,4 +1,8 @@
-"""The ways in which other llama.cpp releases compute a span differently from the pinned one."""
+"""The ways in which other llama.cpp releases compute a span differently from the pinned one.
+
+Build 9222 and xllamacpp 2026.9.10809 cannot split most sliding-window models. Build 9222 also lacks the newest architectures,
+and splits Qwen's hybrids only at every fourth layer.
+"""
 
 from dataclasses import dataclass
 

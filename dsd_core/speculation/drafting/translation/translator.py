@@ -1,4 +1,7 @@
-"""Translates single tokens between the vocabularies of a target and a draft model, by their bytes."""
+"""Translates single tokens between the vocabularies of a target and a draft model, by their bytes.
+
+Translating a new prompt takes about a second per 70,000 tokens, during which the model drafts for nobody else.
+"""
 
 from collections.abc import Sequence
 from functools import lru_cache

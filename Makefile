@@ -1,5 +1,5 @@
 # Targets: demo, quick, test, check, bench, changed, faults, faults-GROUP, night, slice, release, durations, versions, proto,
-# flags, llama, clean. Each installs what it needs.
+# llama, clean. Each installs what it needs.
 
 PYTHON ?= python3
 BIN := .venv/bin
@@ -10,7 +10,7 @@ PROTOC := .venv-protoc/.installed
 # Always cache bytecode: the tests start about 150 processes.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo quick test check types style lint proto proto-check flags llama bench changed faults night slice release durations versions clean
+.PHONY: demo quick test check types style lint proto proto-check llama bench changed faults night slice release durations versions clean
 
 demo: $(INSTALLED)
 	@$(BIN)/dsd-client demo
@@ -39,10 +39,6 @@ lint:
 
 types: $(INSTALLED)
 	$(BIN)/mypy
-
-# Writes docs/FLAGS.md from the parsers.
-flags: $(INSTALLED)
-	$(BIN)/python -m tests.documents.flags_page
 
 # What a release of llama.cpp breaks: TAG=b12651, or SOURCE=FOLDER with an optional LIBRARY=FILE. ONLY="llama qwen35" selects families.
 llama: $(INSTALLED)

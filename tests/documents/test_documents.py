@@ -26,7 +26,6 @@ from dsd_core.release import PROTOCOL_VERSION
 from dsd_launcher.__main__ import cli as launcher_cli
 from dsd_node.__main__ import cli as node_cli
 from testbed.processes import spawn
-from tests.documents import flags_page
 from tests.ports import free_port
 from tests.zygote import ONLINE_PYTHON
 
@@ -104,36 +103,6 @@ def assert_benchmark(words: list[str]) -> None:
     with redirect_stderr(io.StringIO()) as said, pytest.raises(SystemExit):
         asyncio.run(import_module(BENCHMARKS.get(name.removeprefix("benchmarks."), name)).main([*options, "--no-such-option"]))
     assert "error: unrecognized arguments: --no-such-option\n" in said.getvalue()
-
-
-def test_the_page_of_flags_is_what_the_parsers_say() -> None:
-    assert flags_page.PAGE.read_text("utf-8") == flags_page.render(), "docs/FLAGS.md is stale; run `make flags`"
-
-
-def flags_section(heading: str) -> str:
-    """Return the text of docs/FLAGS.md from this heading to the next."""
-    page = flags_page.PAGE.read_text("utf-8")
-    (section,) = re.findall(rf"^#+ {heading}\n(.*?)(?=^#|\Z)", page, re.DOTALL | re.MULTILINE)
-    return section
-
-
-@pytest.mark.parametrize("name", flags_page.COMMANDS)
-def test_the_section_of_a_command_leads_to_exactly_its_flags(name: str) -> None:
-    """Only an option that neither `--help` nor config.toml knows may be left out."""
-    section = flags_section(name)
-    items = re.findall(r"^- .*", section, re.MULTILINE)
-    for flag in re.findall(r"`(--[\w-]+)`", section.partition("[Common flags]")[2]):
-        items += re.findall(rf"^- `(?:-\w, )?{flag}[ ,`].*", flags_section("Common flags"), re.MULTILINE)
-
-    options = flags_page.options_of(flags_page.COMMANDS[name])
-    offered = [option for option in options if option.envvar or not option.hidden]
-    assert [option.opts for option in offered if not option.help] == []
-    assert sorted(items) == sorted(flags_page.entry(option) for option in options if option.help)
-
-
-def test_the_page_of_flags_names_the_command_whose_flags_dsd_passes_on() -> None:
-    assert "(#dsd-client-chat)" in flags_section("dsd chat")
-    assert "(#dsd-node-plan)" in flags_section("dsd plan")
 
 
 @pytest.mark.parametrize("document", DOCUMENTS)

@@ -142,11 +142,11 @@ class Record:
         return self._changes[tree]
 
     def _paths_changed_since(self, tree: str) -> list[str]:
-        """Leave out the modules of the product in which only comments and docstrings differ."""
+        """Leave out the modules of the product and the testbed in which only comments and docstrings differ."""
         fields = git(self._root, "diff-tree", "-r", "-z", "--name-status", tree, self._tree).split("\0")[:-1]
         paths = []
         for status, path in zip(fields[::2], fields[1::2], strict=True):
-            is_edited_module = status == "M" and path.startswith(PRODUCT) and path.endswith(".py")
+            is_edited_module = status == "M" and path.startswith((*PRODUCT, "testbed/")) and path.endswith(".py")
             versions = (git(self._root, "show", f"{each}:{path}") for each in (tree, self._tree))
             if not (is_edited_module and is_only_reworded(*versions)):
                 paths.append(path)

@@ -11,6 +11,20 @@ that in which no GPU computes, so it includes the links.
 
 A hybrid on `dense-12gb` has the memory of two cards: its stages get the KV cache that the planner gives Qwen3.8 27B on them,
 and another conversation asks for a title before each run. More agents or deeper ones may need larger `--cards`.
+llama-server has no limit of memory, but gets a q8_0 KV cache if either stage does.
+
+The next prompt leaves an answer out, like reasoning, and a conversation restarts once it has grown by 1,500 tokens and a tenth.
+The programs write different texts, so a turn's TPOT varies by up to a sixth. The user's machine has DSD's first stage and RPC's
+last layers, so on three machines a token crosses the network three times in DSD and four times in RPC. A drafter and a stage
+share their GPU equally. RPC's rejection sampling accepts 78 % of a head's drafts, and DSD's shared noise 75 %.
+
+llama-server runs without `--spec-draft-p-min`, as llama.cpp advises for sampled drafts, and without `--backend-sampling`, which
+does not work with the grammar of tools. It keeps the default `-ub`, since 64 brings the first token no sooner.
+
+A pass pays for the KV cells that CUDA would read. In llama-server, those are a row's own conversation. DSD's rows pay for all
+sessions on the bundled build; on 1.0 for those in the pass, or only for their own if the drafts are chains of one length.
+A hybrid's state has 150 MiB. Each copy costs 0.4 ms on `dense`, and its way to or from the host 16 ms.
+Beyond 4,096 tokens, the untimed first prefill is free, so DSD's stages miss a prefill's fixed cost, which lengthens its TTFT.
 """
 
 import argparse

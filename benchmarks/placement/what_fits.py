@@ -96,7 +96,7 @@ class MixtureTable(Table):
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """A speed that docs/COMPARISON.md quotes for one card with weights in RAM."""
+    """A speed that BENCHMARKS.md quotes for one card with weights in RAM."""
 
     model: str
     home: str

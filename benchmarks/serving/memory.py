@@ -1,10 +1,9 @@
 """Compare the resident memory of llama.cpp's worker with the plan, on a few random layers of real width.
 
-    python -m benchmarks memory [--only spans|window|states] [--scale N]
+    python -m benchmarks memory [--only spans|window] [--scale N]
 
 spans    the first, a middle and the last layer of Llama 3 70B, after a prefill of full passes
 window   the KV cache of six layers of Gemma 3 27B at 32,768 tokens, with and without --swa-full
-states   four layers with the recurrent state of Qwen3.5 27B, as sessions open
 
 It needs Linux, 3 GiB of memory and 7 GB of temporary files.
 """
@@ -99,27 +98,8 @@ def window(folder: Path, scale: int) -> Table:
     return table
 
 
-def states(folder: Path, scale: int) -> Table:
-    heads = 48 // min(scale, 16)
-    settings: dict[str, Value] = {
-        "block_count": 4, "full_attention_interval": 4, "attention.head_count": 4, "attention.head_count_kv": 4,
-        "attention.key_length": 256, "attention.value_length": 256, "rope.dimension_count": 64,
-        "rope.dimension_sections": np.array([11, 11, 10, 0], np.int32), "ssm.conv_kernel": 4, "ssm.state_size": 128,
-        "ssm.inner_size": 128 * heads, "ssm.time_step_rank": heads, "ssm.group_count": heads // 3,
-    }  # fmt: skip
-    runtime = random_runtime(folder / "qwen35.gguf", "qwen35", NARROW | settings)
-    table = Table("sessions", "planned", "resident", title=f"Four layers of Qwen3.5, sessions of {INITIAL_CELLS:,} tokens, MiB")
-    with closing(runtime.load(range(4))) as span:
-        for sessions in range(1, 9):
-            prefill(span, span.reserve(INITIAL_CELLS), 16)
-            if sessions in (1, 4, 8):
-                sizes = runtime.size(INITIAL_CELLS, sessions).span_bytes(span.layers), worker_bytes(span)
-                table.add_row(str(sessions), *(f"{nbytes / MIB:.0f}" for nbytes in sizes))
-    return table
-
-
 async def main(arguments: Sequence[str] | None = None) -> None:
-    parts = {"spans": spans, "window": window, "states": states}
+    parts = {"spans": spans, "window": window}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", choices=parts, help="run one part")
     parser.add_argument("--scale", type=int, choices=(1, 4, 16), default=1, help="divide the widths by this")

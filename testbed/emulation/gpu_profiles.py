@@ -1,4 +1,24 @@
-"""The hardware that the test bed emulates: pass times of GPUs, and links. BENCHMARKS.md gives the sources."""
+"""The hardware that the test bed emulates: pass times of GPUs, and links.
+
+dense        A 70B at 4 bits on RTX 3090, estimated. Its cost of depth is scaled from a 7B in llama.cpp's `benches`.
+dense-metal  The same on an M2 Ultra, estimated from a 7B's curve in llama.cpp's `benches`.
+moe-cuda     gpt-oss-120B on a DGX Spark, from llama.cpp's `benches`.
+moe-metal    gpt-oss-120B on an M2 Ultra, from the same.
+moe-vulkan   Qwen3-Coder-Next on a Strix Halo, from llama.cpp's thread 25356 up to 9 rows, and estimated beyond.
+host         gpt-oss-120B on an RTX 3090 with its experts in host memory, fitted to the 32 and 1,682 tokens/s that
+             ai-maestro.online reports.
+fast-moe     Qwen3.6 35B-A3B on an RTX 3090, deduced up to 8 rows from the rounds in
+             thc1006/qwen3.6-speculative-decoding-rtx3090, and estimated beyond.
+fast-dense   Qwen3.8 27B on an RTX 3090, estimated.
+dense-12gb   Qwen3.8 27B on two cards of 12 GB, estimated.
+
+The times of 512 rows and of a draft step are all estimates. The published curves batch separate sequences, which may use more
+distinct experts than the drafts of one sequence do. Metal and Vulkan skip masked KV cells by themselves, so their profiles
+overcharge DSD for several agents. A profile with `-x3` takes three times as long, which stands in for a faster host.
+
+A machine has one uplink for all its peers, with a queue of 200 ms, and an unlimited downlink. TCP uses Cubic, loss is random,
+and jitter never reorders packets. BENCHMARKS.md says which of Wi-Fi's figures are guessed.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -27,7 +27,7 @@ def test_every_figure_in_the_text_is_what_the_plan_says(passage):
 @pytest.mark.parametrize("report", REPORTS, ids=lambda report: f"{report.model}-{report.drafts}")
 def test_an_estimate_for_weights_in_ram_is_near_the_report_that_the_manual_quotes(report):
     """The estimate assumes DDR4, whereas the reports range from a laptop to PCs that may read their RAM twice as fast."""
-    assert f"| {report.tokens_per_second}" in (ROOT / "docs/COMPARISON.md").read_text("utf-8")
+    assert f"| {report.tokens_per_second}" in (ROOT / "BENCHMARKS.md").read_text("utf-8")
     with hub_of_this_process():
         assert report.plan.spilled_bytes
         assert 0.55 < report.plan.tokens_per_second / report.tokens_per_second < 1.4

@@ -1,6 +1,6 @@
 """How many passes of the miniature 27B replay a CUDA graph, and the kernels of its head's catch-up pass.
 
-BENCHMARKS.md has the counts, which `pytest -s` prints.
+`pytest -s` prints the counts.
 """
 
 import os

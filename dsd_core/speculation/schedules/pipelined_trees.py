@@ -75,7 +75,6 @@ class PipelinedTrees(Lookahead):
             return []
         plan, acceptance = self._planner.plan, self._planner.measured.acceptance
         enough = max(plan.first_threshold, min(plan.threshold / acceptance, LIKELY_PARENT))
-        enough = enough if view.tip_sent else min(enough, plan.hold)
         tip, deepest, cost, leaves = view.tree.tip.position, view.deepest, self._estimates.drafter.seconds, self._leaves
         needed = enough
         while len(leaves) < MAX_STEP_BRANCHES:
@@ -103,8 +102,8 @@ class PipelinedTrees(Lookahead):
             return 1
         if view.is_sent(view.tree.tip.id):
             seconds = min(min(stage.free_at, stage.next_due(view.now)) for stage in stages) - view.now
-        else:  # The tip leaves now, unless it waits for this very request.
-            seconds = estimates.service(1) if self._planner.plan.hold > 1 else 0.0
+        else:  # The tip leaves now.
+            seconds = estimates.service(1)
         return min(max(round(seconds / estimates.drafter.seconds(len(self._leaves))), 1), MAX_LEVELS)
 
     def _verify(self, view: View, queue: DraftQueue) -> list[Verify]:
@@ -113,23 +112,10 @@ class PipelinedTrees(Lookahead):
         if not view.is_sent(view.tree.tip.id):
             for stage in self._in_flight.stages.values():
                 stage.abandon(view.now)
-            if self._awaits_draft(view, Prospect(view.tree.tip, 1.0)):
-                return frames
             frames.append(self._frame(view, queue, carries_tip=True))
         while self._may_send(view, queue):
             frames.append(self._frame(view, queue, carries_tip=False))
         return frames
-
-    def _awaits_draft(self, view: View, first: Prospect) -> bool:
-        """Whether the frame that begins with `first` should wait for the running draft step. If so, set `wake_at`."""
-        if not self._leaves or view.is_prompt or view.now >= self._planner.drafts_overdue_at:
-            return False
-        leaf = self._leaves[0] if self._leaves[0].token.id in view.tree else first  # A refuted step restarts from `first`.
-        is_full = leaf.token.position - first.token.position + 1 >= min(self.frame_rows, self._planner.plan.hold_rows)
-        if is_full or min(leaf.probability / first.probability, 1.0) < self._planner.plan.hold:
-            return False
-        self.wake_at = self._planner.drafts_overdue_at
-        return True
 
     def _soonest(self, view: View) -> Lane:
         return min(view.lanes, key=lambda lane: self._in_flight.stages[lane.id].free_at)
@@ -161,7 +147,7 @@ class PipelinedTrees(Lookahead):
         if leaves_at > view.now:
             self.wake_at = leaves_at
             return False
-        return not self._awaits_draft(view, best)
+        return True
 
     def _is_full(self, stage: StageQueue) -> bool:
         """Whether the awaited frames keep the bottleneck busy for a round trip, so that the next can wait for a verdict."""

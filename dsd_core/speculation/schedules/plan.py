@@ -28,9 +28,8 @@ RUN_FACTOR, MAX_USEFUL_ROWS = 1.5, 40.0
 """The rows that matter between two rejections, as a multiple of the mean run of accepted drafts, and at most."""
 MAX_DRAFT_LENGTH = 24
 """The largest k that is considered for blocking speculation."""
-HOLD_WEIGHT, HARM_WEIGHT, MAX_HOLD_ROWS = 0.7, 2.5, 5
-"""On shared cores: the weights of waiting for a draft and of the delay that a frame causes, whose optima are flat; and the
-longest run that a frame waits for, since the links are idle meanwhile."""
+HARM_WEIGHT = 2.5
+"""The weight of the delay that a frame causes on shared cores and for other sessions. Its optimum is flat."""
 MIN_IDLE_SHARE = 0.25
 """The least share of a round trip for which the bottleneck counts as idle, which keeps the floor finite without latency."""
 MAX_TURN_ROWS = 16
@@ -162,10 +161,6 @@ class Plan:
     """The minimum probability of a frame's first row, and of a token to draft after."""
     frame_rows: int
     token_seconds: float = 0.0
-    hold: float = math.inf
-    """A frame waits for a draft step whose parent has at least this probability, relative to the frame's first row."""
-    hold_rows: int = 1
-    """The branch length at which a frame stops waiting for more drafts."""
 
 
 def plan(measured: Measurements) -> Plan:
@@ -189,21 +184,16 @@ def plan(measured: Measurements) -> Plan:
     floor = min(HARM_WEIGHT * stolen * service(1) / trip / max(trip - service(1), MIN_IDLE_SHARE * trip), MAX_FLOOR)
     threshold = max(threshold, floor * row / max(service(1), row))
 
-    # There a draft that joins a frame also saves the fixed cost of another pass through every stage.
-    saved = p * measured.stage_sharing * (service(1) - (service(rows) - service(1)) / (rows - 1)) if rows > 1 else 0.0
-    hold = HOLD_WEIGHT * draft / saved if draft and saved > 0 else math.inf
-
     def token_seconds(n: int) -> float:
         """Between two rejections come a round trip, a frame of n rows per interval, and one refuted frame."""
         interval, overlap = max(service(n), n * draft), 0.0
         if own := measured.device_share * (measured.curve[0] + extra(n)):  # The drafter's device computes passes and drafts.
             interval, overlap = max(interval, own + n * draft), min(own, n * draft)
         later = measured.stage_sharing * service(n) + overlap + interval / (1 - p**n)
-        held = (n - 1) * draft + extra(n) + p**n * later if hold < 1 else math.inf
-        return (1 - p) * (trip + min(held, p * (extra(n) + later)))
+        return (1 - p) * (trip + p * (extra(n) + later))
 
-    seconds, best = min((token_seconds(n), n) for n in range(1, rows + 1))
-    return Plan(threshold, max(FIRST_ROW_SHARE * threshold, floor), rows, seconds, hold, min(max(best, 2), MAX_HOLD_ROWS))
+    seconds = min(map(token_seconds, range(1, rows + 1)))
+    return Plan(threshold, max(FIRST_ROW_SHARE * threshold, floor), rows, seconds)
 
 
 def best_turn(

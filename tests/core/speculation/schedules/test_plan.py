@@ -48,19 +48,6 @@ def test_run_ahead_makes_a_weak_drafter_useless():
     assert best_blocking(replace(lone, runs_ahead=True)).lookahead == 0 < best_blocking(lone).lookahead
 
 
-def test_expensive_rows_on_shared_cores_are_still_batched():
-    """A live client's estimates at 50 ms, where each frame pays a whole pass."""
-    passes = (0.095, 0.159, 0.209, 0.272, 0.360, 0.452, 0.539, 0.629)
-    assert plan(Measurements(0.764, 0.022, 0.209, passes, 0.97, stage_sharing=0.97, device_share=0.97)).hold_rows > 1
-
-
-def test_cheap_rows_on_shared_cores_do_not_wait_for_a_long_run():
-    """The toy model's estimates at 10 ms, where the drafter is the bottleneck."""
-    planned = plan(replace(pipeline(0.91, 0.003, 0.008, 0.0003, 1, 0.058), stage_sharing=0.93, device_share=0.93))
-    assert planned.hold < 1
-    assert planned.hold_rows == 5 < planned.frame_rows
-
-
 @pytest.mark.parametrize(("beliefs", "rows"), [([], 1), ([0.3] * 8, 1), ([0.97] * 8, 4), ([0.97] * 2, 4)])
 def test_a_frame_has_several_rows_only_at_a_step_of_the_curve_and_for_a_likely_run(beliefs, rows):
     curve = 0.142, 0.232, 0.302, 0.220, 0.320, 0.400, 0.480, 0.457

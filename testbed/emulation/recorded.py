@@ -7,13 +7,16 @@ confidences. `python -m benchmarks record` writes this format.
 
 import json
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from dsd_core.speculation.drafting.contexts import Candidates
 from dsd_core.speculation.events import DraftedToken
 from dsd_core.speculation.frames import Candidate, Verdict
 from dsd_core.speculation.ids import ROOT, TokenId
+
+SMOLLM2_REQUESTS = Path(__file__).with_name("recorded_requests.jsonl")
+"""Six greedy answers of SmolLM2-1.7B, with the drafts of SmolLM2-135M."""
 
 
 @dataclass(frozen=True)
@@ -59,6 +62,14 @@ class Trace(Text):
             "temperature": self.temperature,
         }
         return json.dumps(fields, separators=(",", ":"))
+
+    def hit_rate(self) -> float:
+        """Return the share of positions at which the draft model's first candidate is right."""
+        return sum(drafts[0].token == token for drafts, token in zip(self.drafts, self.answer, strict=True)) / len(self.answer)
+
+    def with_wrong_drafts(self) -> "Trace":
+        """Return the trace of a drafter that is as confident as ever, and never right."""
+        return replace(self, drafts=tuple((replace(drafts[0], token=TokenId(1)),) for drafts in self.drafts))
 
     def after(self) -> Iterator[tuple[tuple[TokenId, ...], Verdict]]:
         """Yield each prefix, starting with the prompt, and the target's verdict after it."""

@@ -31,16 +31,23 @@ ONE_CORE = Profile(2048, {1: 142, 2: 232, 3: 302, 4: 220, 5: 320, 8: 457, 16: 56
 TWO_CPUS = Gpus(ONE_CORE, shares=(0.42, 0.58))
 
 
-class ReplayWorld(GpuWorld):
-    """One recorded request. The requests of one caller share a `cache`, and the state of their policies."""
+class CpuRigWorld(GpuWorld):
+    """A session on machines that compute on CPUs, where passes and draft steps take turns."""
 
-    def __init__(self, policy: Lookahead, trace: Trace, machines: Gpus, cache: DraftCache, *, asks: bool = True) -> None:
-        """The machines compute on CPUs. Unless it `asks`, the session has no draft model."""
-        super().__init__(policy, Acceptance([0] * len(trace.tokens), [], [0.0]), machines)
+    def __init__(self, policy: Lookahead, text: Acceptance, machines: Gpus) -> None:
+        super().__init__(policy, text, machines)
         for stage in self.rig.stages:
             stage.gpu = CoresInTurn(self.rig)
         self.drafter = SimulatedDrafter(self.rig)
         self._advertised_costs = replace(self._advertised_costs, on_gpus=False)
+
+
+class ReplayWorld(CpuRigWorld):
+    """One recorded request. The requests of one caller share a `cache`, and the state of their policies."""
+
+    def __init__(self, policy: Lookahead, trace: Trace, machines: Gpus, cache: DraftCache, *, asks: bool = True) -> None:
+        """Unless it `asks`, the session has no draft model."""
+        super().__init__(policy, Acceptance([0] * len(trace.tokens), [], [0.0]), machines)
         self._trace, self._tokens, rule = trace, trace.tokens, rule_at(trace.temperature)
         self.session = Session(policy, replace(self.session.config, asks_drafter=asks), recall=Recall(cache, rule))
         self._with_ngrams, self._merger = WithNgrams(self), DraftCacheMerger(cache, rule)

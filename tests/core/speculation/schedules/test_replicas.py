@@ -1,7 +1,7 @@
 """Replicas rest while the drafter is useless or slow, and catch up when they are needed, in virtual time."""
 
 import random
-from collections import Counter, defaultdict
+from collections import Counter
 from dataclasses import replace
 from functools import cache
 
@@ -14,7 +14,7 @@ from dsd_core.speculation.schedules.policy import Plain
 from dsd_core.speculation.schedules.replica_account import ReplicaAccount
 from dsd_core.speculation.schedules.streaming import Streaming, WarmState
 from dsd_core.speculation.session import Session
-from testbed.emulation.run_ahead import RunAhead
+from testbed.emulation.replica_world import ReplicaWorld
 from testbed.emulation.virtual_time import CALM, RIGHT, Acceptance, Cell, Weather, World
 
 PASS_SECONDS = 0.0206
@@ -36,8 +36,8 @@ USELESS, GOOD = text((400, 0.0)), text((400, 0.93))
 BAD_DRAFTERS = pytest.mark.parametrize(("cell", "drafts"), [(FAST, USELESS), (SLOW, GOOD)], ids=["useless", "slow"])
 
 
-class Replicas(World):
-    """Each lane is a lone node that runs ahead. `events` happen once their key's number of tokens is committed."""
+class Replicas(ReplicaWorld):
+    """It records the frames. `events` happen once their key's number of tokens is committed."""
 
     def __init__(self, policy, cell, drafts, lanes, *, standby=0, costs=APART, weather=CALM, events=None):
         super().__init__(policy, cell, drafts, lanes=lanes, costs=costs, weather=weather)
@@ -45,7 +45,6 @@ class Replicas(World):
         self.sent = []
         """The tokens committed so far, the lane and the rows of each frame."""
         self._events = dict(events or {})
-        self._run_ahead = defaultdict(lambda: RunAhead(PASS_SECONDS))
 
     def frames(self, since):
         return Counter(lane for tokens, lane, _ in self.sent if tokens >= since)
@@ -66,16 +65,6 @@ class Replicas(World):
     def _transmit(self, lane, number, frame, time):
         self.sent.append((len(self.committed), lane, len(frame.nodes)))
         super()._transmit(lane, number, frame, time)
-
-    def _occupy(self, lane, number, frame, time):
-        whole = self._cell
-        self._cell = replace(whole, launch=1000 * self._run_ahead[lane].seconds_left(frame, PASS_SECONDS, self.now))
-        super()._occupy(lane, number, frame, time)
-        self._cell = whole
-
-    def _leave(self, lane, number, frame, time):
-        self._run_ahead[lane].answered_at = self.now
-        super()._leave(lane, number, frame, time)
 
 
 @cache

@@ -4,7 +4,6 @@ import math
 from copy import deepcopy
 from functools import cache
 from itertools import pairwise
-from pathlib import Path
 from statistics import fmean
 
 import pytest
@@ -20,13 +19,13 @@ from testbed.emulation.cpu_world import MEMORY_BOUND, REAL_PAIR, CpuWorld, Machi
 from testbed.emulation.gpu_profiles import PROFILES
 from testbed.emulation.gpu_world import Gpus, GpuWorld
 from testbed.emulation.head_world import Head, HeadWorld
-from testbed.emulation.recorded import read_recording
+from testbed.emulation.recorded import SMOLLM2_REQUESTS, read_recording
 from testbed.emulation.replay_world import TWO_CPUS, ReplayWorld
 from testbed.emulation.virtual_time import Acceptance, Cell, World, acceptance
 
 TOKENS, FULL_SPEED = 64, 0.93
 """Two runs of one text differ by up to 5 % as soon as one frame differs."""
-TRACE = read_recording(Path(__file__).with_name("recorded_requests.jsonl"))[0]
+TRACE = read_recording(SMOLLM2_REQUESTS)[0]
 TEXT, WRONG = acceptance(0.8), Acceptance([0] * 2000, [0.7] * 2000, [0.7])
 FAR = Cell(4, 50, 2, 5, 0.25)
 

@@ -1,13 +1,8 @@
-"""Speculation on CPUs in virtual time, with recorded requests. Every replay checks that the text is the recorded one.
-
-`recorded_requests.jsonl` has six greedy answers of SmolLM2-1.7B, with the drafts of SmolLM2-135M. `python -m benchmarks record`
-made it.
-"""
+"""Speculation on CPUs in virtual time, with recorded requests. Every replay checks that the text is the recorded one."""
 
 from collections import Counter
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 import pytest
 
@@ -20,16 +15,11 @@ from dsd_core.speculation.schedules.reliability import Reliability
 from dsd_core.speculation.schedules.streaming import Streaming, WarmState
 from dsd_core.speculation.tree import TreeToken
 from testbed.emulation.gpu_world import Gpus
-from testbed.emulation.recorded import read_recording
+from testbed.emulation.recorded import SMOLLM2_REQUESTS, Trace, read_recording
 from testbed.emulation.replay_world import ONE_CORE, TWO_CPUS, ReplayWorld, speedups
 from testbed.emulation.virtual_time import RIGHT, Acceptance, Cell, World
 
-
-def hit_rate(trace):
-    return sum(drafts[0].token == token for drafts, token in zip(trace.drafts, trace.answer, strict=True)) / len(trace.answer)
-
-
-TRACES = sorted(read_recording(Path(__file__).with_name("recorded_requests.jsonl")), key=hit_rate)
+TRACES = sorted(read_recording(SMOLLM2_REQUESTS), key=Trace.hit_rate)
 HARDEST, EASIEST = TRACES[0], TRACES[-1]
 ORDERS = {
     "easy first": TRACES[::-1],
@@ -49,11 +39,6 @@ def sizes_of(world):
     return Counter(sum(batch) for batch in world.rig.stages[0].batches[1:])
 
 
-def with_wrong_drafts(trace):
-    """A drafter that is as confident as ever, and never right."""
-    return replace(trace, drafts=tuple((replace(drafts[0], token=1),) for drafts in trace.drafts))
-
-
 @pytest.mark.sampled("core")
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("delay", [0, 17], ids=["LAN", "two homes"])
@@ -70,12 +55,12 @@ def test_without_a_draft_model_no_request_is_slower_than_plain_decoding(order):
 def test_the_drafts_of_a_drafter_that_has_become_useless_are_soon_no_longer_sent():
     state = WarmState()
     replayed(EASIEST, state=state)
-    world = replayed(with_wrong_drafts(HARDEST), state=state)
+    world = replayed(HARDEST.with_wrong_drafts(), state=state)
     plain_ms = ReplayWorld(Plain(), HARDEST, TWO_CPUS, DraftCache()).tpot_ms()
     assert plain_ms / (1000 * (world.committed_at[-1] - world.committed_at[-21]) / 20) >= 0.97
 
 
-@pytest.mark.parametrize("second", [HARDEST, with_wrong_drafts(HARDEST)], ids=["chat", "wrong drafts"])
+@pytest.mark.parametrize("second", [HARDEST, HARDEST.with_wrong_drafts()], ids=["chat", "wrong drafts"])
 def test_on_one_cpu_a_request_after_an_easy_one_loses_at_most_its_allowance(second):
     tokens, speedup = len(second.answer) - 1, speedups([EASIEST, second], ONE_CPU)[1]
     assert tokens / speedup - tokens <= FIRST_ALLOWANCE + TOKEN_ALLOWANCE * tokens

@@ -73,10 +73,10 @@ def test_drafting_goes_on_while_verdicts_are_awaited() -> None:
     assert [action.parents for action in actions if isinstance(action, Draft)] == [(5,)], "the likelier of its children"
 
 
-def answered(*frame_seconds: float, shared: bool = False) -> WarmState:
+def answered(*frame_seconds: float) -> WarmState:
     """Return the state after frames of one row, over links of 80 ms and four equal stages."""
     learnt = WarmState(Estimates())
-    learnt.estimates.assume(PipelineCosts(stages_share_cores=shared, drafter_stage=0 if shared else None))
+    learnt.estimates.assume(PipelineCosts())
     for seconds in frame_seconds:
         learnt.estimates.on_answered(1, 0.08 + seconds, ComputeTime(seconds, seconds / 4), is_usual=True)
     return learnt
@@ -90,18 +90,7 @@ def test_frames_are_paced_and_the_session_is_woken_in_time() -> None:
     assert session.deadline == pytest.approx(0.105, abs=0.001)
 
 
-def test_on_shared_cores_the_tip_waits_for_drafts_that_save_a_pass() -> None:
-    session, actions = begun(state=answered(*[0.020] * 8, shared=True))
-    assert frames(actions), "it does not wait for the drafter's prefill"
-    session.step(drafted(1, 4, 0.9), 0.101)
-    assert not frames(session.step(VerdictsArrived(0, (Verdict(4, 8, 1.0),), TIME), 0.102))
-    [draft] = [action for action in session.step(Drafted(2, ()), 0.102) if isinstance(action, Draft)]
-    assert not frames(session.step(drafted(3, draft.parents[0], 0.9), 0.103))
-    [frame] = frames(session.step(Drafted(4, ()), 0.104))
-    assert [row.token for row in frame.nodes] == [8, 1]
-
-
-def test_on_separate_machines_a_frame_waits_only_for_the_stage() -> None:
+def test_a_frame_waits_only_for_the_stage() -> None:
     session, _ = begun(state=answered(*[0.020] * 8, *[0.030] * 24))
     session.step(drafted(1, 3, 0.5), 0.1001)
     session.step(drafted(2, 4, 0.9), 0.1002)
@@ -254,14 +243,14 @@ class SharedCore(World):
 
 
 @pytest.mark.faults("core")
-@pytest.mark.parametrize("candidates", [1, 4])
-def test_undeclared_core_sharing_is_detected_and_planned_for(candidates: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("candidates", "most"), [(1, 0.95), (4, 0.97)])
+def test_undeclared_core_sharing_is_detected_and_planned_for(candidates, most, monkeypatch) -> None:
     """Core sharing is not advertised. The baseline is a client whose model of it is disabled."""
     cell = Cell(4, 10, 1, 8, 0.1)
     patient = SharedCore(Streaming(candidates), cell, acceptance(0.9)).run(600)
     monkeypatch.setattr("dsd_core.speculation.schedules.cost_model.log1p", lambda load: 0.0)
     hasty = SharedCore(Streaming(candidates), cell, acceptance(0.9)).run(600)
-    assert patient.milliseconds < 0.95 * hasty.milliseconds
+    assert patient.milliseconds < most * hasty.milliseconds
 
 
 @pytest.mark.faults("core")

@@ -77,6 +77,8 @@ APART = ("dense, drafter's own GPU", "own CPUs", "GPU-like")
 ON_OWN = (*APART, "own CPUs, noise")
 ON_SHARED = ("shared CPU", "shared CPU, noise", "thin stages")
 FALSE_COSTS = ("rows said to be free", "costs far too high", "cores said to be shared", "shared host, not said")
+LEFT_TO_THE_GUARD = ("shared host, not said, hybrid", "shared host, no costs said")
+"""The shared hosts that `competition.py` cannot detect."""
 WRONG = ("one node, wrong drafter", "confident, wrong drafter")
 LYING = ("overconfident drafter", "confident, wrong drafter")
 RECOVERING = ("one node, drafts turn good", "shared CPU, drafts turn good")
@@ -107,7 +109,7 @@ SCHEDULES = {
     "replicas": Mechanism({"replica_account.ReplicaAccount.pays": False}, ("replicas", "replicas, wrong drafter")),
 }
 MECHANISMS = SCHEDULES | {
-    "guard": Mechanism({"guard.MAX_DEFICIT": math.inf}, (*FALSE_COSTS, "shared CPU, noise")),
+    "guard": Mechanism({"guard.MAX_DEFICIT": math.inf}, (*FALSE_COSTS, *LEFT_TO_THE_GUARD, "shared CPU, noise")),
     "competition": Mechanism({"competition.Competition._can_tell": False}, ("shared host, not said", "own CPUs, noise")),
     "loss limit": Mechanism({"loss_limit.FIRST_ALLOWANCE": math.inf}, (*WRONG, "shared CPU", "one CPU, worst short answer")),
     "replica account": Mechanism({"replica_account.ReplicaAccount.pays": True}, ("replicas", "replicas, wrong drafter")),

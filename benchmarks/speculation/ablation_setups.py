@@ -159,6 +159,8 @@ def _with_wrong_drafts(text: Acceptance, tokens: int) -> Acceptance:
 
 OWN, SHARED, GPU = Machines(), Machines(REAL_PAIR, draft=17, shared=True), Machines(GPU_LIKE, draft=2)
 ONE_NODE = Machines(curve(5.25, 5.5, 6, 7, 13, stages=1), 2, stages=1)
+ONE_HOST = replace(GPU, shared=True, hop=5)
+SAID_SEPARATE = {"stages_share_cores": False, "drafter_stage": None}
 SETUPS: dict[str, Setup] = {
     "dense": TwoGpus("dense"),
     "dense, drafter's own GPU": TwoGpus("dense", drafter_at=None),
@@ -179,7 +181,9 @@ SETUPS: dict[str, Setup] = {
     "rows said to be free": Pipeline(OWN, {"stages": (curve(40, 40, 40, 40, 40),) * STAGES}),
     "costs far too high": Pipeline(SHARED, {"stages": (curve(4e3, 4e4, 1e5, 2e5, 1e6),) * STAGES}),
     "cores said to be shared": Pipeline(OWN, {"stages_share_cores": True, "drafter_stage": 0}),
-    "shared host, not said": Pipeline(replace(GPU, shared=True, hop=5), {"stages_share_cores": False, "drafter_stage": None}),
+    "shared host, not said": Pipeline(ONE_HOST, SAID_SEPARATE),
+    "shared host, not said, hybrid": Pipeline(ONE_HOST, {**SAID_SEPARATE, "prefers_chains": True}),
+    "shared host, no costs said": Pipeline(ONE_HOST, {**SAID_SEPARATE, "stages": (None,) * STAGES}),
     "large drafter": Pipeline(replace(SHARED, draft=48), draft_share=0.5),
     "thin stages": Pipeline(Machines(curve(1.8, 2.8, 4.8, 9, 34), draft=1.5, shared=True, hop=0.8)),
     "one node, wrong drafter": Pipeline(ONE_NODE, is_drafter_wrong=True),

@@ -1,11 +1,11 @@
-"""Send a batch job to `dsd up` on two machines, and to llama-server with RPC. Weights and computation are real.
+"""Send a batch job to `dsd up` on two machines. Weights and computation are real.
 
-    python -m benchmarks batch --model FILE --rpc PROGRAMS
+    python -m benchmarks batch --model FILE
     python -m benchmarks batch --bursts 10
 
 A burst is many short chats with one system prompt, all sent at once. The benchmark reports the requests per second, the CPU
-time per request of all of DSD's processes, and their resident memory after each burst. llama-server gets a smaller burst with
-each number of slots, and the best counts. The machines are those of `two_machines`, and need root.
+time per request of all of DSD's processes, and their resident memory after each burst. The machines are those of
+`two_machines`, and need root.
 """
 
 import argparse
@@ -26,7 +26,7 @@ from tempfile import TemporaryDirectory
 
 import psutil
 
-from benchmarks.option_types import list_of, positive
+from benchmarks.option_types import positive
 from benchmarks.two_machines import servers
 from benchmarks.two_machines.requests import Server
 from dsd_core.errors import DsdError
@@ -78,12 +78,9 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("--model", default="dsd-embedded:F16", help="a GGUF file, or the toy model (%(default)s)")
-    add("--rpc", type=Path, metavar="DIR", help="llama-server and ggml-rpc-server; without them, DSD runs alone")
     add("--requests", type=positive, default=1000, metavar="N", help="of a burst (%(default)s)")
-    add("--bursts", type=int, default=1, metavar="N", help="that DSD gets (%(default)s)")
+    add("--bursts", type=positive, default=1, metavar="N", help="(%(default)s)")
     add("--singles", type=positive, default=20, metavar="N", help="single requests before and after them (%(default)s)")
-    add("--slots", type=list_of(positive), default="1,4,16,32", metavar="N,...", help="of llama-server (%(default)s)")
-    add("--trial", type=positive, default=64, metavar="N", help="the requests of its bursts (%(default)s)")
     add("--cut", type=positive, metavar="N", help="the layers of the first machine; left out, half")
     add("--replicas", action="store_true", help="give DSD's machines all layers each, instead")
     given = parser.parse_args(arguments)
@@ -93,20 +90,15 @@ async def main(arguments: Sequence[str] | None = None) -> None:
         cut = given.cut or layers // 2
         spans = [f"0:{layers}"] * 2 if given.replicas else [f"0:{cut}", f"{cut}:{layers}"]
         with TemporaryDirectory(prefix="dsd-") as folder, servers.machines(Path(folder), None) as pair:
-            if given.bursts:
-                async with servers.dsd_up(pair, model, spans, (), has_drafter=False) as gateway:
-                    rate = await _measure_dsd(gateway, given)
-            if given.rpc:
-                rival_rate = await _measure_rival(pair, model, servers.Rival(layers - cut, "", 0), given)
-                if given.bursts:
-                    print(f"DSD's requests per second over llama-server's: {rate / rival_rate:.2f}")
+            async with servers.dsd_up(pair, model, spans, has_drafter=False) as gateway:
+                await _measure(gateway, given)
     except (DsdError, OSError) as error:
         sys.exit(f"batch: {error}")
 
 
-async def _measure_dsd(gateway: Server, given: argparse.Namespace) -> float:
-    """Print DSD's figures, and return the requests per second of its first burst."""
-    reviews, rates, resident = _reviews(), list[float](), list[int]()
+async def _measure(gateway: Server, given: argparse.Namespace) -> None:
+    """Print the figures of the bursts, and of single requests before and after them."""
+    reviews, resident = _reviews(), list[int]()
     await _burst(gateway, [next(reviews)])
     children, used = partial(psutil.Process().children, recursive=True), dict[psutil.Process, float]()
 
@@ -128,7 +120,6 @@ async def _measure_dsd(gateway: Server, given: argparse.Namespace) -> float:
     for _ in range(given.bursts):
         burst = await _burst(gateway, list(islice(reviews, given.requests)), cpu_seconds)
         await _settle(cpu_seconds)
-        rates.append(burst.rate)
         resident.append(sum(process.memory_info().rss for process in children()))
         parts = (1000 * (after - before) / _part(given.requests) for before, after in pairwise(burst.cpu_seconds))
         print(f"DSD: {burst}\n  CPU per request in each part, ms: {' '.join(f'{each:.0f}' for each in parts)}")
@@ -136,7 +127,6 @@ async def _measure_dsd(gateway: Server, given: argparse.Namespace) -> float:
         print(f"  resident afterwards: {resident[-1] >> 20} MiB, {resident[-1] / resident[0]:.2f} times the first", flush=True)
     last = await single_ms()
     print(f"CPU per single request: {first:.0f} ms before, {last:.0f} ms afterwards, ratio {last / first:.2f}", flush=True)
-    return rates[0]
 
 
 async def _settle(cpu_seconds: Callable[[], float]) -> None:
@@ -149,21 +139,8 @@ async def _settle(cpu_seconds: Callable[[], float]) -> None:
             return
 
 
-async def _measure_rival(pair: Sequence[servers.Machine], model: str, rival: servers.Rival, given: argparse.Namespace) -> float:
-    """Print llama-server's figures, and return its requests per second with the best number of slots."""
-    rates = []
-    for slots in given.slots:
-        async with servers.llama_server(pair, given.rpc, Path(model), None, rival, slots) as server:
-            reviews = _reviews()
-            await _burst(server, list(islice(reviews, slots)))  # Each slot prefills the system prompt once.
-            burst = await _burst(server, list(islice(reviews, given.trial)))
-        print(f"llama-server, {slots} slots: {burst}", flush=True)
-        rates.append(burst.rate)
-    return max(rates)
-
-
 def _reviews() -> Iterator[str]:
-    """Yield the same endless series for every server. No two are equal."""
+    """Yield the same endless series in every run. No two are equal."""
     chance = random.Random(0)
     for number in count():
         yield f"{' '.join(map(chance.choice, REVIEW_PARTS))} (order {number})"

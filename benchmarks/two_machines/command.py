@@ -4,11 +4,7 @@
 
 Each machine is a network namespace with half of the cores, and a cable of 1 Gbit/s without delay joins them. The user sits at
 the first, so it also runs the gateway or llama-server, and the drafter. The servers take turns on each prompt, and none sees a
-prompt twice. The steps are:
-
-    decode    one answer at a time: its TPOT, and whether the text is that of plain decoding
-    ttft      the time to the first token of prompts of several lengths
-    users     one answer of each kind at once: all their tokens per second, prefill included
+prompt twice. Each answer gives a TTFT and a TPOT, and shows whether the text is that of plain decoding.
 
 A rival is `tensors`, which splits every tensor over both machines, or the number of layers that the second one holds. It may
 add :ngramK, :modelK or :bothK for up to K drafts. With 0 layers, llama-server runs on one machine.
@@ -30,7 +26,7 @@ from pathlib import Path
 from benchmarks.option_types import list_of, names_from, not_negative, positive
 from benchmarks.real_models.model_files import PAIRS, model_file
 from benchmarks.two_machines import servers
-from benchmarks.two_machines.prompts import KINDS, prompt_of, prompt_of_length
+from benchmarks.two_machines.prompts import KINDS, prompt_of
 from benchmarks.two_machines.report import DSD, PLAIN, Result, Task, print_report
 from benchmarks.two_machines.requests import Server, fetch, measure
 from dsd_core.errors import DsdError, UsageError
@@ -38,7 +34,6 @@ from dsd_engine.loader.find import find_model
 from testbed.emulation.gpu_profiles import LINKS
 from testbed.emulation.internet import Internet
 
-STEPS = ("decode", "ttft", "users")
 RIVALS = "tensors,tensors:ngram3,tensors:both3,8,8:both3"
 WARM_UP = "Name three rivers of Europe, and say where each ends."
 WARM_UP_TOKENS = 16
@@ -58,19 +53,15 @@ def _parser() -> argparse.ArgumentParser:
     add("--data", type=Path, required=True, metavar="DIR", help="the files of MT-Bench, GSM8K and HumanEval")
     add("--rpc", type=Path, metavar="DIR", help="llama-server and ggml-rpc-server; without them, DSD runs alone")
     add("--rivals", type=list_of(servers.Rival.parse), default=RIVALS, metavar="RIVAL,...", help="(%(default)s)")
-    add("--steps", type=names_from(STEPS), default=",".join(STEPS), metavar=",".join(STEPS))
     add("--kinds", type=names_from(KINDS), default=",".join(KINDS), metavar=",".join(KINDS))
     add("--temperatures", type=list_of(not_negative), default="0,0.7", metavar="T,...", help="(%(default)s)")
     add("--prompts", type=positive, default=5, metavar="N", help="of each kind and temperature (%(default)s)")
     add("--first", type=int, default=0, metavar="N", help="the first prompt; tune on those from 25 on (%(default)s)")
     add("--tokens", type=positive, default=64, metavar="N", help="of each answer, at most (%(default)s)")
     add("--plain-tokens", type=positive, default=12, metavar="N", help="the same without drafts (%(default)s)")
-    add("--lengths", type=list_of(positive), default="100,300,1000", metavar="N,...", help="of `ttft` (%(default)s)")
-    add("--repeats", type=positive, default=3, metavar="N", help="of `ttft` and `users` (%(default)s)")
     add("--link", choices=LINKS, help="an emulated link in place of the cable")
     add("--target", type=Path, metavar="FILE", help=f"a GGUF model without a drafter, in place of {PAIRS['main'].target}")
     add("--cut", type=positive, metavar="N", help="the layers of DSD's first machine (on a cable, the nodes choose)")
-    add("--deterministic", action="store_true", help="give this flag to `dsd up`")
     add("--models", type=Path, default=Path("build/models"), metavar="DIR", help="GGUF files, reused or made (%(default)s)")
     add("--out", type=Path, default=Path("build/two_machines"), metavar="DIR", help="results and logs (%(default)s)")
     return parser
@@ -81,38 +72,24 @@ async def _run(given: argparse.Namespace) -> list[Result]:
     async with AsyncExitStack() as stack:
         systems = await _start_systems(given, stack)
         for server in systems.values():
-            await asyncio.to_thread(measure, server, [WARM_UP], WARM_UP_TOKENS, 0.0)
-        for (task, prompts), (name, server) in product(tasks, systems.items()):
-            if tokens := _tokens(given, task, name):
-                timing = await asyncio.to_thread(measure, server, prompts, tokens, task.temperature)
-                results.append(Result(name, task, timing))
-                _save(results[-1], given.out / "results.jsonl")
+            await asyncio.to_thread(measure, server, WARM_UP, WARM_UP_TOKENS, 0.0)
+        for (task, prompt), (name, server) in product(tasks, systems.items()):
+            timing = await asyncio.to_thread(measure, server, prompt, _tokens(given, name), task.temperature)
+            results.append(Result(name, task, timing))
+            _save(results[-1], given.out / "results.jsonl")
     return results
 
 
-def _tasks(given: argparse.Namespace) -> Iterator[tuple[Task, list[str]]]:
+def _tasks(given: argparse.Namespace) -> Iterator[tuple[Task, str]]:
     """Yield what to ask. The kinds take turns, so that each request follows one on another subject."""
-    index = given.first
-    if "decode" in given.steps:
-        for _, temperature in product(range(given.prompts), given.temperatures):
-            for kind in given.kinds:
-                yield Task("decode", kind, index, temperature), [prompt_of(given.data, kind, index)]
-            index += 1
-    if "ttft" in given.steps:
-        for repeat, length in product(range(given.repeats), given.lengths):
-            yield Task("ttft", str(length), repeat, 0.0), [prompt_of_length(given.data, length, repeat)]
-    if "users" in given.steps:
-        for number in range(index, index + given.repeats):
-            yield Task("users", str(len(KINDS)), number, 0.0), [prompt_of(given.data, kind, number) for kind in KINDS]
+    for index, (_, temperature) in enumerate(product(range(given.prompts), given.temperatures), given.first):
+        for kind in given.kinds:
+            yield Task(kind, index, temperature), prompt_of(given.data, kind, index)
 
 
-def _tokens(given: argparse.Namespace, task: Task, system: str) -> int:
-    """Return the length of a system's answers, or 0 to skip it. Without drafts, TPOT hardly varies."""
-    if task.step == "decode":
-        return int(given.tokens if system == DSD or ":" in system else min(given.plain_tokens, given.tokens))
-    if task.step == "ttft":  # A rival's drafts only delay its first token.
-        return int(system != PLAIN and ":" not in system)
-    return int(given.tokens) * (system != PLAIN)
+def _tokens(given: argparse.Namespace, system: str) -> int:
+    """Return the length of a system's answers. Without drafts, TPOT hardly varies."""
+    return int(given.tokens if system == DSD or ":" in system else min(given.plain_tokens, given.tokens))
 
 
 async def _start_systems(given: argparse.Namespace, stack: AsyncExitStack) -> dict[str, Server]:
@@ -147,17 +124,16 @@ def fixed_spans(num_layers: int, cut: int | None, link: str | None, *, has_draft
 async def _start_dsd(given: argparse.Namespace, pair: Sequence[servers.Machine], stack: AsyncExitStack) -> dict[str, Server]:
     target = _target(given)
     spans = fixed_spans(find_model(str(target)).shape.num_layers, given.cut, given.link, has_drafter=not given.target)
-    options = ["--deterministic"] * given.deterministic
-    gateway = await stack.enter_async_context(servers.dsd_up(pair, target, spans, options, has_drafter=not given.target))
+    gateway = await stack.enter_async_context(servers.dsd_up(pair, target, spans, has_drafter=not given.target))
     print("DSD's layers:", *servers.spans_of(await asyncio.to_thread(fetch, gateway, servers.SWARM_PATH)))
     return {DSD: gateway, PLAIN: await stack.enter_async_context(servers.plain_gateway(pair[0]))}
 
 
 async def _start_rivals(given: argparse.Namespace, pair: Sequence[servers.Machine], stack: AsyncExitStack) -> dict[str, Server]:
     drafter = None if given.target else model_file(given.models, PAIRS["main"].drafter)
-    started, users = dict[str, Server](), len(KINDS) if "users" in given.steps else 1
+    started = dict[str, Server]()
     for rival in given.rivals if given.rpc else ():
-        server = servers.llama_server(pair, given.rpc, _target(given), drafter, rival, users)
+        server = servers.llama_server(pair, given.rpc, _target(given), drafter, rival)
         started[str(rival)] = await stack.enter_async_context(server)
     return started
 
@@ -176,4 +152,4 @@ def _save(result: Result, file: Path) -> None:
         print(json.dumps(asdict(result)), file=lines)
     task, timing = result.task, result.timing
     figures = f"TTFT {timing.ttft:.2f} s, TPOT {1000 * timing.tpot:.1f} ms, {timing.tokens / timing.seconds:.1f} tokens/s"
-    print(f"{task.step} {task.kind} {task.index}, {result.system}: {figures}", file=sys.stderr)
+    print(f"{task.kind} {task.index}, {result.system}: {figures}", file=sys.stderr)

@@ -6,8 +6,6 @@ from benchmarks.real_models.prompts import read_records, read_texts
 from dsd_core.errors import UsageError
 
 KINDS = ("chat", "math", "code", "edit")
-WORDS_PER_TOKEN = 0.77
-"""Of GSM8K's questions, with SmolLM2's tokenizer."""
 
 
 def prompt_of(data: Path, kind: str, index: int) -> str:
@@ -23,9 +21,3 @@ def prompt_of(data: Path, kind: str, index: int) -> str:
         raise UsageError(f"{data} has no {kind} prompt number {index}", "lower --first or --prompts") from None
     source = problem["prompt"] + problem["canonical_solution"]
     return f"Rename the function to `solve`, and print the whole file again.\n```python\n{source}```"
-
-
-def prompt_of_length(data: Path, tokens: int, index: int) -> str:
-    """Return a message of about so many tokens. Each length and `index` begins differently, so that no cache has it."""
-    words = " ".join(reversed(read_texts(data, "gsm8k"))).split()
-    return " ".join([f"{index}-{tokens}: Summarise this.", *words[: round(WORDS_PER_TOKEN * tokens)]])

@@ -1,6 +1,6 @@
 """The table of a run: each system's figures, and DSD's speed relative to the best setting of RPC."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from operator import truediv
 from statistics import geometric_mean, median
@@ -17,9 +17,8 @@ DSD, PLAIN = "DSD", "DSD plain"
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """What all systems are asked in turn. `kind` is that of the prompt, its length for `ttft`, or the number of users."""
+    """What all systems are asked in turn. `kind` is that of the prompt."""
 
-    step: str
     kind: str
     index: int
     temperature: float
@@ -32,40 +31,31 @@ class Result:
     timing: Timing
 
 
-FIGURES: dict[str, tuple[str, Callable[[Timing], float]]] = {
-    "decode": ("TPOT, ms", lambda timing: 1000 * timing.tpot),
-    "ttft": ("TTFT, s", lambda timing: timing.ttft),
-    "users": ("ms per token of all users", lambda timing: 1000 * timing.seconds / timing.tokens),
-}
-
-
 def print_report(results: Sequence[Result]) -> None:
     """Print a row for each kind of request, with medians. A row of several kinds has the geometric mean of theirs."""
-    results = [each for each in results if each.task.step != "decode" or each.timing.tokens > 1]
+    results = [each for each in results if each.timing.tokens > 1]
     systems = list(dict.fromkeys(each.system for each in results))
-    table = Table("", *systems, "the best RPC", "DSD's speed over it")
-    for step, (unit, _) in FIGURES.items():
-        of_step = [each for each in results if each.task.step == step]
-        rows = {kind: [each for each in of_step if each.task.kind == kind] for kind in _kinds(of_step)}
-        if len(temperatures := {each.task.temperature for each in of_step}) > 1:
-            for temperature in sorted(temperatures):
-                rows[f"temperature {temperature:g}"] = [each for each in of_step if each.task.temperature == temperature]
-        for name, selected in (rows | {"all": of_step} if len(rows) > 1 else rows).items():
-            figures = {system: figure(selected, system) for system in systems}
-            rivals = [system for system in systems if figures[system] and system.startswith("RPC")]
-            best = min(rivals, key=figures.__getitem__, default="")
-            cells = [f"{value:.3g}" if value else "" for value in figures.values()]
-            table.add_row(f"{unit}: {name}", *cells, best, f"{figures[best] / figures[DSD]:.2f}" if best else "")
+    table = Table("TPOT, ms", *systems, "the best RPC", "DSD's speed over it")
+    rows = {kind: [each for each in results if each.task.kind == kind] for kind in _kinds(results)}
+    if len(temperatures := {each.task.temperature for each in results}) > 1:
+        for temperature in sorted(temperatures):
+            rows[f"temperature {temperature:g}"] = [each for each in results if each.task.temperature == temperature]
+    for name, selected in (rows | {"all": results} if len(rows) > 1 else rows).items():
+        figures = {system: figure(selected, system) for system in systems}
+        rivals = [system for system in systems if figures[system] and system.startswith("RPC")]
+        best = min(rivals, key=figures.__getitem__, default="")
+        cells = [f"{value:.3g}" if value else "" for value in figures.values()]
+        table.add_row(name, *cells, best, f"{figures[best] / figures[DSD]:.2f}" if best else "")
     Console(width=WIDTH + sum(map(len, systems))).print(table)
-    _print_against_rpc([each for each in results if each.task.step == "decode"])
+    _print_against_rpc(results)
     _print_against_plain(results)
     print(f"The most that the hypervisor stole during a request: {max(each.timing.steal for each in results):.1%}")
 
 
 def figure(results: Sequence[Result], system: str) -> float:
-    """Return the geometric mean over the kinds of a system's median figure, or 0 if it was not asked."""
+    """Return the geometric mean over the kinds of a system's median TPOT in ms, or 0 if it was not asked."""
     own = [each for each in results if each.system == system]
-    values = [(each.task.kind, FIGURES[each.task.step][1](each.timing)) for each in own]
+    values = [(each.task.kind, 1000 * each.timing.tpot) for each in own]
     medians = [median(value for of, value in values if of == kind) for kind in _kinds(own)]
     return geometric_mean(medians) if medians else 0.0
 

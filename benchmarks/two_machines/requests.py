@@ -2,12 +2,10 @@
 
 import json
 import time
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from http.client import HTTPConnection, HTTPResponse
-from statistics import fmean
 from typing import Any
 
 import psutil
@@ -31,7 +29,7 @@ class Server:
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """Requests that started together. Times are in seconds, and TTFT and TPOT are means over the requests."""
+    """A finished request. Times are in seconds."""
 
     ttft: float
     tpot: float
@@ -41,27 +39,17 @@ class Timing:
     text: str
     steal: float
     stats: dict[str, Any]
-    """What the server says about the first request."""
+    """What the server says about the request."""
 
 
-def measure(server: Server, prompts: Sequence[str], tokens: int, temperature: float) -> Timing:
-    """Send all prompts at once, and block until they are answered. Raises OSError or DsdError."""
+def measure(server: Server, prompt: str, tokens: int, temperature: float) -> Timing:
+    """Block until the prompt is answered. Raises OSError or DsdError."""
     model = fetch(server, "/v1/models")["data"][0]["id"]
     fields = {"model": model, "max_tokens": tokens, "temperature": temperature, **SAMPLING}
-    stolen, began = psutil.cpu_times().steal, time.perf_counter()
-    with ThreadPoolExecutor(len(prompts)) as pool:
-        answers = list(pool.map(lambda prompt: _ask(server, prompt, fields), prompts))
-    seconds = time.perf_counter() - began
-    return Timing(
-        ttft=fmean(each.ttft for each in answers),
-        tpot=fmean(each.tpot for each in answers),
-        seconds=seconds,
-        prompt_tokens=sum(each.prompt_tokens for each in answers),
-        tokens=sum(each.tokens for each in answers),
-        text="".join(each.text for each in answers),
-        steal=(psutil.cpu_times().steal - stolen) / seconds / (psutil.cpu_count() or 1),
-        stats=answers[0].stats,
-    )
+    stolen = psutil.cpu_times().steal
+    timing = _ask(server, prompt, fields)
+    steal = (psutil.cpu_times().steal - stolen) / timing.seconds / (psutil.cpu_count() or 1)
+    return replace(timing, steal=steal)
 
 
 def fetch(server: Server, path: str) -> Any:

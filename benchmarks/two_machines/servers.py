@@ -30,7 +30,7 @@ START_SECONDS = 600.0
 """The founder gives up layers only after it has been idle for a minute."""
 POLL_SECONDS, RPC_START_SECONDS = 0.5, 1.0
 SWARM_PATH = "/v1/dsd/swarm"
-CONTEXT_PER_USER = 2048
+CONTEXT_TOKENS = 2048
 CABLE_MBIT = 1000
 MIN_DRAFT_PROBABILITY = 0.6
 """llama-server's drafter stops before a less likely token."""
@@ -93,10 +93,10 @@ def limit_cable(pair: Sequence[Machine]) -> None:
 
 @asynccontextmanager
 async def dsd_up(
-    pair: Sequence[Machine], target: Path | str, spans: Sequence[str], options: Sequence[str], *, has_drafter: bool
+    pair: Sequence[Machine], target: Path | str, spans: Sequence[str], *, has_drafter: bool
 ) -> AsyncIterator[Server]:
     """Run `dsd up` on both machines, and yield the first one's gateway. Without `spans`, the nodes choose their layers."""
-    command = sys.executable, "-m", "dsd_launcher", "up", "--no-browser", *options
+    command = sys.executable, "-m", "dsd_launcher", "up", "--no-browser"
     first, second = ({"DSD_LAYERS": span} if span else {} for span in spans or ("", ""))
     async with AsyncExitStack() as stack:
         founder = await stack.enter_async_context(pair[0].run("up", *command, target, variables=first, stop=signal.SIGTERM))
@@ -199,11 +199,11 @@ class Rival:
 
 @asynccontextmanager
 async def llama_server(
-    pair: Sequence[Machine], programs: Path, target: Path, drafter: Path | None, rival: Rival, users: int
+    pair: Sequence[Machine], programs: Path, target: Path, drafter: Path | None, rival: Rival
 ) -> AsyncIterator[Server]:
     """Run llama-server on the first machine, and the RPC servers that it needs. They get huge pages, as DSD's workers do."""
     port, rpc_port, threads = next(_ports), next(_ports), len(pair[0].cores)
-    options = ["-m", target, "--fit", "off", "-t", threads, "-np", users, "-c", CONTEXT_PER_USER * users, "--port", port]
+    options = ["-m", target, "--fit", "off", "-t", threads, "-np", 1, "-c", CONTEXT_TOKENS, "--port", port]
     async with AsyncExitStack() as stack:
         started = []
         if hosts := rival.rpc_machines(pair):

@@ -210,6 +210,17 @@ async def test_each_tolerance_is_paired_with_the_exact_answers(tmp_path, capsys)
 
 
 @pytest.mark.faults("benchmarks")
+async def test_only_accuracy_grades_the_answers_without_replays_or_divergences(tmp_path, capsys):
+    (tmp_path / "test.jsonl").write_text("".join(json.dumps({"question": each, "answer": "7"}) + "\n" for each in QUESTIONS))
+    files = ["--target", PAIR.target, "--drafters", PAIR.drafter, "--data", str(tmp_path), "--out", str(tmp_path)]
+    sizes = "--dataset gsm8k --first 1 --prompts 2 --tokens 12"
+    await main(["answers", *files, *sizes.split(), "--only-accuracy"])
+    printed = capsys.readouterr().out
+    assert "correct" in printed
+    assert [printed.count(each) for each in ("blocking:", "KL per token")] == [0, 0]
+
+
+@pytest.mark.faults("benchmarks")
 @pytest.mark.usefixtures("random_text_is_prose")
 async def test_prose_is_measured_beside_quantisation_and_resumes_when_the_time_was_up(tmp_path, capsys, monkeypatch):
     target, unquantised, drafter = f"{toy_model.TARGET_NAME}:Q8_0", PAIR.target, PAIR.drafter

@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.two_machines import servers
 from benchmarks.two_machines.command import fixed_spans
-from benchmarks.two_machines.prompts import KINDS, prompt_of, prompt_of_length
+from benchmarks.two_machines.prompts import KINDS, prompt_of
 from benchmarks.two_machines.report import DSD, PLAIN, Result, Task, print_report
 from benchmarks.two_machines.requests import Timing
 from benchmarks.two_machines.servers import Rival, has_draft_model
@@ -29,8 +29,8 @@ def data(tmp_path):
     return tmp_path
 
 
-def result(system, step, kind, seconds, text="Yes.", tokens=10):
-    return Result(system, Task(step, kind, 0, 0.0), Timing(seconds, seconds, seconds, 5, tokens, text, 0.0, {}))
+def result(system, kind, seconds, text="Yes.", tokens=10):
+    return Result(system, Task(kind, 0, 0.0), Timing(seconds, seconds, seconds, 5, tokens, text, 0.0, {}))
 
 
 def test_no_prompt_is_asked_twice_and_edits_use_other_functions_than_code(data):
@@ -45,26 +45,17 @@ def test_a_prompt_beyond_the_dataset_is_refused(data, kind):
         prompt_of(data, kind, 4)
 
 
-def test_prompts_for_ttft_have_their_length_and_begin_differently(data):
-    prompts = [prompt_of_length(data, tokens, index).split() for tokens in (100, 300) for index in range(2)]
-    assert [len(words) for words in prompts] == [80, 80, 234, 234]
-    assert len({words[0] for words in prompts}) == 4
-
-
 def test_the_report_compares_with_the_best_rpc_and_names_the_worst_request(capsys):
     plain, drafting, alone = (str(Rival.parse(text)) for text in ("8", "8:both3", "0"))
     seconds = {DSD: (0.1, 0.025), PLAIN: (0.09, 0.09), plain: (0.12, 0.12), drafting: (0.2, 0.05), alone: (0.01, 0.01)}
-    results = [result(system, "decode", KINDS[index], own[index]) for system, own in seconds.items() for index in range(2)]
-    results += [result(DSD, "ttft", "100", 1.0), result(plain, "ttft", "100", 1.5), result(DSD, "users", "4", 2.0)]
-    print_report([*results, result(DSD, "decode", "chat", 0.0, tokens=1)])
+    results = [result(system, KINDS[index], own[index]) for system, own in seconds.items() for index in range(2)]
+    print_report([*results, result(DSD, "chat", 0.0, tokens=1)])
     printed = capsys.readouterr().out
     rows = [[cell.strip() for cell in line.split("│")[1:-1]] for line in printed.splitlines() if line.startswith("│")]
     assert {row[0]: row[-2:] for row in rows} == {
-        "TPOT, ms: chat": ["RPC 8", "1.20"],
-        "TPOT, ms: math": ["RPC 8:both3", "2.00"],
-        "TPOT, ms: all": ["RPC 8:both3", "2.00"],
-        "TTFT, s: 100": ["RPC 8", "1.50"],
-        "ms per token of all users: 4": ["", ""],
+        "chat": ["RPC 8", "1.20"],
+        "math": ["RPC 8:both3", "2.00"],
+        "all": ["RPC 8:both3", "2.00"],
     }
     assert "DSD's TPOT is 50.0 ms, and 100.0 with RPC 8:both3: 2.00 times the speed (95 %: 2.00 to 2.00)." in printed
     assert "The worst request had 0.90 times the speed of plain decoding. 2 of 2 texts agree." in printed
@@ -73,7 +64,7 @@ def test_the_report_compares_with_the_best_rpc_and_names_the_worst_request(capsy
 def test_each_time_is_compared_with_the_setting_that_is_best_for_it(capsys):
     results = []
     for system, ttft, tpot in ((DSD, 1.0, 0.05), ("RPC tensors", 0.9, 0.1), ("RPC 8", 2.0, 0.06)):
-        own = [result(system, "decode", kind, tpot) for kind in KINDS]
+        own = [result(system, kind, tpot) for kind in KINDS]
         results += [replace(each, timing=replace(each.timing, ttft=ttft)) for each in own]
     print_report(results)
     printed = capsys.readouterr().out
@@ -106,8 +97,8 @@ def test_layers_are_fixed_wherever_the_nodes_would_not_split_the_model():
 
 
 def test_a_shorter_answer_does_not_shorten_the_rivals_whole_turn(capsys):
-    own = [result(DSD, "decode", kind, 0.05, tokens=10) for kind in KINDS]
-    print_report([*own, *(result(str(Rival.parse("8")), "decode", kind, 0.1, tokens=2) for kind in KINDS)])
+    own = [result(DSD, kind, 0.05, tokens=10) for kind in KINDS]
+    print_report([*own, *(result(str(Rival.parse("8")), kind, 0.1, tokens=2) for kind in KINDS)])
     assert "DSD's whole turn is 500.0 ms, and 1000.0 with RPC 8: 2.00 times the speed" in capsys.readouterr().out
 
 
@@ -120,7 +111,7 @@ async def test_a_server_that_dies_at_its_start_is_reported_at_once_with_its_exit
         (tmp_path / name).write_text("#!/bin/sh\n" + ("echo loading >&2; kill -ILL $$" if name == dying else "exec sleep 100"))
         (tmp_path / name).chmod(0o755)
     with servers.machines(tmp_path, None) as pair, pytest.raises(DsdError, match=rf"{dying} has ended .*SIGILL.*-4.*loading"):
-        async with asyncio.timeout(60), servers.llama_server(pair, tmp_path, tmp_path / "model", None, Rival.parse("8"), 1):
+        async with asyncio.timeout(60), servers.llama_server(pair, tmp_path, tmp_path / "model", None, Rival.parse("8")):
             pass
 
 
@@ -130,7 +121,7 @@ async def test_the_rivals_first_token_does_not_wait_for_a_copy_of_the_previous_k
     (tmp_path / "llama-server").write_text('#!/bin/sh\necho "$@" >&2; exit 1')
     (tmp_path / "llama-server").chmod(0o755)
     with servers.machines(tmp_path, None) as pair, pytest.raises(DsdError, match="--cache-ram 0"):
-        async with asyncio.timeout(60), servers.llama_server(pair, tmp_path, tmp_path / "model", None, Rival.parse("0"), 1):
+        async with asyncio.timeout(60), servers.llama_server(pair, tmp_path, tmp_path / "model", None, Rival.parse("0")):
             pass
 
 

@@ -1,5 +1,7 @@
 """The commands of the node and the gateway, from this machine's setup."""
 
+from collections.abc import Sequence
+
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.cli import settings
 from dsd_core.local_state.fetched_drafter import FETCHED, needs_fetching
@@ -17,12 +19,13 @@ from dsd_node.second_node import directory_beside
 NODE, GATEWAY = "node", "gateway"
 
 
-def node_program(home: Home, setup: Setup, ports: Ports) -> Program:
+def node_program(home: Home, setup: Setup, ports: Ports, new_options: Sequence[str] = ()) -> Program:
     # In a public swarm the prompts are those of strangers, and a volunteer has not asked to store them.
     disk = chosen(setup, node_cli, "prefix-cache-disk") or str(PREFIX_CACHE_GIB if setup.seeds.anchor else 0)
     values = {**setup.options, "listen": str(ports.node), "prefix-cache-disk": disk}
     arguments = ["start", f"--pause-dir={home.directory}", f"--data-dir={home.node_dir}", *_common_arguments(setup.model)]
     arguments += as_arguments(FOR_NODE.values(), values)
+    arguments += [f"--new-option={flag}" for flag in new_options]
     if needs_fetching(drafter := drafter_of(setup)):
         arguments.append(f"--reserve-for-drafter={drafter}")
     if second := setup.options.get("also"):

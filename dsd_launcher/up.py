@@ -29,7 +29,7 @@ from dsd_launcher.preflight import require_device, require_drafter, require_memo
 from dsd_launcher.programs import NODE, gateway_program, node_program, second_program
 from dsd_launcher.progress import Progress
 from dsd_launcher.saved_setup import rolled_back, unsaved_flags
-from dsd_launcher.second_model import SECOND, SecondProgress
+from dsd_launcher.second_model import SECOND
 from dsd_launcher.supervisor import Supervisor
 from dsd_launcher.switching import apply_auto_switch
 from dsd_launcher.up_options import OF_ONE_MODEL, SAVED_OPTIONS, for_another_model
@@ -96,7 +96,7 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
             output.log("dsd", f"this machine runs DSD {RELEASE}")
             _say_notes(output, home, setup, previous, ports)
             progress = Progress(state, output, partial(_hand_over_page, home, presentation))
-            programs = _Programs(home, setup, ports, output, progress.second)
+            programs = _Programs(home, setup, ports, output, progress, _new_options(setup, previous))
             progress.on_switch = programs.keep_model
             try:
                 command.run(Supervisor(home, programs, progress, has_node=setup.seeds.may_serve).run())
@@ -116,6 +116,12 @@ def naming_unsaved_options(home: Home, given: Mapping[str, str]) -> AbstractCont
         return []
 
     return naming_unsaved(unsaved)
+
+
+def _new_options(setup: Setup, previous: Setup | None) -> list[str]:
+    """Return the options of a model that this start has changed. The node refuses them if they do not suit it."""
+    earlier = previous.options if previous else {}
+    return [flag for flag, value in setup.options.items() if flag in OF_ONE_MODEL and value != earlier.get(flag)]
 
 
 def _roll_back(home: Home, previous: Setup | None, output: Output) -> None:
@@ -165,22 +171,26 @@ def _wait_for_orphans(home: Home) -> None:
 class _Programs:
     """Builds a child's command anew for each start, since `dsd use` and a second `dsd up` change the saved setup."""
 
-    def __init__(self, home: Home, setup: Setup, ports: Ports, output: Output, second: SecondProgress) -> None:
+    def __init__(self, home: Home, setup: Setup, ports: Ports, output: Output, progress: Progress, new: list[str]) -> None:
         self._home = home
         self._setup = setup
         self._ports = ports
         self._last: dict[str, Program] = {}
         self._output = output
-        self._second = second
+        self._progress = progress
+        self._new_options = new
 
     def __call__(self, name: str) -> Program:
         self._refresh()
         if name == SECOND:
-            if reserve := self._second.reserve:  # Without one, the supervisor is about to end that node.
+            if reserve := self._progress.second.reserve:  # Without one, the supervisor is about to end that node.
                 self._last[name] = second_program(self._home, self._setup, self._ports, reserve)
             return self._last[name]
+        if NODE in self._progress.has_worked:
+            self._new_options = []
         try:
-            self._last[name] = (node_program if name == NODE else gateway_program)(self._home, self._setup, self._ports)
+            build = partial(node_program, new_options=self._new_options) if name == NODE else gateway_program
+            self._last[name] = build(self._home, self._setup, self._ports)
         except UsageError:  # config.toml has become invalid, which the child reports.
             if name not in self._last:
                 raise

@@ -56,6 +56,7 @@ cli.command_class = GroupedCommand
 @cli.command(params=[*(option.for_click() for option in NODE_OPTIONS.values()), CHAT_TEMPLATE, YARN])
 @click.option("--reserve-for-drafter", metavar="auto|NAME", hidden=True, help="Leave memory free for this draft model.")
 @click.option("--reserve-for-model", metavar="NAME", hidden=True, help="Leave memory free for a second node with this model.")
+@click.option("--new-option", "new_options", multiple=True, hidden=True)  # `dsd up` sets this field of NodeConfig.
 @click.option("--beside", type=UserPath(), metavar="DIR", hidden=True, help="Run as the second node of the node in DIR.")
 @click.option("--pause-dir", type=UserPath(), metavar="DIR", hidden=True, help="Only relay while DIR has a file named pause.")
 @click.option("--join", multiple=True, metavar="ADDRESS|CODE|TOKEN", help=JOIN_HELP)

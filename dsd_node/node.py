@@ -239,7 +239,7 @@ class Node:
         if config.role is Role.TARGET:
             plan = await asyncio.to_thread(self._first_plan, model, records)
             if config.model is None and self._presence.has_served_before:
-                await asyncio.to_thread(require_current_options, config, plan)
+                await asyncio.to_thread(require_current_options, config, plan, has_loaded=self._status.has_loaded)
             return await self._presence.claim_layers(plan, records)
         plan = await asyncio.to_thread(self._drafter_plan, records)
         if config.layers is not None and parse_layers(config.layers) != plan.all_layers:

@@ -86,6 +86,8 @@ class NodeConfig:
     """The directory of the `dsd up` that runs this node."""
     beside: Path | None = None
     """For a machine's second node, the data directory of the first."""
+    new_options: Sequence[str] = field(default=(), compare=False)
+    """Those of "layers" and "draft-head" that were just typed. If they do not suit the model, they are refused."""
 
     @property
     def has_launcher(self) -> bool:

@@ -1,6 +1,7 @@
 """Finds a member's --layers or --draft-head that belong to a model from which its swarm has switched.
 
-Both are saved for later starts, and the swarm may switch while the member is off. So they must not block its start.
+Both are saved for later starts, and the swarm may switch while the member is off. So they must not block its start. A value
+that was just typed is a mistake instead, and the load refuses it. Without --layers, --memory still limits the node.
 """
 
 from dataclasses import replace
@@ -20,13 +21,17 @@ class OutdatedOptions(Exception):
         self.config = config
 
 
-def require_current_options(config: NodeConfig, plan: ServingPlan) -> None:
-    """Raise OutdatedOptions if the swarm's model cannot have the node's layers or head. Runs in a thread."""
+def require_current_options(config: NodeConfig, plan: ServingPlan, *, has_loaded: bool) -> None:
+    """Raise OutdatedOptions if the swarm's model cannot have the node's layers or head. Runs in a thread.
+
+    Once the node `has_loaded` with them, they are not new, as when it resumes after a pause.
+    """
+    new = () if has_loaded else config.new_options
     flags = []
-    if config.layers is not None and not _has_layers(plan, parse_layers(config.layers)):
+    if "layers" not in new and config.layers is not None and not _has_layers(plan, parse_layers(config.layers)):
         flags.append("--layers")
         config = replace(config, layers=None)
-    if config.draft_head not in (AUTO, OFF) and not _takes_head(plan, config.draft_head):
+    if "draft-head" not in new and config.draft_head not in (AUTO, OFF) and not _takes_head(plan, config.draft_head):
         flags.append("--draft-head")
         config = replace(config, draft_head=AUTO)
     if flags:

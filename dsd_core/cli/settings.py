@@ -19,7 +19,9 @@ from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, read_text
 
 TABLES = ("client", "node")
 """Tables of the settings file, one for each program."""
-_PER_CALL = {"json", "json-lines", "summary", "help", "version", "pause-dir", "beside", "fresh", "chat-template", "yarn"}
+_PER_CALL = {
+    "json", "json-lines", "summary", "help", "version", "pause-dir", "beside", "new-option", "fresh", "chat-template", "yarn",
+}  # fmt: skip
 """Options that config.toml and the environment may not set: they concern one call or one model, or belong to `dsd up`."""
 _SECRET = {"api-key"}
 _PASSED_BY_DSD = {"join", "trust", "api-key", "data-dir", "model", "drafter", "acceptance"}

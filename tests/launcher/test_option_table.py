@@ -20,6 +20,7 @@ from dsd_launcher.ports import Ports
 from dsd_launcher.programs import gateway_program, node_program, second_program
 from dsd_launcher.saved_setup import checked_options
 from dsd_launcher.second_model import Reserve
+from dsd_launcher.up import _new_options
 from dsd_launcher.up_options import FOR_NODE, LIMIT_FLAGS, LIVE_FLAGS, SAVED_OPTIONS, as_arguments
 from dsd_node.__main__ import cli as node_cli
 from dsd_node.commands.node_options import node_config
@@ -57,7 +58,7 @@ def test_both_commands_take_the_table_and_beside_it_only_what_concerns_one_call(
     ))  # fmt: skip
     of_both = {"join", "chat-template", "yarn", "data-dir", "verbose"}
     of_start = {"private", "fresh", "wait", "json", "quiet", "log-format", "insecure-loopback"}
-    for_the_launcher = {"reserve-for-drafter", "reserve-for-model", "pause-dir", "beside"}
+    for_the_launcher = {"reserve-for-drafter", "reserve-for-model", "pause-dir", "beside", "new-option"}
     assert start == NODE_OPTIONS.keys() | of_both | of_start | for_the_launcher
     assert dsd_up == SAVED_OPTIONS.keys() | of_both | {"model", "new", "no-browser", "service"}
     assert (NODE_OPTIONS.keys() - dsd_up, SAVED_OPTIONS.keys()) == ({"role"}, VALUES.keys())
@@ -133,3 +134,11 @@ def test_every_option_that_a_releases_node_saved_is_known_and_unchanged(path, tm
     saved = json.loads(path.read_bytes())["options"]
     assert read_options(tmp_path) == saved
     assert {flag: NODE_OPTIONS[flag].as_saved(NODE_OPTIONS[flag].read(value)) for flag, value in saved.items()} == saved
+
+
+def test_the_node_is_told_of_the_layers_that_were_just_typed(tmp_path):
+    saved = replace(SETUP, options={"layers": "0:3", "draft-head": "off"})
+    typed = replace(SETUP, options={"layers": "0:4", "draft-head": "off", "memory": "2"})
+    for setup, expected in ((saved, ()), (typed, ("layers",))):
+        program = node_program(Home(tmp_path), setup, PORTS, _new_options(setup, saved))
+        assert config_of(program.arguments[1:]).new_options == expected

@@ -10,8 +10,10 @@ import pytest
 
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
-from dsd_core.errors import InvalidWeights, ModelNotFound, UnsupportedModel, UsageError
+from dsd_core.errors import InvalidSpan, InvalidWeights, ModelNotFound, UnsupportedModel, UsageError
+from dsd_core.network.private_json import write_json
 from dsd_engine.weights import toy_model
+from dsd_node.commands.saved_options import FILE
 from tests.engine.llama_cpp.heads.tiny_heads import TEXT, eagle3_for, tiny_target
 
 WITHOUT_SYMBOLS = """
@@ -151,12 +153,16 @@ def serving(data_dir, *options):
             node.kill()
 
 
-def test_a_members_layers_and_head_for_an_earlier_model_do_not_block_its_start(qwen35, tmp_path):
+def test_unsuitable_layers_stop_a_member_only_if_they_were_just_typed(qwen35, tmp_path):
     model = qwen35.without_mtp().write(tmp_path / "tiny.gguf")
     head = eagle3_for(qwen35).changed({"tokenizer.ggml.tokens": list(map(str, range(260)))}).write(tmp_path / "head.gguf")
     with serving(tmp_path / "founder", "--model", model, "--private") as (founder, _):
         with serving(tmp_path / "member", "--join", founder["join"]):
             pass
-        with serving(tmp_path / "member", "--layers", "4:30", "--draft-head", head) as (member, log):
+        command = [sys.executable, "-m", "dsd_node", "start", "--listen", "127.0.0.1:0", "--data-dir", tmp_path / "member"]
+        typed = subprocess.run([*command, "--layers", "4:30"], capture_output=True, text=True, timeout=120)
+        assert typed.returncode == InvalidSpan.exit_code, typed.stderr
+        write_json(tmp_path / "member" / FILE, {"version": 1, "options": {"layers": "4:30", "draft-head": str(head)}})
+        with serving(tmp_path / "member") as (member, log):
             assert member["layers"][1] <= 6
             assert "so it starts as with --layers auto --draft-head auto" in log.read_text()

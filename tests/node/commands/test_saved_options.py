@@ -342,3 +342,8 @@ def test_no_cut_or_changed_byte_drops_an_option_silently(tmp_path):
         except UsageError:
             continue
         assert options.keys() == json.loads(whole)["options"].keys()
+
+
+def test_layers_count_as_new_only_when_they_differ_from_the_saved_ones(start):
+    starts = VOLUNTEER, (), ("--layers", "0:3"), ("--layers", "0:4")
+    assert [list(start(*arguments).new_options) for arguments in starts] == [["layers"], [], [], ["layers"]]

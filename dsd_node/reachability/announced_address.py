@@ -1,4 +1,7 @@
-"""Finds out whether a node's --announce address still leads to it. Only members and the home's own router are asked."""
+"""Finds out whether a node's --announce address still leads to it. Only members and the home's own router are asked.
+
+The router needs no NAT loopback. But without it, only `dsd-client status` on another network shows if the relay's port is open.
+"""
 
 import asyncio
 from collections.abc import Sequence

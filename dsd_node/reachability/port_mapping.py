@@ -1,4 +1,8 @@
-"""Port mappings on the home router: their choice, renewal and removal."""
+"""Port mappings on the home router: their choice, renewal and removal.
+
+A node asks for the same ports at every start. After a crash, its mappings expire with their lease, unless the router supports
+only permanent ones. Some routers require the same port inside and outside, so a second node there needs another --listen port.
+"""
 
 import asyncio
 import logging

@@ -2,6 +2,7 @@
 
 A long link is filled with padding over the connections that its frames would use, and frames that fill it keep that figure
 current. A LAN has one connection and no acknowledgements, so padded Describe calls are timed.
+Until a distant link has been measured, its format is chosen for a modest home uplink (dsd_core/activations/choice.py).
 """
 
 import asyncio

@@ -9,6 +9,8 @@ By lying about its round trips, a node can get into the near half of any client'
 fill that half. Three rules limit their gain. The client routes by the round trips that it has measured, and a hop between two
 stages counts as at least the difference between the client's round trips to them. The other half of the sample is drawn by the
 client's key. Auditors and saved seeds come only from that half.
+
+No outside service is asked for a location, and only the addresses in members' signed records are dialled.
 """
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence, Set

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.chat.answer_reserve import LIMIT_BEFORE_ANSWER
+from dsd_client.chat.answer_reserve import CLOSED_REASONING
 from testbed.emulation.virtual_gpu.card import GIB, MIB
 from testbed.emulation.virtual_gpu.hollow_catalogue import SMALL_REPOSITORY, _qwen_projector, files_of
 from testbed.emulation.virtual_gpu.hollow_hub import hollow_hub
@@ -118,9 +118,7 @@ def assert_split_answer(pc, model):
     print(pc.directory.name, response, swarm["context_length"], swarm["drafts"], [peer["layout"] for peer in swarm["peers"]])
     assert model in response["model"].lower()
     assert response["usage"]["completion_tokens"] == ANSWER_TOKENS
-    message = response["choices"][0]["message"]
-    assert "content" in message
-    assert message["reasoning_content"], "a hollow model never ends its reasoning"
+    assert response["choices"][0]["message"]["content"], "so few tokens are all reserved for the answer"
     assert len(response["dsd"]["route"]) == 2
     return response["dsd"]
 
@@ -217,7 +215,7 @@ def assert_screenshot_is_encoded_on_the_gpu(pc):
     url = f"data:image/png;base64,{base64.b64encode(picture(0, (1920, 1080))).decode()}"
     response = answer_to(pc, [{"type": "image_url", "image_url": {"url": url}}])
     assert response["usage"]["prompt_tokens"] > 900
-    assert set(response["dsd"].get("warnings", ())) <= {LIMIT_BEFORE_ANSWER}, "none says that the CPU has encoded it"
+    assert set(response["dsd"].get("warnings", ())) <= {CLOSED_REASONING}, "none says that the CPU has encoded it"
 
 
 def test_two_real_cards_of_12_gb_serve_the_readmes_model_to_claude_code_and_then_a_second_model(pcs):

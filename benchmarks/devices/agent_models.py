@@ -2,6 +2,7 @@
 
 They are Llamas, or Qwen3.5 hybrids with the same logits, of which the target has an MTP head that is as good as the drafter.
 They need skipped_layers.c. The logits then depend on the last token alone, so drafts are equally good at every depth.
+The KV cache has 1.5 kB per token, where a real 70B has 330, so copies of it cost the host far less than they would.
 """
 
 import hashlib

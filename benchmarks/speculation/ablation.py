@@ -6,6 +6,30 @@ Real sessions and policies run in virtual time, on the machines of `ablation_set
 acceptance rates and seeds. Where a schedule is switched off, the policy chooses among the others.
 
 A mechanism stays only if some figure is at least 1.02. A safeguard is measured in the setup that it guards against.
+
+docs/SPECULATION.md describes the five schedules. The other names mean:
+
+    pipelining       every schedule that keeps several frames in flight
+    groups           concurrent sessions plan for rounds that share their passes
+    replicas         further pipelines verify one answer's drafts
+    guard            pipelining stops when it measures slower than blocking would be
+    competition      pass times reveal stages that share a host without saying so
+    loss limit       a request stops drafting when it has fallen behind plain decoding
+    replica account  replicas rest while they gain nothing
+    outliers         the cost model tells a straggling pass from a change of speed
+    learnt sharing   the cost model learns how much concurrent passes slow each other
+    growing frames   frames stay small until their cost has been measured
+    calibration      a drafter's confidences are corrected by the target's choices
+    hop costs        the plan counts the CPU time of receiving and forwarding a frame
+    run-ahead        the plan knows that a lone stage can decode without waiting for the client
+    other sessions   the plan counts the other sessions that wait at a stage
+    floor            a draft must be likely enough to repay the delay that it causes
+    due verdicts     the client predicts when the next verdicts arrive
+    abandon          the client counts refuted frames that have not begun as dropped
+    branch steps     one draft step continues several branches of the tree
+    prefill gate     an idle drafter prefills only for a small share of the time
+    probe            an idle drafter is tried again after some tokens
+    doubt            the cost model starts over after a surprise that it has not checked
 """
 
 import argparse

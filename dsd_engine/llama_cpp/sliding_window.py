@@ -12,6 +12,8 @@ Invariants:
 
 llama.cpp sizes the sliding layers' cache as `n_seq_max` windows, and computes rows only in sequences below `n_seq_max`. So the
 number of branches follows the windows needed. Sequence 0 is the worker's scratch. Guards compute nothing, and take high ids.
+
+`--swa-full` keeps every token instead. So do `--deterministic`, Llama 4, AFMoE, EXAONE 4, hybrids and unlisted architectures.
 """
 
 from collections.abc import Sequence

@@ -40,7 +40,11 @@ SNAPSHOT_PRICES = {4: 1.0, 3: 1.01, 2: 1.095, 0: 1.34}
 """A hybrid's time per token by the snapshots of its recurrent states, as raced on emulated cards (BENCHMARKS.md). Three drafts
 are the most that usually pay, and a single snapshot would suit only frames that are too short to pay."""
 PASS_PRICES = {512: 1.0, 256: 1.02, 128: 1.5, 64: 2.0}
-"""The price of each pass size, for its slower prefill. Below 256 rows, a GPU is no longer saturated."""
+"""The price of each pass size, for its slower prefill. Below 256 rows, a GPU is no longer saturated.
+
+On emulated cards, 2,300 new tokens had a TTFT of 2.95 s with passes of 256 rows on one stage, and of 2.90 s with 512. Those are
+four runs each of `python -m benchmarks devices agent_turns --result-tokens 2000`, with `--cards 11+11` and `11.3+11.3`.
+"""
 UPLOAD_PASS_ROWS = 2048
 UPLOAD_PASS_PRICES = {UPLOAD_PASS_ROWS: 1.0, 1024: 1.1, 512: 1.2, 256: 1.4, 128: 2.0, 64: 3.0}
 """The same for passes that upload weights from host memory. A large one spreads that time over more rows."""

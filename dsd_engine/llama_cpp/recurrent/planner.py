@@ -3,7 +3,8 @@
 All sequences of a pass need the same number of rows: llama.cpp splits any other batch into several, and reorders it. Where
 states have snapshots, shorter frames are padded to the longest, and the padding is rolled back like a rejected draft.
 
-Prompt chunks of unequal length need a pass each.
+Prompt chunks of unequal length need a pass each, and a checkpoint splits one. So concurrent requests wait longer for their
+first token than on a model without recurrent layers.
 
 llama.cpp keeps one graph, which holds the sequences' ids, the addresses of their states, and the numbers of rows and logits. So
 the rounds of one session or group reuse it while their frames keep their sizes. Groups that take turns, and frames in flight,

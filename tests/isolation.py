@@ -10,7 +10,8 @@ from pathlib import Path
 
 from tests.faults.builds import BUILDS, BUILDS_VARIABLE
 
-SETTINGS = ("DSD_", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "OLLAMA_", "CLAUDE_CONFIG_DIR", "OTEL_")
+FOLDERS = ("XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_STATE_HOME", "APPDATA", "LOCALAPPDATA")
+SETTINGS = ("DSD_", "OLLAMA_", "CLAUDE_CONFIG_DIR", "OTEL_", *FOLDERS)
 """How the variables begin that set DSD's options, or lead it to the user's files."""
 HUB_SETTINGS = ("HF_HOME", "HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_XET_CACHE", "HF_TOKEN", "HUGGING_FACE_HUB_TOKEN")
 """The hub's other variables stay, since they say how this machine reaches it."""

@@ -19,6 +19,7 @@ def test_the_tests_have_a_home_and_a_model_cache_of_their_own():
 
 def test_the_users_settings_reach_no_test_but_the_tests_own_switches_do(tmp_path):
     settings = {"HF_HOME": "/data", "HF_TOKEN": "secret", "DSD_MODEL": "mine", "OLLAMA_MODELS": "/o", "XDG_CONFIG_HOME": "/c"}
+    settings |= {"XDG_STATE_HOME": "/s", "APPDATA": "/a", "LOCALAPPDATA": "/l"}
     switches = {"DSD_TEST_SIZE": "night", "DSD_LLAMA_LIBRARY": "/libllama.so", "HF_ENDPOINT": "https://hub.example"}
     program = "import json, os, tests.isolation; print(json.dumps(dict(os.environ)))"
     users = {"HOME": str(tmp_path), "PATH": os.defpath} | settings | switches

@@ -166,7 +166,7 @@ _TABLE = (
         shown_default="32768, even if weights then spill", is_live=True, is_backed_up=True, is_reported=True,
     ),
     Option(
-        "--sessions", "N", "Number of such sessions to leave KV cache for.",
+        "--sessions", "N", "Number of sessions of --context-length to leave KV cache for.",
         Kind.MODEL, click.IntRange(1, 128),
         default=SESSIONS, shown_default=f"{SESSIONS}, or one if that fits more layers", is_reported=True,
     ),

@@ -96,7 +96,7 @@ class Roster:
             raise UsageError("the client is closed", "ask inside `async with Client(...) as client`")
         self.revocations.require_admitted()
         if not (self.directory.candidates or self._seeds.code):
-            raise NoPeers("no peer was named", "pass --join HOST:PORT of a running dsd-node", "try `dsd-client demo`")
+            raise NoPeers("no peer was named", "run `dsd up` on this machine", "pass --join HOST:PORT of a running dsd-node")
 
     async def cancel_calls(self) -> None:
         await self.revocations.close()

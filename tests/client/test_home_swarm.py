@@ -21,6 +21,6 @@ async def test_a_client_without_arguments_uses_the_swarm_of_dsd_up_while_that_ru
         lock.take()
         async with Client(drafter="none") as client:
             assert (await client.generate("hello", max_tokens=1)).stats.prompt_tokens > 0
-    with pytest.raises(NoPeers, match="no peer was named"):
+    with pytest.raises(NoPeers, match="no peer was named; run `dsd up` on this machine"):
         async with Client():
             pass

@@ -152,7 +152,7 @@ async def test_a_rolling_restart_leaves_every_answer_exact(target: TinyModel) ->
     """Under load, each node in turn gets SIGTERM and is restarted."""
     reference = target.greedy(PROMPT, TOKENS)
     async with FaultySwarm(str(target)) as swarm, Client(swarm.joins, str(target), "none", timeout=120) as client:
-        readers = [Reader(client, pace_seconds=0.04) for _ in range(READERS)]
+        readers = [Reader(client, pace_seconds=0.02) for _ in range(READERS)]
         done, reroutes = asyncio.Event(), list[int]()
 
         async def ask(reader: Reader) -> None:
@@ -162,7 +162,8 @@ async def test_a_rolling_restart_leaves_every_answer_exact(target: TinyModel) ->
                 reroutes.append(watched.result.stats.reroutes)
 
         async def roll() -> None:
-            while len(reroutes) < ANSWERS:
+            # A stop hits an answer only while it is generated, which on a fast host is a small part of its reading.
+            while len(reroutes) < ANSWERS or (sum(reroutes) < len(swarm.nodes) and len(reroutes) < 10 * ANSWERS):
                 for node in list(swarm.nodes):
                     await asyncio.sleep(2.0)
                     os.kill(node.pid, signal.SIGTERM)

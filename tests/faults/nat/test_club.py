@@ -14,7 +14,11 @@ from tests.faults.nat.programs import ROOT, wait_until
 HOMES = ("north", "east", "south", "guest")
 QUESTION = "Mia has 3 shells and finds 4 more. How many shells does she have?"
 REVOCATION_SECONDS = 60
-GET = "import sys, urllib.request as web; print(web.build_opener(web.ProxyHandler({})).open(sys.argv[1]).read().decode())"
+GET = """
+import sys, urllib.request as web
+request = web.Request(sys.argv[1], headers={"x-api-key": sys.argv[2]})
+print(web.build_opener(web.ProxyHandler({})).open(request).read().decode())
+"""
 
 
 def commands_in(document, word):
@@ -28,8 +32,9 @@ def assert_no_warnings(*running):
         up.wait_for("^ready: ")
         written = up.output + (machine.home / "dsd.log").read_text()
         assert re.findall(r"(?i)^.*(?:warning|error|failed|Traceback).*$", written, re.MULTILINE) == []
+        owner_key = up.wait_for("#owner=(.*)")
         own, swarm = (
-            json.loads(machine.host.run(sys.executable, "-c", GET, f"{machine.state['url']}/v1/dsd/{route}"))
+            json.loads(machine.host.run(sys.executable, "-c", GET, f"{machine.state['url']}/v1/dsd/{route}", owner_key))
             for route in ("machine", "swarm")
         )
         assert [each["problem"] for each in (own, *swarm["peers"]) if each["problem"]] == []

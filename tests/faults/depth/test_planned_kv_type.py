@@ -151,7 +151,8 @@ def test_a_restart_keeps_the_type_although_the_free_memory_differs_a_little(rig,
         enough_for_f16 = least_unspilled_bytes(path, whole, "f16")
         assert [is_quantised(share, None) for share in (0.97, 1.03)] == [True, False]
         assert [is_quantised(share) for share in (1.03, 0.97, 0.85, 1.03, 1.4)] == [False, False, True, True, False]
-        assert is_quantised(0.97, context=TARGET_CONTEXT), "with other settings the planner chooses anew"
+        assert is_quantised(0.85)
+        assert not is_quantised(1.03, context=TARGET_CONTEXT), "with other settings the planner chooses anew"
 
 
 def test_a_remembered_q8_0_is_not_used_for_precise_weights(rig, tiny, tmp_path, monkeypatch):

@@ -103,6 +103,8 @@ class ExchangeFailed:
     """An `Exchange` got no response."""
 
     peer: PeerId
+    is_overloaded: bool = False
+    """Whether the peer is connected, and has only not answered in time."""
 
 
 @dataclass(frozen=True, slots=True)

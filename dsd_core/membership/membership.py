@@ -132,6 +132,9 @@ class Membership:
         self._news: dict[Handle, float] = {}
         """The signing times of recent records, which may not have reached every member yet."""
         self._outsiders: dict[PeerId, tuple[Address, ...]] = {}
+        self._patient_until = 0
+        """A peer without members calls a seed in every round after this one. Each answer has the whole table, so a few peers
+        that repeat timed-out calls so often would keep a home's uplink full for good."""
         self._arriving: dict[Handle, float] = {}
         """The peers that gossip but have no record yet, each with the time of the last exchange. The latest is last."""
 
@@ -180,8 +183,8 @@ class Membership:
                 return self._on_request(gossip, sender, now)
             case ExchangeSucceeded(peer, gossip):
                 return self._on_answered(peer, gossip, now)
-            case ExchangeFailed(peer):
-                return self._on_unanswered(peer, now)
+            case ExchangeFailed(peer, is_overloaded):
+                return self._on_unanswered(peer, now, is_overloaded=is_overloaded)
             case ProbeFinished(peer, alive):
                 return [] if alive else self._on_silence(handle_of(peer), now)
             case Expelled(peer):
@@ -238,7 +241,8 @@ class Membership:
             partner = None if self.is_calm else self._next_in_turn()
         if partner is not None:
             actions.append(self._exchange(partner.peer, partner.addresses))
-        if self._outsiders and (self.successor is None or self._rounds % OUTSIDE_ROUNDS == 0):
+        is_urgent = self.successor is None and self._rounds > self._patient_until
+        if self._outsiders and (is_urgent or self._rounds % OUTSIDE_ROUNDS == 0):
             peer = list(self._outsiders)[self._draw(len(self._outsiders))]
             actions.append(self._exchange(peer, self._outsiders[peer]))
         return actions
@@ -422,8 +426,10 @@ class Membership:
 
     # -- death ---------------------------------------------------------------------------------------------------------
 
-    def _on_unanswered(self, peer: PeerId, now: float) -> list[Action]:
+    def _on_unanswered(self, peer: PeerId, now: float, *, is_overloaded: bool) -> list[Action]:
         member = self.table.get(handle_of(peer))
+        if member is None and is_overloaded:
+            self._patient_until = self._rounds + OUTSIDE_ROUNDS
         if member is None or member.record.handle in self.table.suspected:
             return []
         helpers = tuple(record.peer for record in self._sample_members(HELPERS, member.record.handle))

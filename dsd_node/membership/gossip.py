@@ -306,7 +306,8 @@ class Gossiper:
             log.debug("no gossip with %s: %s", exchange.peer, error)
             # A call to a peer's former addresses times out seconds after its new record has arrived, and proves nothing.
             if tried.issuperset(self._advertised(exchange.peer)):
-                self._handle(ExchangeFailed(exchange.peer))
+                is_overloaded = isinstance(error, TimedOut) and self._pool(exchange.peer).reaches(exchange.peer)
+                self._handle(ExchangeFailed(exchange.peer, is_overloaded))
         else:
             self._handle(ExchangeSucceeded(exchange.peer, gossip))
             if self.access.is_private and not self.has_met.is_set():

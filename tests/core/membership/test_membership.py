@@ -27,7 +27,7 @@ from dsd_core.membership.events import (
     Tick,
 )
 from dsd_core.membership.ids import Handle, handle_of
-from dsd_core.membership.membership import AWAKE_ROUNDS, MAX_OUTSIDERS, Membership, MembershipConfig
+from dsd_core.membership.membership import AWAKE_ROUNDS, MAX_OUTSIDERS, OUTSIDE_ROUNDS, Membership, MembershipConfig
 from dsd_core.membership.record import SignedRecord
 from dsd_core.membership.table import MOVE_SECONDS
 from dsd_core.network.identity import Identity
@@ -259,6 +259,19 @@ def test_a_seed_is_asked_at_once_and_again_until_it_answers() -> None:
     again = only(Exchange, mine.step(Tick(), 2.0))
     assert (again.peer, again.addresses) == (ALICE.peer_id, there)  # type: ignore[union-attr]
     assert mine.step(Introduced(ME.peer_id, there), 2.0) == []
+
+
+@pytest.mark.parametrize(("is_overloaded", "calls"), [(False, 3 * OUTSIDE_ROUNDS), (True, 3)])
+def test_an_overloaded_seed_is_asked_less_often_than_an_absent_one(is_overloaded: bool, calls: int) -> None:
+    mine = membership_of()
+    asked = mine.step(Introduced(ALICE.peer_id, (Address("127.0.0.9", 1),)), 0.0)
+    exchanges = []
+    for _ in range(3 * OUTSIDE_ROUNDS):
+        if asked:
+            mine.step(ExchangeFailed(ALICE.peer_id, is_overloaded), 0.0)
+        asked = [action for action in mine.step(Tick(), 0.0) if isinstance(action, Exchange)]
+        exchanges += asked
+    assert len(exchanges) == calls
 
 
 def test_our_record_from_an_earlier_run_is_superseded_by_a_higher_sequence() -> None:

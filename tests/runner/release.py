@@ -31,7 +31,7 @@ LIST = {
     "the installer": [
         _job("faults/install/test_installer.py", "install"),
     ],
-    "the README's commands": [
+    "the manual's commands": [
         _job("faults/install/test_first_steps.py", "install"),
         _job("faults/nat/test_club_recipes.py", "nat", "paused_founder"),
     ],

@@ -95,10 +95,10 @@ def _as_for_start(*flags: str, **changes: Any) -> Callable[[click.Command], clic
 
     def add(command: click.Command) -> click.Command:
         for flag in reversed(flags):
+            option = copy(next(option for option in start.params if flag in option.opts))
             if declared := NODE_OPTIONS.get(flag.removeprefix("--")):
-                option: click.Parameter = replace(declared, **changes).for_click()
+                option = replace(declared, **changes).for_click(envvar=option.envvar)
             else:
-                option = copy(next(option for option in start.params if flag in option.opts))
                 vars(option).update(changes)
             command.params.insert(0, option)
         return command

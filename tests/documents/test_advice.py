@@ -8,7 +8,7 @@ import click
 import pytest
 
 from dsd_client.__main__ import cli as client_cli
-from dsd_core.cli.settings import key_of
+from dsd_core.cli.settings import key_of, settable
 from dsd_engine.llama_cpp.ipc.worker_warnings import WARNING_MARK, log_warning
 from dsd_launcher.__main__ import cli as launcher_cli
 from dsd_node.__main__ import cli as node_cli
@@ -41,6 +41,13 @@ def test_the_manual_lists_exactly_the_described_options_that_help_hides():
     hidden = {option.opts[0] for option in OPTIONS if option.hidden and option.help}
     page = (ROOT / "docs/COMMANDS.md").read_text(encoding="utf-8")
     assert set(re.findall(r"^\| `(--[\w-]+)", page, re.MULTILINE)) == hidden
+
+
+@pytest.mark.parametrize("cli", [node_cli, client_cli], ids=["dsd-node", "dsd-client"])
+def test_every_option_that_config_toml_can_set_has_a_variable_too(cli):
+    options = {(name, key): option for name, command in cli.commands.items() for key, option in settable(command).items()}
+    assert len(options) > 50
+    assert [place for place, option in options.items() if not option.envvar] == []
 
 
 def test_every_variable_is_named_after_its_flag():

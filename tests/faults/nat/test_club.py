@@ -7,6 +7,7 @@ import sys
 import time
 from contextlib import ExitStack, closing
 
+from dsd_core.local_state.home_files import HomeFiles
 from tests.documents.test_documents import blocks
 from tests.faults.home.machines import MEMORY_GIB, MODEL, Machine
 from tests.faults.nat.programs import ROOT, wait_until
@@ -32,7 +33,7 @@ def assert_no_warnings(*running):
         up.wait_for("^ready: ")
         written = up.output + (machine.home / "dsd.log").read_text()
         assert re.findall(r"(?i)^.*(?:warning|error|failed|Traceback).*$", written, re.MULTILINE) == []
-        owner_key = up.wait_for("#owner=(.*)")
+        owner_key = HomeFiles(machine.home).owner_key()  # A revocation may have replaced the printed one.
         own, swarm = (
             json.loads(machine.host.run(sys.executable, "-c", GET, f"{machine.state['url']}/v1/dsd/{route}", owner_key))
             for route in ("machine", "swarm")

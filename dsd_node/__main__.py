@@ -97,7 +97,7 @@ def _as_for_start(*flags: str, **changes: Any) -> Callable[[click.Command], clic
         for flag in reversed(flags):
             option = copy(next(option for option in start.params if flag in option.opts))
             if declared := NODE_OPTIONS.get(flag.removeprefix("--")):
-                option = replace(declared, **changes).for_click(envvar=option.envvar)
+                option = replace(declared, **changes).for_click(envvar=option.envvar, type=option.type)
             else:
                 vars(option).update(changes)
             command.params.insert(0, option)

@@ -48,6 +48,7 @@ def test_every_option_that_config_toml_can_set_has_a_variable_too(cli):
     options = {(name, key): option for name, command in cli.commands.items() for key, option in settable(command).items()}
     assert len(options) > 50
     assert [place for place, option in options.items() if not option.envvar] == []
+    assert [place for place, option in options.items() if option.type is click.STRING] == [], "a variable's text is stripped"
 
 
 def test_every_variable_is_named_after_its_flag():

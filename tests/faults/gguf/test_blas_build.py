@@ -11,12 +11,15 @@ from contextlib import closing
 from pathlib import Path
 
 import numpy as np
+import psutil
 import pytest
 
 from dsd_core.wire.hidden import DType, HiddenStates
 from dsd_engine.llama_cpp import source
+from dsd_engine.llama_cpp.ipc.process import WorkerProcess
 from dsd_engine.llama_cpp.native import library
 from dsd_engine.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
+from dsd_engine.model.host_memory import MAX_HEADROOM_BYTES
 from dsd_engine.model.interface import Taps, TreeRows, compute_alone
 from dsd_engine.weights.gguf import span_files
 from dsd_engine.weights.gguf.format import TensorShape, encode, lay_out
@@ -31,8 +34,10 @@ WIDTH, VOCABULARY = 1024, 151_936
 Q8_0, Q8_0_BLOCK = 8, np.dtype([("scale", "<f2"), ("values", "i1", 32)])
 PACKING_BYTES = 24 * MIB
 """What MKL takes for its code and its packing buffers when it is first called."""
-PROCESS_BYTES = 48 * MIB + PACKING_BYTES
-"""What plans leave to their headroom: Python and the libraries."""
+SCATTER_BYTES = 16 * MIB
+"""How much the peak of one frame differs between workers. An expanded LM head would take 37 times as much."""
+MAX_IDLE_BYTES = MAX_HEADROOM_BYTES // 12
+"""Plans leave a worker's Python and libraries to their headroom, which the node and its other workers need too."""
 
 
 @pytest.fixture(scope="module")
@@ -91,6 +96,13 @@ def runtime(blas_build, model, monkeypatch):
     return source.find(str(model)).runtime("cpu")
 
 
+@pytest.fixture
+def idle_bytes(runtime):
+    """The resident memory of a worker that has opened the build, and holds no model."""
+    with closing(WorkerProcess.start()) as worker:
+        return psutil.Process(worker.pid).memory_info().rss
+
+
 def compute(span, rows, taps=None):
     """Run one frame in which every row asks for logits."""
     places, states = np.arange(rows), np.random.default_rng(0).standard_normal((rows, WIDTH), np.float32)
@@ -113,13 +125,15 @@ def peak_bytes(span, rows, taps):
     ids=["first", "first with taps", "middle with taps", "last"],
 )
 @pytest.mark.rotating
-def test_a_span_stays_within_its_planned_memory_from_32_rows_on(runtime, layers, taps):
+def test_a_span_stays_within_its_planned_memory_from_32_rows_on(runtime, idle_bytes, layers, taps):
     planned = runtime.size(4096).span_bytes(layers)
     with closing(runtime.load(layers)) as span:
         peaks = {rows: peak_bytes(span, rows, taps) for rows in (31, 32, 128)}
-    print(f"planned {planned // MIB} MiB; peak MiB by rows:", {rows: peak // MIB for rows, peak in peaks.items()})
+    print(f"planned {planned // MIB} MiB; idle {idle_bytes // MIB} MiB")
+    print("peak MiB by rows:", {rows: peak // MIB for rows, peak in peaks.items()})
     assert peaks[32] - peaks[31] < PACKING_BYTES
-    assert peaks[128] < planned + PROCESS_BYTES
+    assert peaks[128] - idle_bytes < planned + PACKING_BYTES + SCATTER_BYTES
+    assert idle_bytes < MAX_IDLE_BYTES
 
 
 @pytest.mark.rotating

@@ -1,4 +1,4 @@
-"""What the programs of one machine tell each other through the data directory.
+"""The files in the data directory through which the programs of one machine share their state.
 
 Start at `home_files.py`, which reads the setup and the state of `dsd up`. `node_files.py` does the same for nodes that
 `dsd-node start` runs. docs/FORMATS.md lists the stored formats.

@@ -1,4 +1,4 @@
-"""What all routes share over HTTP: middleware, authentication, request bodies and streamed responses.
+"""The HTTP layer that all routes share: middleware, authentication, request bodies and streamed responses.
 
 Start at `edge.py`, which every request passes before it is parsed, and then read `endpoint.py`, which answers the generation
 routes. `keys.py` checks API keys, `callers.py` checks hosts and origins, and `owner.py` recognises the machine's owner.

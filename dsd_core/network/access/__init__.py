@@ -1,4 +1,4 @@
-"""Who may use or serve a swarm: its secret, signed records, and the founder's invitations and revocations.
+"""Access control for a swarm: its secret, signed records, and the founder's invitations and revocations.
 
 Start at `control.py`, which says what a peer of a private swarm shows to others, and whom it admits. The proofs are in
 `swarm_secret.py` and `invitation.py`, and `revocations.py` has the founder's signed list. `owner_key.py` lets a gateway

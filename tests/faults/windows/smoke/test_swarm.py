@@ -8,6 +8,7 @@ import urllib.request
 
 import pytest
 
+from dsd_client.chat_store.store import ChatStore
 from dsd_core.system.shell import Shell, command_line, user_shell
 from dsd_engine.weights import toy_model
 from tests.engine.weights.gguf import tiny_models
@@ -74,13 +75,14 @@ def test_chat_works_in_a_console(swarm, home):
     with Program("-m", "dsd_client", "chat", *swarm, "--data-dir", home / "client", on_screen=True) as chat:
         eventually(lambda: "/help for help" in chat.console("screen") or chat.process.poll() is not None)
         chat.console("type", f"Zoë asks:\n{QUESTION}\r")
-        [saved] = eventually(lambda: list((home / "client").glob("*/*.json")))
-        question, answer = json.loads(saved.read_bytes())["messages"]
-        assert question["content"] == f"Zoë asks:\n{QUESTION}"
-        assert "shells" in answer["content"]
         eventually(lambda: "tokens/s" in chat.console("screen"))
         chat.console("type", "/exit\r")
         assert chat.wait() == 0
+    store = ChatStore(home / "client")
+    [header] = store.headers()
+    [turn] = store.read(header.id).turns
+    assert turn.prompt == f"Zoë asks:\n{QUESTION}"
+    assert "shells" in turn.answer.content.text
 
 
 def test_the_gateway_serves_the_page_and_a_schema_and_stops_cleanly(swarm):

@@ -35,6 +35,8 @@ class Pace:
         stages = None
         while len(times) < ANSWERS:
             timed = await user.tasks.start(user.time_answer())
+            if timed is None and not times:  # After a restart, the first request finds its cached prefix gone, and reroutes.
+                timed = await user.tasks.start(user.time_answer())
             if timed is None or stages not in (None, timed.stages):
                 return
             stages = timed.stages

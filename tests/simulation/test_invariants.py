@@ -15,7 +15,7 @@ from dsd_client.failover.search import PipelineSearch
 from dsd_core.errors import Refused
 from dsd_core.network.access.control import AccessControl
 from dsd_core.planning.absence import patience_seconds
-from dsd_core.speculation.costs import PipelineCosts
+from dsd_core.speculation.schedules.estimates import Estimates
 from dsd_core.system.tasks import in_background
 from dsd_node.limits.admission import SessionAdmission
 from testbed.simulation.links import FakeLinks
@@ -97,7 +97,14 @@ def test_an_earlier_fault_does_not_excuse_a_switch_that_does_not_drain(monkeypat
 
 
 def test_a_client_that_keeps_the_costs_of_a_fault_is_noticed(monkeypatch):
-    monkeypatch.setattr(PipelineCosts, "differs_from", lambda costs, other: False)
+    adopt = Estimates.adopt
+
+    def keep_the_costs_of_a_cpu(estimates, costs, **options):
+        has_dear_rows = any(curve and curve.seconds(16) > 8 * curve.seconds(1) for curve in estimates.costs.stages)
+        if not has_dear_rows:
+            adopt(estimates, costs, **options)
+
+    monkeypatch.setattr(Estimates, "adopt", keep_the_costs_of_a_cpu)
     assert "times as long as before" in first_violation("speed")
 
 

@@ -1,4 +1,4 @@
-"""Starts Open WebUI, and does what its page does: signs up, uploads a document of 300 chunks, and asks about it."""
+"""Starts Open WebUI, and does what its page does: signs up, uploads a document of 301 chunks, and asks about it."""
 
 import os
 import subprocess
@@ -8,6 +8,12 @@ from contextlib import suppress
 from pathlib import Path
 
 import httpx
+
+TOPICS = (
+    "Bread", "Soup", "Violin", "Garden", "Chess", "Bicycle", "Poem", "Castle",
+    "Winter", "Camera", "Tennis", "Train", "Forest", "Paint", "Horse",
+)  # fmt: skip
+"""Among chunks of only one topic, Chroma's approximate index loses the one that differs, in about one build of 15."""
 
 url, model, question, note = sys.argv[1:]
 os.environ |= {
@@ -34,7 +40,7 @@ try:
     user = post("/api/v1/auths/signup", json={"name": "Mia", "email": "mia@example.org", "password": "open sesame"})
     page.headers["Authorization"] = f"Bearer {user['token']}"
     [listed] = [each["id"] for each in page.get("/api/models").json()["data"] if each["id"].removesuffix(":latest") == model]
-    document = "\n\n".join([*(f"Bread recipe {number}" for number in range(299)), note])
+    document = "\n\n".join([*(f"{topic} note {number}" for topic in TOPICS for number in range(20)), note])
     file = post("/api/v1/files/?process_in_background=false", files={"file": ("notes.txt", document.encode(), "text/plain")})
     chat = {"model": listed, "messages": [{"role": "user", "content": question}], "files": [{"type": "file", "id": file["id"]}]}
     print(post("/api/chat/completions", json=chat)["choices"][0]["message"]["content"])

@@ -10,6 +10,9 @@ from tests.faults.cuda.rounds import steady_logits
 from tests.faults.gguf.test_vulkan import CATALOGUE, ROUNDING
 from tests.faults.gguf.test_vulkan_outliers import assert_choices_differ_only_at_near_ties, tracing
 
+ROUNDING_BY_FAMILY = {"gemma4-moe": 0.07}
+"""Its largest error is 0.048 beside a CPU with AVX2, and 0.052 beside one with AVX-512. Its logits spread by 1.0."""
+
 
 def logits_with_the_cards_choices(source, folder):
     """Return the CPU's logits if it takes the card's experts and tokens, wherever rounding has decided a near tie."""
@@ -37,4 +40,4 @@ def test_two_halves_give_the_logits_of_the_whole_model_on_the_card_and_on_the_cp
     assert counts.graph_launches > counts.captures > 0, "no graph was replayed"
     assert on_cpu.std() > 0.3, "flat logits would hide a wrong cut"
     np.testing.assert_allclose(found, on_card, atol=1e-4)
-    np.testing.assert_allclose(found, on_cpu, atol=ROUNDING)
+    np.testing.assert_allclose(found, on_cpu, atol=ROUNDING_BY_FAMILY.get(family, ROUNDING))

@@ -176,7 +176,7 @@ class ResizingSpan(SharedCacheSpan):
         size = self._needs_after_resize(occupancy)
         self._reclaim_loan_for(occupancy)
         with self._without_projector():
-            if not self._fits(self._as_planned(size), occupancy.copied_bytes):
+            if not self._fits(self._as_planned(size, occupancy), occupancy.copied_bytes):
                 self._loan.lend_beside(self._allocated_bytes)
                 raise self._refusal(allocation.tokens, size)
 
@@ -262,10 +262,14 @@ class ResizingSpan(SharedCacheSpan):
         """Return the smallest KV cache for `occupancy` that has what the plan promises its sessions."""
         return self._needs_after_resize(occupancy)
 
-    def _as_planned(self, size: CacheSize) -> CacheSize:
-        """Leave out the sequences of an earlier burst. Their lists of cells come out of the headroom, and not the context."""
+    def _as_planned(self, size: CacheSize, occupancy: Occupancy) -> CacheSize:
+        """Leave out the sequences of an earlier burst. Their lists of cells come out of the headroom, and not the context.
+
+        While a burst lasts, they count, so that a further session is refused instead of taking the headroom.
+        """
+        is_burst = len(occupancy.capacities) > self._max_resident
         is_planned = self.layout is not None and size.cells <= self.layout.tokens and not self._file.state_bytes
-        return replace(size, sequences=self._initial_sequences) if is_planned else size
+        return replace(size, sequences=self._initial_sequences) if is_planned and not is_burst else size
 
     def _is_planned(self, size: CacheSize) -> bool:
         """Return whether the layout provides for all of a KV cache but its cells."""

@@ -40,6 +40,8 @@ CHEAP_EVICTION_SHARE = 1 / 8
 """Prefixes of up to this share of a GPU's contents are evicted, where a resize would copy all of it."""
 MAX_DISPLACING_FACTOR = 1.25
 """The multiple of its need that a KV cache may take from other programs. At 1, every turn would copy the whole conversation."""
+SEQUENCES_PER_SESSION = 4
+"""With fewer sequences than this for each session, a plain KV cache is rebuilt with the most that llama.cpp allows."""
 CELL_INDEX_BYTES = 4
 """With llama.cpp's kv_rows, a pass has a list of cells for each sequence, and reserves it for the whole KV cache."""
 
@@ -265,11 +267,13 @@ class ResizingSpan(SharedCacheSpan):
     def _as_planned(self, size: CacheSize, occupancy: Occupancy) -> CacheSize:
         """Leave out the sequences of an earlier burst. Their lists of cells come out of the headroom, and not the context.
 
-        While a burst lasts, they count, so that a further session is refused instead of taking the headroom.
+        They count while more sessions run than the plan provides for, so a resize for those is refused instead.
         """
-        is_burst = len(occupancy.capacities) > self._max_resident
-        is_planned = self.layout is not None and size.cells <= self.layout.tokens and not self._file.state_bytes
-        return replace(size, sequences=self._initial_sequences) if is_planned and not is_burst else size
+        if self.layout is None or self._file.state_bytes:
+            return size
+        planned_sessions = max(self.layout.sessions, self._initial_sequences // SEQUENCES_PER_SESSION)
+        is_planned = size.cells <= self.layout.tokens and len(occupancy.capacities) <= planned_sessions
+        return replace(size, sequences=self._initial_sequences) if is_planned else size
 
     def _is_planned(self, size: CacheSize) -> bool:
         """Return whether the layout provides for all of a KV cache but its cells."""

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut, UnsupportedModel, UsageError
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.profile import GraphCounts, PlainTimes
-from dsd_engine.llama_cpp.cache_sizing import ResizingSpan
+from dsd_engine.llama_cpp.cache_sizing import SEQUENCES_PER_SESSION, ResizingSpan
 from dsd_engine.llama_cpp.drafter.loan import DrafterLoan
 from dsd_engine.llama_cpp.expert_cache import SpanExpertCache
 from dsd_engine.llama_cpp.heads.drafting import BatchDrafting
@@ -72,8 +72,6 @@ INITIAL_SEQUENCES, MAX_SEQUENCES = 64, 254
 
 llama.cpp allocates a row of logits for each. It allows 256, of which the worker uses two itself.
 """
-SEQUENCES_PER_SESSION = 4
-"""The number of sequences per session below which the context is enlarged to `MAX_SEQUENCES`."""
 MAX_SESSIONS = MAX_SEQUENCES // 2
 """Maximum concurrent sessions. With sliding-window attention, each needs two sequences."""
 MAX_RESIDENT_WITH_STATE = 6

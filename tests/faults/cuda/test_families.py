@@ -11,7 +11,7 @@ from tests.faults.gguf.test_vulkan import CATALOGUE, ROUNDING
 from tests.faults.gguf.test_vulkan_outliers import assert_choices_differ_only_at_near_ties, tracing
 
 ROUNDING_BY_FAMILY = {"gemma4-moe": 0.07}
-"""Its largest error is 0.048 beside a CPU with AVX2, and 0.052 beside one with AVX-512. Its logits spread by 1.0."""
+"""Gemma 4's experts err by up to 0.048 against a CPU with AVX2, and 0.052 with AVX-512. Their logits spread by 1.0."""
 
 
 def logits_with_the_cards_choices(source, folder):

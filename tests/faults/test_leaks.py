@@ -27,6 +27,8 @@ AT_ONCE = 10
 WARM_SESSIONS = 100
 TOKENS = 16
 MEMORY_GROWTH = 1.05
+POOL_THREADS = min(32, (os.cpu_count() or 1) + 4)
+"""The size of Python's default thread pool. It starts a thread only when all others are busy, which may be late in a run."""
 
 
 def _open_files(node: LocalNode) -> int:
@@ -77,7 +79,7 @@ async def test_sessions_leak_no_memory_threads_files_or_tasks(target: TinyModel)
         for node, before in zip(nodes, resident, strict=True):
             print(f"resident: {before >> 10} KiB, then {_resident_bytes(node) >> 10} KiB")
             assert _resident_bytes(node) <= MEMORY_GROWTH * before
-        assert [_threads(node) for node in nodes] == threads
+        assert all(_threads(node) - before < POOL_THREADS for node, before in zip(nodes, threads, strict=True))
         assert all(_open_files(node) <= before for node, before in zip(nodes, files, strict=True))
         assert abandoned == (WARM_SESSIONS + SESSIONS) // 2
 

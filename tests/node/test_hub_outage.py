@@ -76,15 +76,14 @@ async def test_node_survives_hub_outages_at_startup_and_in_mid_download(hub, cap
 
 
 async def test_node_survives_a_hub_outage_before_the_safetensors_download(hub, capsys, monkeypatch):
-    fetch, attempts = HubRepository.fetch, []
+    fetch_weights, attempts = HubRepository.fetch_weights, []
 
-    def fetch_with_one_outage(repository, file):
-        if file.endswith(".safetensors"):
-            hub.status = None if attempts else 503
-            attempts.append(file)
-        return fetch(repository, file)
+    def fetch_with_one_outage(repository, files, progress):
+        hub.status = None if attempts else 503
+        attempts.append(files)
+        fetch_weights(repository, files, progress)
 
-    monkeypatch.setattr(HubRepository, "fetch", fetch_with_one_outage)
+    monkeypatch.setattr(HubRepository, "fetch_weights", fetch_with_one_outage)
     node, lines = asyncio.create_task(serve(config(CHECKPOINT, wait=True))), []
     try:
         await eventually(lambda: lines.append(capsys.readouterr().out) or '"ready"' in lines[-1] or node.done(), seconds=90)

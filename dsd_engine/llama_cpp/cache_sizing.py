@@ -40,7 +40,7 @@ CHEAP_EVICTION_SHARE = 1 / 8
 """Prefixes of up to this share of a GPU's contents are evicted, where a resize would copy all of it."""
 MAX_DISPLACING_FACTOR = 1.25
 """The multiple of its need that a KV cache may take from other programs. At 1, every turn would copy the whole conversation."""
-SEQUENCES_PER_SESSION = 4
+MIN_SEQUENCES_PER_SESSION = 4
 """With fewer sequences than this for each session, a plain KV cache is rebuilt with the most that llama.cpp allows."""
 CELL_INDEX_BYTES = 4
 """With llama.cpp's kv_rows, a pass has a list of cells for each sequence, and reserves it for the whole KV cache."""
@@ -271,7 +271,7 @@ class ResizingSpan(SharedCacheSpan):
         """
         if self.layout is None or self._file.state_bytes:
             return size
-        planned_sessions = max(self.layout.sessions, self._initial_sequences // SEQUENCES_PER_SESSION)
+        planned_sessions = max(self.layout.sessions, self._initial_sequences // MIN_SEQUENCES_PER_SESSION)
         is_planned = size.cells <= self.layout.tokens and len(occupancy.capacities) <= planned_sessions
         return replace(size, sequences=self._initial_sequences) if is_planned else size
 

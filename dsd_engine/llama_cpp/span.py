@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, TimedOut, UnsupportedModel, UsageError
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.profile import GraphCounts, PlainTimes
-from dsd_engine.llama_cpp.cache_sizing import SEQUENCES_PER_SESSION, ResizingSpan
+from dsd_engine.llama_cpp.cache_sizing import MIN_SEQUENCES_PER_SESSION, ResizingSpan
 from dsd_engine.llama_cpp.drafter.loan import DrafterLoan
 from dsd_engine.llama_cpp.expert_cache import SpanExpertCache
 from dsd_engine.llama_cpp.heads.drafting import BatchDrafting
@@ -91,7 +91,7 @@ class LlamaSpan(ResizingSpan):
 
     _max_sessions = MAX_SESSIONS
     _initial_sequences = INITIAL_SEQUENCES
-    _max_resident = INITIAL_SEQUENCES // SEQUENCES_PER_SESSION
+    _max_resident = INITIAL_SEQUENCES // MIN_SEQUENCES_PER_SESSION
 
     def __init__(
         self,
@@ -405,7 +405,7 @@ class LlamaSpan(ResizingSpan):
     def _needs(self, occupancy: Occupancy) -> CacheSize:
         """Return the smallest KV cache for `occupancy`. Sequences never become fewer while it is in use."""
         slack = CELL_STEP if self._deterministic else 0  # a full append-only cache would be compacted at every pass
-        are_few = len(occupancy.capacities) * SEQUENCES_PER_SESSION > self._size.sequences
+        are_few = len(occupancy.capacities) * MIN_SEQUENCES_PER_SESSION > self._size.sequences
         return CacheSize(round_cells(occupancy.cells + slack), MAX_SEQUENCES if are_few else self._size.sequences)
 
     def _empty_cache(self, cells: int) -> None:

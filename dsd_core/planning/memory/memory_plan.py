@@ -237,6 +237,8 @@ class MemoryPlanner:
         if not parts.row_bytes or (layout.gpus and parts.active_share == 1):
             return layout  # A GPU is saturated by PASS_ROWS rows, unless they are spread over many experts.
         context = workload.given_context or (workload.max_context if layout.gpus else AGENT_CONTEXT)
+        if len(layout.span) < self.num_layers:
+            context = max(context, TARGET_CONTEXT)  # The split may aim at this much for another machine's owner.
         tokens = max(workload.cells_for(context), workload.context_length * workload.sessions)
         useful = LARGE_PASS_ROWS[1:] if layout.gpus and not layout.uploads else LARGE_PASS_ROWS
         sizes = (rows for rows in useful if rows > layout.pass_rows)

@@ -62,6 +62,24 @@ def test_a_shorter_context_on_one_machine_alone_never_slows_the_swarm():
     assert (mixed.pass_seconds <= usual.pass_seconds, mixed.context >= 8192) == (True, True)
 
 
+def cpu_machine(name, memory_mb, given):
+    """Return a machine on which a pass of 4,096 rows takes 2,048 MB, like the KV cache of eight layers at 65,536 tokens."""
+    workload = Workload(given, 1, 1, 131_072, request_share=1.0, is_context_given=True)
+    planner = StagePlanner(replace(PARTS, row_bytes=MB // 2), Hardware(memory_mb * MB), workload)
+    return Machine(name, planner, Speed(0.002), name)
+
+
+@pytest.mark.parametrize("memory_mb", [5800, 6400])
+def test_large_passes_of_a_machine_with_a_short_context_deny_no_other_owner_a_long_one(memory_mb):
+    found = forecast([cpu_machine("a", memory_mb, 512), cpu_machine("b", 4400, 24_000)])
+    assert found.context >= 24_000
+
+
+def test_a_whole_model_takes_large_passes_rather_than_more_than_its_given_context():
+    plan = cpu_machine("a", 10_000, 8192).planner.plan(range(16))
+    assert (plan.layout.pass_rows, plan.context < 32_768) == (4096, True)
+
+
 @pytest.mark.parametrize(
     ("given", "target"),
     [((0, 0), 0), ((8192, 0), 8192), ((8000, 512), 8000), ((65_536, 0), 0), ((65_536, 8192), 0), ((65_536, 70_000), 65_536)],

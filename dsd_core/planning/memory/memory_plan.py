@@ -1,7 +1,7 @@
 """The memory planner: how a machine serves a span. `packing.py` does the sums.
 
 1. The layout with the lowest score wins (`layout_search.py`). It has the sessions and the context that the user insists on.
-   A context that the user has given is also the longest for which any speed is given up.
+   A context that the user has given is also the longest for which any decode speed is given up.
 2. A draft model has its memory if it gains more than that costs. If it can give way, the KV cache takes that memory too once a
    long context needs it.
 3. All other memory is KV cache: for longer requests and further conversations, and then for the draft model's whole context.

@@ -42,7 +42,7 @@ class Workload:
     has_snapshots: bool = True
     """Whether the node's llama.cpp can roll recurrent states back."""
     is_context_given: bool = False
-    """Whether the user has chosen `context_length`. It is then the target, and a longer context is worth no speed."""
+    """Whether the user has chosen `context_length`. It is then the target, and a longer context is worth no decode speed."""
 
     @property
     def given_context(self) -> int:

@@ -75,7 +75,7 @@ def test_large_passes_of_a_machine_with_a_short_context_deny_no_other_owner_a_lo
     assert found.context >= 24_000
 
 
-def test_a_whole_model_takes_large_passes_rather_than_more_than_its_given_context():
+def test_a_whole_model_spends_memory_beyond_its_given_context_on_large_passes():
     plan = cpu_machine("a", 10_000, 8192).planner.plan(range(16))
     assert (plan.layout.pass_rows, plan.context < 32_768) == (4096, True)
 

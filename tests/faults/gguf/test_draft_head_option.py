@@ -11,10 +11,12 @@ import pytest
 from dsd_client.client import Client
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_core.errors import InvalidSpan, InvalidWeights, ModelNotFound, UnsupportedModel, UsageError
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.private_json import write_json
 from dsd_engine.weights import toy_model
 from dsd_node.commands.saved_options import FILE
 from tests.engine.llama_cpp.heads.tiny_heads import TEXT, eagle3_for, tiny_target
+from tests.faults.nat.programs import wait_until
 
 WITHOUT_SYMBOLS = """
 import ctypes
@@ -158,7 +160,8 @@ def test_unsuitable_layers_stop_a_member_only_if_they_were_just_typed(qwen35, tm
     head = eagle3_for(qwen35).changed({"tokenizer.ggml.tokens": list(map(str, range(260)))}).write(tmp_path / "head.gguf")
     with serving(tmp_path / "founder", "--model", model, "--private") as (founder, _):
         with serving(tmp_path / "member", "--join", founder["join"]):
-            pass
+            # The member saves its model within seconds, and a kill before that leaves it a newcomer.
+            wait_until(lambda: LastSwarm(tmp_path / "member").seeds(()).model)
         command = [sys.executable, "-m", "dsd_node", "start", "--listen", "127.0.0.1:0", "--data-dir", tmp_path / "member"]
         typed = subprocess.run([*command, "--layers", "4:30"], capture_output=True, text=True, timeout=120)
         assert typed.returncode == InvalidSpan.exit_code, typed.stderr

@@ -71,8 +71,9 @@ def test_a_drafter_chooses_its_model_for_the_swarm_and_says_when_a_client_uses_i
     def says(text):
         return text in commands.run("dsd-node", "status", "--data-dir", directory).out
 
+    # A node writes its state once a gossip round, and knows that it is unused while it still loads.
+    wait_until(lambda: says("node: serving the draft model 'dsd-embedded-drafter:Q8_0'"))
     wait_until(lambda: says("this node: unused; it awaits a client with --drafter swarm"))
-    assert says("node: serving the draft model 'dsd-embedded-drafter:Q8_0'")
     printed = chat(command, tmp_path / "home")
     assert ("drafting with n-gram lookup" in printed, "left out" in printed) == (False, False), printed
     wait_until(lambda: says("this node: in use"))

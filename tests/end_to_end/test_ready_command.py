@@ -71,7 +71,7 @@ def test_a_drafter_chooses_its_model_for_the_swarm_and_says_when_a_client_uses_i
     def says(text):
         return text in commands.run("dsd-node", "status", "--data-dir", directory).out
 
-    # A node writes its state once a gossip round, and knows that it is unused while it still loads.
+    # The state file lags by a gossip round, and can say "unused" while it still says "loading".
     wait_until(lambda: says("node: serving the draft model 'dsd-embedded-drafter:Q8_0'"))
     wait_until(lambda: says("this node: unused; it awaits a client with --drafter swarm"))
     printed = chat(command, tmp_path / "home")

@@ -40,10 +40,12 @@ from dsd_client.documents.extractor import Extractor
 from dsd_client.drafters.auto import drafter_candidates, missing_drafter
 from dsd_client.drafters.choice import choose_drafter, draft_model_in, name_of
 from dsd_client.drafters.local import DrafterSource
+from dsd_client.drafters.recall import RecallSource
 from dsd_client.forks import closed, opened, require_own
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.images.prompt import ImagePrompt
 from dsd_client.peers.draft_head import usable_head
+from dsd_client.peers.forgetting import forget_chats
 from dsd_client.peers.peer_view import PeerView, Survey, survey
 from dsd_client.peers.pipeline_health import require_healthy_pipeline
 from dsd_client.peers.swarm import Swarm
@@ -263,6 +265,14 @@ class Client:
     def token_cache(self, caller: str) -> TokenCache:
         """Return the cache of a caller's tokenized messages. Without `keep`, it is a new one for each request."""
         return self._token_cache.of(caller) if self._keeps else TokenCache()
+
+    async def forget_chats(self, names: Sequence[str]) -> None:
+        """Drop the prefixes and drafts of the deleted chats with these `ChatKey.name`s, here and on the nodes that answer."""
+        if prefixes := self._opener.prefixes:
+            prefixes.forget_chats(set(names))
+        if isinstance(self._drafter, RecallSource):
+            self._drafter.forget_chats(names)
+        await forget_chats(self._opener.swarm, names)
 
     async def pause(self) -> None:
         """Close all connections until `resume` is called, because gRPC cannot survive a fork with open connections."""

@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from numbers import Number
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Protocol, TypedDict, TypeVar, cast, get_args, get_origin
 
@@ -82,6 +82,15 @@ class Option:
     limits: tuple[int, int] | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class ChatKey:
+    """What ties cached prefixes to one saved chat (`dsd_client/chat_store/chat_keys.py`)."""
+
+    name: str
+    secret: bytes = field(default=b"", repr=False)
+    """The nodes' disk keys are derived from it. Without one, they cache the chat only in memory."""
+
+
 class PlainOptions(TypedDict, total=False):
     """The options that the SDK takes just as they are used. Those of `ConversationOptions` have further forms there."""
 
@@ -114,6 +123,8 @@ class PlainOptions(TypedDict, total=False):
     """The fraction of the tolerance to use, from 0 to 1. None derives it from network latency. Unused in "exact" mode."""
     caller: Annotated[str, Option("")]
     """The end user's name, if one client serves several. Draft caches and cached prefixes are isolated per caller."""
+    chat_key: Annotated[ChatKey | None, Option(None)]
+    """For the page and the terminal: the saved chat that the request belongs to, whose deletion removes its prefixes."""
     choice_index: Annotated[int, Option(0, (0, 2**32 - 1))]
     """The zero-based index that distinguishes several completions of the same prompt and seed."""
     grammar: Annotated[str | None, Option(None)]

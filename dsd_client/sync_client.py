@@ -1,5 +1,6 @@
 """The blocking client of the terminal's chat, which needs more than the SDK shows."""
 
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 from dsd_client.client import Client
@@ -21,6 +22,10 @@ class SyncClient(sync_client.SyncClient):
     def replace_drafter(self, drafter: str) -> None:
         """Let later sessions draft with `drafter`. See `Client.replace_drafter`."""
         self._calls.run(self._swarm.replace_drafter(drafter))
+
+    def forget_chats(self, names: Sequence[str]) -> None:
+        """Have the nodes remove the prefixes of deleted chats. See `Client.forget_chats`."""
+        self._calls.run(self._swarm.forget_chats(names))
 
     @property
     def drafter_name(self) -> str:

@@ -25,6 +25,7 @@ from dsd_core.planning.needs import SwarmModel, wanted_model
 from dsd_core.system.tasks import first_of, in_background
 from dsd_core.system.wake_lock import stay_awake_while
 from dsd_core.wire.hidden import DType
+from dsd_core.wire.v1 import prefixes_pb2_grpc
 from dsd_engine.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
 from dsd_engine.llama_cpp.native.fallback import fallback_note
 from dsd_engine.llama_cpp.planning.dry_run import require_loadable
@@ -59,6 +60,7 @@ from dsd_node.reloading import OwnerRequests, take_settings
 from dsd_node.rpc.health import HealthService
 from dsd_node.rpc.interceptor import Admission
 from dsd_node.rpc.late_services import DRAFT_SERVICE, HEALTH_SERVICE, STAGE_SERVICE, LateServices
+from dsd_node.rpc.prefixes import PrefixService
 from dsd_node.rpc.stage import StageService
 from dsd_node.second_node import end_second_node, offer_memory
 from dsd_node.serving_history import open_last_served, read_pin, write_pin, write_placed_span
@@ -66,6 +68,7 @@ from dsd_node.shortage import ShortageWatch, plan_after_shortage
 from dsd_node.span_loader import Load, SpanLoader
 from dsd_node.span_services import Loaded, SpanServices
 from dsd_node.stage.calibration import recalibrate_when_idle
+from dsd_node.stage.known_chats import KnownChats
 from dsd_node.stage.pass_costs import PassCosts
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.swarm_presence import SwarmPresence
@@ -112,6 +115,9 @@ class Node:
         self._admission = Admission(ends, self._quotas, banned, metrics)
         awaited = DRAFT_SERVICE if config.role is Role.DRAFTER else STAGE_SERVICE
         self._late = LateServices(awaited, HEALTH_SERVICE, is_moving=lambda: status.phase is NodePhase.MOVING)
+        self._chats = KnownChats()
+        prefixes = PrefixService(ends, self._chats, config.data_dir)
+        prefixes_pb2_grpc.add_PrefixServiceServicer_to_server(prefixes, self._late)  # type: ignore[arg-type]
         self._service: StageService | None = None
         """The service of the span that is loaded now."""
         self._presence = Presence(config, ends, status)
@@ -356,6 +362,7 @@ class Node:
             quotas=self._quotas,
             metrics=self._metrics,
             late=self._late,
+            chats=self._chats,
             activations=presence.activations,
             is_reachable=presence.is_reachable,
         )

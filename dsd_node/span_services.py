@@ -27,6 +27,7 @@ from dsd_node.rpc.late_services import LateServices
 from dsd_node.rpc.stage import StageService, kv_budget_bytes
 from dsd_node.stage.calibration import calibrate
 from dsd_node.stage.disk.cache import DiskPrefixCache
+from dsd_node.stage.known_chats import KnownChats
 from dsd_node.stage.scheduler import Scheduler
 
 
@@ -49,6 +50,7 @@ class SpanServices:
     quotas: Quotas
     metrics: Metrics
     late: LateServices
+    chats: KnownChats
     activations: Callable[[], Activations | None]
     is_reachable: Callable[[], bool]
 
@@ -73,13 +75,14 @@ class SpanServices:
             is_deterministic=self.config.deterministic,
             platform=platform,
             disk=disk,
+            chats=self.chats,
         )
         cleanup.push_async_callback(service.close)
         health = HealthService(scheduler, self.is_reachable)
         cleanup.push_async_callback(health.drain)
         if self.config.role is Role.DRAFTER:
             parts = plan.source, scheduler, transport, self.quotas, self.metrics
-            drafts = await asyncio.to_thread(DraftService, *parts, keep_seconds=self.config.keep_seconds)
+            drafts = await asyncio.to_thread(DraftService, *parts, keep_seconds=self.config.keep_seconds, chats=self.chats)
             cleanup.push_async_callback(cancel_all, [asyncio.create_task(drafts.expire_prefixes())])
             drafter_pb2_grpc.add_DraftServiceServicer_to_server(drafts, self.late)  # type: ignore[arg-type]
         else:

@@ -37,7 +37,7 @@ from dsd_core.network.transport import Secure, Transport
 from dsd_core.speculation.ids import ROOT
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.sampling.target import ChoiceRule, verdict
-from dsd_core.wire.v1 import peer_pb2_grpc, stage_pb2_grpc
+from dsd_core.wire.v1 import peer_pb2_grpc, prefixes_pb2_grpc, stage_pb2_grpc
 from dsd_engine.llama_cpp.native import installed_build
 from dsd_engine.loader.find import find_model
 from dsd_engine.model.interface import Model, Runtime, SessionKvCache, Span
@@ -47,8 +47,10 @@ from dsd_node.metrics import Metrics
 from dsd_node.rpc import stage as service
 from dsd_node.rpc.health import HealthService
 from dsd_node.rpc.interceptor import Admission
+from dsd_node.rpc.prefixes import PrefixService
 from dsd_node.rpc.stage import StageService, kv_budget_bytes
 from dsd_node.stage.disk.cache import DiskPrefixCache
+from dsd_node.stage.known_chats import KnownChats
 from dsd_node.stage.scheduler import Scheduler
 from tests import zygote
 
@@ -419,11 +421,14 @@ class InProcessSwarm:
         metrics = Metrics()
         metrics.watch(quotas, list)
         disk = await DiskPrefixCache.open(engine, source, *disk_cache) if disk_cache else None
-        service = StageService(source, engine, transport, quotas, metrics, keep_seconds, disk=disk)
+        chats = KnownChats()
+        service = StageService(source, engine, transport, quotas, metrics, keep_seconds, disk=disk, chats=chats)
         service.worker_links.enable(0, lambda _: links)
         admission = Admission(transport, quotas, BannedPeers(None), metrics)
         server = grpc.aio.server(options=SERVER_OPTIONS, interceptors=[admission])
         stage_pb2_grpc.add_StageServiceServicer_to_server(service, server)
+        prefixes = PrefixService(transport, chats, disk_cache[0] if disk_cache else None)
+        prefixes_pb2_grpc.add_PrefixServiceServicer_to_server(prefixes, server)
         health_pb2_grpc.add_HealthServicer_to_server(HealthService(engine).servicer, server)
         if peers:
             peer_pb2_grpc.add_PeerServiceServicer_to_server(peers, server)

@@ -13,6 +13,7 @@ from dsd_client.chat_store.errors import ChatNotFound
 from dsd_client.chat_store.messages import messages_of, turn_of
 from dsd_client.chat_store.records import Answer, Chat, ChatHeader, Output, TokenState, Turn, new_id, title_of
 from dsd_client.chat_store.store import ChatStore, HeaderChanges, now_milliseconds
+from dsd_client.conversation_options import ChatKey
 from dsd_core.errors import DsdError
 
 SAVE_SECONDS = 1.0
@@ -118,6 +119,10 @@ class OpenChat:
         state = self._tokens if self._tokens and self._tokens.turn_id == header.head else TokenState("", "", (), "")
         return SavedChat(state.manifest, header.system or None, messages, state.tokens, state.text, dropped, reasoning_from)
 
+    def key(self) -> ChatKey:
+        """Return the key under which the nodes cache this chat."""
+        return self.store.keys.of(self.chat.header.id, creates=self._writes)
+
     def attachment(self, key: str) -> bytes | None:
         if key in self._files:
             return self._files[key]
@@ -190,6 +195,8 @@ class OpenChat:
         """Delete the chat, and start a new one with its system prompt. Raises what the store raises."""
         if self._is_stored:
             self.store.delete(self.chat.header.id)
+        else:
+            self.store.keys.destroy(self.chat.header.id)
         self.begin(self.chat.header.system)
 
     def _start(self, turn: Turn) -> None:

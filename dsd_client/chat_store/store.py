@@ -14,6 +14,7 @@ from types import MappingProxyType
 from typing import TypedDict, Unpack
 
 from dsd_client.chat_store import database
+from dsd_client.chat_store.chat_keys import ChatKeys
 from dsd_client.chat_store.chat_rows import ChatRows, Kind, open_header
 from dsd_client.chat_store.errors import ChatDamaged, ChatNotFound, QuotaExceeded
 from dsd_client.chat_store.records import Answer, Chat, ChatHeader, SearchHit, TokenState, Turn, new_id, no_such_turn
@@ -53,6 +54,7 @@ class ChatStore:
     def __init__(self, data_dir: Path, secret: bytes | None = None) -> None:
         self._path = data_dir / database.FILE_NAME
         self._seal: Seal = Checksum() if secret is None else Encryption(secret)
+        self.keys = ChatKeys(data_dir, self._seal.person)
 
     def headers(self) -> list[ChatHeader]:
         """List the chats, newest first, without reading any turn."""
@@ -160,7 +162,7 @@ class ChatStore:
             chat = rows.chat()
             rest = chat.without(turn_id)
             if not rest.turns:
-                self._delete(rows)
+                self._delete(rows, chat_id)
                 return
             for turn in chat.subtree(turn_id):
                 rows.remove(Kind.TURN, turn.id)
@@ -180,7 +182,7 @@ class ChatStore:
     def delete(self, chat_id: str) -> None:
         """Delete a chat, if it exists, overwrite its text in the file, and remove it from the terminal's typed lines."""
         with suppress(ChatNotFound), database.writing(self._path) as connection:
-            self._delete(ChatRows.find(connection, self._seal, chat_id))
+            self._delete(ChatRows.find(connection, self._seal, chat_id), chat_id)
 
     def move_to_owner(self) -> int:
         """Make a guest's chats the owner's, and return their number. Each keeps its id, unless the owner has used that."""
@@ -194,6 +196,7 @@ class ChatStore:
                 while (owned := ChatRows.create(connection, Checksum(), chat_id)) is None:
                     chat_id = new_id()
                 rows.copy_to(owned)
+                self.keys.destroy(header.id)  # The owner's chat has another.
                 rows.delete()
                 moved += 1
         return moved
@@ -211,7 +214,8 @@ class ChatStore:
             if rows.added_bytes > 0:
                 self._require_quota(connection)
 
-    def _delete(self, rows: ChatRows) -> None:
+    def _delete(self, rows: ChatRows, chat_id: str) -> None:
+        self.keys.destroy(chat_id)
         with suppress(ChatDamaged):
             chat = rows.chat()
             self._forget_typed({*_prompts(chat), chat.header.system})

@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -33,6 +33,7 @@ from dsd_client.commands.chat_settings import apply_set
 from dsd_client.commands.generate import summary
 from dsd_client.commands.options import GenerationOptions
 from dsd_client.commands.prompt_text import is_typed, piped_lines
+from dsd_client.conversation_options import ChatKey
 from dsd_client.images.prompt import Tile, tiles_of
 from dsd_client.results import Chunk, Result, Stats
 from dsd_client.sync_client import SyncAnswers, SyncClient
@@ -182,6 +183,11 @@ class _Chat:
         """The images of the open session."""
         self._grammar: str | None = None
         """The grammar that bounds the reasoning of the open session."""
+        self._chat_key: ChatKey | None = None
+        """The chat whose prefix the open session leaves."""
+        self._deleted: list[str] = []
+        """The names of the deleted chats that the nodes have yet to hear of."""
+        current.store.keys.on_deleted = self._deleted.append
         self.may_ask = False
         """Whether a person is there to answer the offer to drop old turns."""
         self.follows_swarm = False
@@ -217,6 +223,18 @@ class _Chat:
         except DsdError as error:
             self._fail(f"{error}.", error.exit_code)
             return True
+        finally:
+            self._forget_deleted()
+
+    def _forget_deleted(self) -> None:
+        """Have the nodes remove the prefixes of the chats that the last line has deleted."""
+        if not (names := self._deleted.copy()):
+            return
+        self._deleted.clear()
+        if self._chat_key and self._chat_key.name in names:
+            self._close()
+        with suppress(KeyboardInterrupt):  # Ctrl-C ends the wait for a node that is off.
+            self._client.forget_chats(names)
 
     def _dispatch(self, line: str) -> bool:
         match split_command(line):
@@ -252,7 +270,7 @@ class _Chat:
             case "/delete", number:
                 self._delete(number)
             case "/guests", typed:
-                self._note(run_guests(self.options.client["data_dir"], typed, self._is_confirmed))
+                self._note(run_guests(self.options.client["data_dir"], typed, self._is_confirmed, self._deleted.append))
             case "/accept", rule:
                 self._set_acceptance(rule)
             case "/think", setting:
@@ -569,9 +587,10 @@ class _Chat:
 
         Its size is bounded by the swarm's context length. Earlier turns come from the prefix cache.
         """
-        if grammar or self._grammar or tiles_of(prompt) != self._tiles:  # Both are fixed when a session opens.
+        tiles, chat_key = tiles_of(prompt), self._current.key()
+        if grammar or self._grammar or (tiles, chat_key) != (self._tiles, self._chat_key):  # A session cannot change these.
             self._close()
-            self._tiles, self._grammar = tiles_of(prompt), grammar
+            self._tiles, self._grammar, self._chat_key = tiles, grammar, chat_key
         has_limit = self.options.limit is not None
         needed = len(prompt) + (self.options.max_new_tokens if has_limit else MIN_FREE_TOKENS)
         if self._answers is not None and needed <= self._positions:
@@ -594,6 +613,7 @@ class _Chat:
                         positions=self._positions,
                         answer_at=len(prompt) if self._needs_session_per_turn else None,
                         grammar=grammar,
+                        chat_key=chat_key,
                         beginning=prompt,
                         boundaries=self.history.boundaries(prompt),
                         on_prefill=self._screen.prefilling,

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from pathlib import Path
 
+from dsd_client.chat_store.chat_keys import ChatKeys, OnDeleted
 from dsd_client.chat_store.guests import Guest, delete_guest, list_guests
 from dsd_client.chat_store.store import MAX_GUEST_BYTES
 from dsd_core.errors import UsageError
@@ -12,7 +13,7 @@ ID_BYTES = 4
 """The bytes of a guest's name in the store that the list shows. Unlike a number, they mean the same in every list."""
 
 
-def run_guests(data_dir: Path, typed: str, confirm: Callable[[str], bool]) -> str:
+def run_guests(data_dir: Path, typed: str, confirm: Callable[[str], bool], on_deleted: OnDeleted = lambda _: None) -> str:
     """List the guests, or for "delete ID" delete one's chats if `confirm` agrees. Return what to say. Raises UsageError."""
     guests = list_guests(data_dir)
     if not typed:
@@ -24,6 +25,9 @@ def run_guests(data_dir: Path, typed: str, confirm: Callable[[str], bool]) -> st
         raise UsageError("That names no guest", "write /guests delete ID, with an ID that /guests lists")
     if not confirm(f"{_line(named[0])}\nDelete all chats of this browser? It may still be using them."):
         return "Nothing was deleted."
+    keys = ChatKeys(data_dir, named[0].person)
+    keys.on_deleted = on_deleted
+    keys.destroy_all()
     delete_guest(data_dir, named[0])
     return f"Deleted the chats of {_id(named[0])}."
 

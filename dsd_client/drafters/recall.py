@@ -1,9 +1,10 @@
 """Per-caller draft caches, and the `recall` drafter that gives a session access to them."""
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 
+from dsd_client.conversation_options import ChatKey
 from dsd_client.drafters.local import DrafterSource, DraftModelSource, SessionDrafter
 from dsd_client.drafters.remote import SwarmSource
 from dsd_client.target_model import TargetModel
@@ -33,19 +34,30 @@ class DraftCaches:
         self._create = create
         self.lasting = lasting
         self._by_caller: OrderedDict[str, DraftCache] = OrderedDict()
+        self._chats: dict[str, set[str]] = {}
+        """The names of the saved chats whose text each cache has."""
         self.indexes = IndexCache()
         """The n-gram indexes of earlier prompts. Like a prefix cache, they save time and add no drafts."""
 
-    def of(self, caller: str) -> DraftCache:
+    def of(self, caller: str, chat: ChatKey | None = None) -> DraftCache:
         if not self.lasting:
             return self._create()
         cache = self._by_caller.get(caller)
         if cache is None:
             cache = self._by_caller[caller] = self._create()
         self._by_caller.move_to_end(caller)
+        if chat:
+            self._chats.setdefault(caller, set()).add(chat.name)
         if len(self._by_caller) > MAX_CALLERS:
-            self._by_caller.popitem(last=False)
+            evicted, _ = self._by_caller.popitem(last=False)
+            self._chats.pop(evicted, None)
         return cache
+
+    def forget_chats(self, names: Collection[str]) -> None:
+        """Drop each cache that could draft from one of these chats. Its statistics do not say which text they came from."""
+        for caller in [caller for caller, chats in self._chats.items() if not chats.isdisjoint(names)]:
+            del self._by_caller[caller], self._chats[caller]
+            self.indexes.of(caller).clear()
 
 
 class RecallSource:
@@ -54,7 +66,11 @@ class RecallSource:
     With `keep`, prompt lookup and a local draft model cache each caller's prefixes, as the stages do.
     """
 
-    def __init__(self, caches: DraftCaches, caller: str = "", beside: DrafterSource | None = None, keep: bool = True) -> None:
+    def __init__(
+        self, caches: DraftCaches, caller: str = "", beside: DrafterSource | None = None, keep: bool = True,
+        chat: ChatKey | None = None,
+    ) -> None:  # fmt: skip
+        self._chat = chat
         self._keeps = keep
         self._caches = caches
         self._caller = caller
@@ -69,9 +85,12 @@ class RecallSource:
         """The number of top tokens to request per verdict. It is halved with a draft model, where few are worth sending."""
         return WIDTH if self.is_alone else WIDTH // 2
 
-    def of(self, caller: str) -> "RecallSource":
-        """Return a view of this source that uses the draft cache of `caller`."""
-        return RecallSource(self._caches, caller, self.beside, self._keeps)
+    def of(self, caller: str, chat: ChatKey | None = None) -> "RecallSource":
+        """Return a view of this source that uses the draft cache of `caller`, for its saved `chat` if any."""
+        return RecallSource(self._caches, caller, self.beside, self._keeps, chat)
+
+    def forget_chats(self, names: Collection[str]) -> None:
+        self._caches.forget_chats(names)
 
     @classmethod
     def load(
@@ -91,11 +110,13 @@ class RecallSource:
         return cls(DraftCaches(lambda: DraftCache(Successors(beneath=base)), lasting=lasting), beside=beside, keep=keep)
 
     async def open(self, rule: ChoiceRule, capacity: int) -> "RecallDrafter":
-        cache = self._caches.of(self._caller)
+        cache = self._caches.of(self._caller, self._chat)
         cache.indexes = self._caches.indexes.of(self._caller) if self._keeps else IndexCache()
         beside: SessionDrafter | None
         keeps_prefix = self._keeps if isinstance(self.beside, DraftModelSource) else self._caches.lasting
-        if isinstance(self.beside, DraftModelSource | SwarmSource) and keeps_prefix:
+        if isinstance(self.beside, SwarmSource) and keeps_prefix:
+            beside = await self.beside.open(rule, capacity, self._caller, self._chat)
+        elif isinstance(self.beside, DraftModelSource) and keeps_prefix:
             beside = await self.beside.open(rule, capacity, self._caller)
         else:
             beside = await self.beside.open(rule, capacity) if self.beside is not None else None

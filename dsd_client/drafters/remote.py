@@ -10,15 +10,18 @@ from contextlib import ExitStack, aclosing, suppress
 from functools import partial
 from typing import Self
 
+from dsd_client.conversation_options import ChatKey
 from dsd_client.drafters.local import NgramSource, SessionDrafter
 from dsd_client.failover.timers import SIDE_CALL_SECONDS
 from dsd_client.peers.contact import PeerName
 from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_core.errors import DsdError, NoPeers, PeerLost, Refused, TimedOut
+from dsd_core.membership.ids import PeerId
 from dsd_core.network.rpc.stubs import draft_stub
 from dsd_core.network.status import errors_of
 from dsd_core.speculation.drafting.contexts import Contexts, Proposal
 from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_core.wire.chats import chat_label
 from dsd_core.wire.codec import rule_to_wire
 from dsd_core.wire.drafts import TrunkSender, proposals_from_wire
 from dsd_core.wire.v1 import drafter_pb2
@@ -258,14 +261,22 @@ class SwarmSource:
         self._failed: dict[PeerName, float] = {}
         """The time of each peer's most recent failure."""
 
-    async def open(self, rule: ChoiceRule, capacity: int, caller: str | None = None) -> SwarmDrafter:
+    async def open(
+        self, rule: ChoiceRule, capacity: int, caller: str | None = None, chat: ChatKey | None = None
+    ) -> SwarmDrafter:
         """Open a session's drafter. With a `caller`, it continues that caller's cached prefix, and leaves its own."""
-        fallback, tag = await self._fallback.open(rule, capacity), b""
-        if caller is not None and self._tag_secret:
-            tag = hmac.digest(self._tag_secret, caller.encode(), hashlib.sha256)
+        fallback, tag = await self._fallback.open(rule, capacity), partial(self._tag, caller, chat)
         return SwarmDrafter(partial(self._opened, rule, capacity, tag), fallback, self._blame, self._exclusion_of)
 
-    async def _opened(self, rule: ChoiceRule, capacity: int, caller_tag: bytes) -> RemoteDrafter:
+    def _tag(self, caller: str | None, chat: ChatKey | None, peer: PeerId | None) -> bytes:
+        """Return the tag under which `peer` caches a session. A saved chat's is its label, so that a deletion finds it."""
+        if caller is None or not self._tag_secret:
+            return b""
+        if chat and peer:
+            return chat_label(chat.name, peer)
+        return hmac.digest(self._tag_secret, caller.encode(), hashlib.sha256)
+
+    async def _opened(self, rule: ChoiceRule, capacity: int, tag: Callable[[PeerId | None], bytes]) -> RemoteDrafter:
         """Open a session on the first peer that accepts it. If none does, raise the last peer's error."""
         last_failure: DsdError = NoPeers("no peer of the swarm drafts for this model")
         try:
@@ -273,7 +284,7 @@ class SwarmSource:
             async with aclosing(self._candidates()) as peers, asyncio.timeout(SEARCH_SECONDS):
                 async for peer in peers:
                     try:
-                        return await RemoteDrafter(peer, self._vocab_size).open(rule, capacity, caller_tag)
+                        return await RemoteDrafter(peer, self._vocab_size).open(rule, capacity, tag(peer.peer))
                     except DsdError as failure:
                         self._blame(peer.name)
                         last_failure = failure

@@ -12,6 +12,7 @@ from dsd_client.chat.messages import InvalidRequest
 from dsd_client.client import Client
 from dsd_client.documents.extractor import Extractor
 from dsd_client.embeddings.embedder import Embedder
+from dsd_client.gateway.chats.deleted_chats import DeletedChats
 from dsd_client.gateway.chats.person_chats import PageChats
 from dsd_client.gateway.config import GatewayConfig as GatewayConfig
 from dsd_client.gateway.embeddings.admission import MemoryBudget
@@ -47,8 +48,9 @@ class Gateway:
         self.embedding_memory = MemoryBudget()
         self.documents = Extractor()
         self.remembered = ResponseStore()
-        self.chats = PageChats(config.data_dir)
         self.router = ModelRouter(config.aliases, client_options or {}, self._interrupt_unstarted)
+        self.deleted_chats = DeletedChats(self.router.pool, client_options or {})
+        self.chats = PageChats(config.data_dir, self.deleted_chats.add)
         self.picker = ModelPicker(self.router)
         self.abilities: dict[str, tuple[bool, bool, bool]] = {}
         """Whether each model that was described while loaded takes images, reasons and infills. It is kept for stored ones."""

@@ -79,4 +79,5 @@ async def serve(
                 gateway.stop()
         stopping.cancel()
         await run_shielded(gateway.chats.close())
+        await run_shielded(gateway.deleted_chats.close())
         await run_shielded(gateway.embedder.close())

@@ -415,8 +415,9 @@ class Auditor:
         tags = {stage.peer: claim.kept.tag(stage.peer) for stage in checker}
         shared = [stage for stage in checker if stage.peer in claim.peers]
         if not self._has_budget and any(self._is_crowded(stage, claim) for stage in shared):
-            return PrefixCaching(tags.__getitem__, prefix, disk_key=claim.kept.disk_key)
-        return PrefixCaching(lambda peer: hashlib.sha256(b"dsd-audit:" + tags[peer]).digest(), prefix)
+            return PrefixCaching(tags.__getitem__, prefix, disk_key=claim.kept.disk_key, chat_label=claim.kept.chat_label)
+        audit_tags = {peer: hashlib.sha256(b"dsd-audit:" + tag).digest() for peer, tag in tags.items()}
+        return PrefixCaching(audit_tags.__getitem__, prefix, chat_label=claim.kept.chat_label)
 
     def _tolerance(self, claim: Claim, *checkers: Pipeline) -> float:
         rounding = [self._arithmetic or coarsest_dtype(pipeline).value for pipeline in (claim.pipeline, *checkers)]

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
-from dsd_client.conversation_options import ConversationOptions, Schema, definition_of
+from dsd_client.conversation_options import ChatKey, ConversationOptions, Schema, definition_of
 from dsd_client.drafters.local import DrafterSource, SessionDrafter
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.images.blind_drafter import BlindDrafter
@@ -68,8 +68,8 @@ class SessionOpener:
         self.grammars = Grammars(lambda: tokenizer, self.target.shape.vocab_size)
         self.warm_starts = WarmStartCache()
 
-    def prefixes_of(self, caller: str) -> PrefixIndex | None:
-        return self.prefixes.of(caller) if self.prefixes is not None else None
+    def prefixes_of(self, caller: str, chat: ChatKey | None = None) -> PrefixIndex | None:
+        return self.prefixes.of(caller, chat) if self.prefixes is not None else None
 
     async def pipeline(self, wishes: RouteConstraints = ANY) -> tuple[Stage, ...]:
         """Return the pipeline that a new session would use. This waits for nodes that are starting, but for no absent one."""
@@ -87,7 +87,7 @@ class SessionOpener:
             raise UsageError(f"the session's context length is {positions}", "ask for at least 1 token")
         drafts = drafts if given["speculation"] != "off" and given["head_drafts"] != "only" else None
         if isinstance(drafts, RecallSource):
-            drafts = drafts.of(given["caller"])
+            drafts = drafts.of(given["caller"], given["chat_key"])
         uses_head = may_use_head(given, drafts)
         asked = AcceptanceOptions(given["acceptance"], given["tolerance"], given["drift_budget"], given["latency_factor"])
         schema = given["schema"]
@@ -96,7 +96,7 @@ class SessionOpener:
         rule = choice_rule(given, self.target, asked, drafts, grammar, answer_at)
         matcher = await self.grammars.matcher(grammar) if grammar else None
         guide = Guide(matcher.copy(), rule.answer_at) if matcher and (drafts or uses_head) else None
-        kept = self.prefixes_of(given["caller"])
+        kept = self.prefixes_of(given["caller"], given["chat_key"])
         tiles = tiles_of(beginning)
         images = SessionImages(tiles, self.images.width) if tiles else NO_IMAGES
         wait = RequestWait(self.swarm, self.target.shape, self.timeout, self.absence_seconds, given["on_wait"], given["caller"])

@@ -2,20 +2,21 @@
 
 Prefixes are isolated per caller, so that response times do not reveal other callers' prompts. Stages key them by the client's
 identity and a tag. The tag differs for each caller and stage, so a stage cannot replay it elsewhere. So does the key under
-which a stage encrypts the prefixes on its disk.
+which a stage encrypts the prefixes on its disk. That of a saved chat also depends on the chat's own secret.
 """
 
 import asyncio
 import hashlib
 import hmac
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_client.conversation_options import ChatKey
 from dsd_client.peers.contact import PeerName
 from dsd_client.peers.stage import Stage
 from dsd_core.membership.ids import PeerId, public_bytes_of
@@ -27,6 +28,7 @@ from dsd_core.speculation.ids import TokenId
 from dsd_core.speculation.prefix import as_array, common_prefix
 from dsd_core.speculation.prefix_hashes import GENERATION_PROMPT_TOKENS
 from dsd_core.speculation.prefix_tree import PrefixTree
+from dsd_core.wire.chats import chat_label
 from dsd_engine.model.swapping import LONG_PREFIX_TOKENS
 
 SECRET_FILE = "context_secret"
@@ -49,6 +51,8 @@ PipelinePeers = tuple[PeerName, ...]
 class _CachedPrefix:
     pipeline: PipelinePeers
     tokens: NDArray[np.uint32]
+    chat: str | None
+    """The name of its saved chat, if any."""
 
 
 @dataclass(slots=True)
@@ -64,11 +68,14 @@ class PrefixIndex:
     """One caller's view of the client's index of cached prefixes."""
 
     def __init__(
-        self, secret: bytes, caller: str = "", callers: _AllCallers | None = None, *, uses_disks: bool = True
-    ) -> None:
-        """Create a view of `callers` for `caller`. Use `load` to create a new index."""
+        self, secret: bytes, caller: str = "", callers: _AllCallers | None = None, *, uses_disks: bool = True,
+        chat: ChatKey | None = None,
+    ) -> None:  # fmt: skip
+        """Create a view of `callers` for `caller`, within its saved `chat` if any. Use `load` to create a new index."""
         self._secret = secret
-        self._uses_disks = uses_disks
+        self._chat_name = chat.name if chat else None
+        self._chat_secret = chat.secret if chat else b""
+        self._uses_disks = uses_disks and (chat is None or bool(chat.secret))
         self._caller = caller
         self._callers = callers or _AllCallers()
 
@@ -84,8 +91,8 @@ class PrefixIndex:
         private_file.create_unless_full(data_dir / SECRET_FILE, fresh)
         return cls(private_file.read(data_dir / SECRET_FILE) or fresh, uses_disks=uses_disks)
 
-    def of(self, caller: str) -> "PrefixIndex":
-        return PrefixIndex(self._secret, caller, self._callers, uses_disks=self._uses_disks)
+    def of(self, caller: str, chat: ChatKey | None = None) -> "PrefixIndex":
+        return PrefixIndex(self._secret, caller, self._callers, uses_disks=self._uses_disks, chat=chat)
 
     def tag(self, peer: PeerId) -> bytes:
         """Return the tag under which `peer` caches this caller's prefixes."""
@@ -93,7 +100,14 @@ class PrefixIndex:
 
     def disk_key(self, peer: PeerId) -> bytes:
         """Return the key under which `peer` may write this caller's prefixes to its disk, or nothing if it may not."""
-        return self._derive(b"dsd-disk-key-v1:", peer) if self._uses_disks else b""
+        if not self._uses_disks:
+            return b""
+        key = self._derive(b"dsd-disk-key-v1:", peer)
+        return hmac.digest(self._chat_secret, key, hashlib.sha256) if self._chat_secret else key
+
+    def chat_label(self, peer: PeerId) -> bytes:
+        """Return the label of the saved chat at `peer`, or nothing if there is no such chat."""
+        return chat_label(self._chat_name, peer) if self._chat_name else b""
 
     def _derive(self, purpose: bytes, peer: PeerId) -> bytes:
         return hmac.digest(self._secret, purpose + public_bytes_of(peer) + self._caller.encode(), hashlib.sha256)
@@ -112,7 +126,7 @@ class PrefixIndex:
         self._drop(replaced)
         if len(order) >= MAX_INDEXED_PREFIXES and (victim := order.victim_for_entry(now, self._caller)):
             self._drop([victim])
-        entry = _CachedPrefix(pipeline, new)
+        entry = _CachedPrefix(pipeline, new, self._chat_name)
         self._callers.expiries[entry] = now + self._lifetime(on_disk=on_disk)
         order.add(self._caller, entry, Usage(len(new), new.nbytes, now, reuse))
         trees = self._callers.trees.setdefault(self._caller, {})
@@ -131,7 +145,7 @@ class PrefixIndex:
             earlier = [sent for sent in history.similar(self._caller, tokens, COMPARED_PROMPTS) if sent.at <= began]
             miss = explain_miss(tokens, cached_tokens, pipeline, earlier, _checkpointing(stages, boundaries), settings)
         seconds = self._lifetime(on_disk=all(stage.description.has_disk_cache for stage in stages))
-        history.record(self._caller, tokens, _now(), seconds, pipeline=pipeline, settings=settings)
+        history.record(self._caller, tokens, _now(), seconds, pipeline=pipeline, settings=settings, chat=self._chat_name)
         return miss
 
     def known(self, prompt: Sequence[TokenId]) -> dict[PipelinePeers, int]:
@@ -142,7 +156,7 @@ class PrefixIndex:
         self._expire()
         tokens, found = np.array(prompt[:-1], dtype=np.uint32), dict[PipelinePeers, int]()
         for pipeline, tree in self._callers.trees.get(self._caller, {}).items():
-            if longest := next((length for length, _ in tree.matches(tokens)), 0):
+            if longest := next((length for length, each in tree.matches(tokens) if any(map(self._may_reach, each))), 0):
                 found[pipeline] = longest
         return found
 
@@ -154,6 +168,15 @@ class PrefixIndex:
     def forget(self, pipeline: PipelinePeers, tokens: Sequence[TokenId]) -> None:
         """Remove a pipeline's entries that start with `tokens`, after one of its stages evicted them or restarted."""
         self._drop(list(self._tree(pipeline).starting_with(np.array(tokens, dtype=np.uint32))))
+
+    def forget_chats(self, names: Collection[str]) -> None:
+        """Remove the prefixes and prompts of these saved chats, whoever their caller was."""
+        self._drop([entry for entry in self._callers.expiries if entry.chat in names])
+        self._callers.history.forget(lambda chat: chat in names)
+
+    def _may_reach(self, entry: _CachedPrefix) -> bool:
+        """Return whether a request can use an entry. Another chat's is out of reach once only the disks have it."""
+        return entry.chat == self._chat_name or _now() - self._callers.order.usage(entry).used_at < PREFIX_TTL_SECONDS
 
     def _lifetime(self, *, on_disk: bool) -> float:
         return DISK_TTL_SECONDS if on_disk and self._uses_disks else PREFIX_TTL_SECONDS

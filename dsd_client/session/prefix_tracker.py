@@ -70,10 +70,12 @@ class PrefixTracker:
     def begin(self, stages: Sequence[Stage], beginning: Sequence[TokenId], *, is_expected: bool) -> PrefixCaching | None:
         """Note a new lane, whose stages may have cached `beginning`, and return its settings."""
         self._left.discard(names_of(stages))
-        if self._index is None:
+        if (index := self._index) is None:
             return None
         text = () if self._skips_cache else beginning
-        return PrefixCaching(self._index.tag, text, is_expected, self._is_tool_step, self._boundaries, self._index.disk_key)
+        return PrefixCaching(
+            index.tag, text, is_expected, self._is_tool_step, self._boundaries, index.disk_key, index.chat_label
+        )
 
     def note_cached(self, link: LaneLink, tokens: int) -> None:
         """Note how many tokens of the request a lane has. Its stages keep them if it fails, which they may never confirm."""

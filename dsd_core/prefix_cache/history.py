@@ -6,7 +6,7 @@ A caller's prompt is only ever compared with that caller's own.
 A batch of conversations cannot be told from other conversations, and counts as such.
 """
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 from types import MappingProxyType
@@ -34,6 +34,8 @@ class SentPrompt:
     """The pipeline that has computed it, in a client's history."""
     settings: Mapping[str, int] = field(default_factory=dict)
     """The settings that have shaped its text: each one's name in a message, and a hash of its effect."""
+    chat: Hashable = None
+    """The saved chat that it belongs to, if any."""
 
 
 class PromptHistory(Generic[Caller]):
@@ -51,7 +53,7 @@ class PromptHistory(Generic[Caller]):
 
     def record(
         self, caller: Caller, prompt: Tokens, now: float, seconds: float, known: Reuse = Reuse.NONE, pipeline: Hashable = None,
-        settings: Mapping[str, int] = NO_SETTINGS,
+        settings: Mapping[str, int] = NO_SETTINGS, chat: Hashable = None,
     ) -> Reuse:  # fmt: skip
         """Hold a prompt for `seconds` in place of those that it continues, and return its reuse: at least the `known` one."""
         if not len(prompt):
@@ -61,7 +63,7 @@ class PromptHistory(Generic[Caller]):
         for earlier in continued:
             self._remove(earlier)
         self._make_room(caller, len(prompt), now)
-        sent = SentPrompt(prompt, now, reuse, pipeline, settings)
+        sent = SentPrompt(prompt, now, reuse, pipeline, settings, chat)
         self._trees.setdefault(caller, PrefixTree()).add(sent, prompt, len(_stem(prompt)))
         self._order.add(caller, sent, Usage(len(prompt), len(prompt), now, reuse))
         self._expiries[sent] = now + seconds
@@ -89,6 +91,11 @@ class PromptHistory(Generic[Caller]):
 
     def expire(self, now: float) -> None:
         for sent in expired(self._expiries, now):
+            self._remove(sent)
+
+    def forget(self, is_deleted: Callable[[Hashable], bool]) -> None:
+        """Remove the prompts whose chat `is_deleted`."""
+        for sent in [each for each in self._order if each.chat is not None and is_deleted(each.chat)]:
             self._remove(sent)
 
     def clear(self) -> None:

@@ -5,7 +5,7 @@ A draft model that is a hybrid or has a sliding window may read a system prompt 
 
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from typing import Protocol
@@ -100,6 +100,11 @@ class DrafterMemory:
         """Drop the prefixes that are older than `seconds`."""
         while self._prefixes and time.monotonic() - self._prefixes[0].kept_at > seconds:
             self._drop(self._prefixes[0])
+
+    def forget(self, is_deleted: Callable[[str], bool]) -> None:
+        """Drop the prefixes whose caller `is_deleted`."""
+        for prefix in [each for each in self._prefixes if is_deleted(each.caller)]:
+            self._drop(prefix)
 
     def best_prefix(self, caller: str | None, text: Sequence[TokenId]) -> DraftPrefix | None:
         """Return the caller's prefix that has most in common with `text`. No other caller can probe it by timing."""

@@ -18,9 +18,6 @@ Poll: TypeAlias = Callable[[], Result | None]
 
 BLOCK_TOKENS = 128
 """The tokens of a block. A conversation that grows writes its last, partial block again."""
-COMMON_KINDS = frozenset({"kv", "inputs"})
-"""Prefixes of one span that agree up to the end of a block of these kinds share such a block for its range. Other kinds vary
-from prefix to prefix: those of a sliding window say where it stood."""
 CHECKPOINT_LENGTHS = "checkpoint_lengths"
 """The field of a saved prefix with the fewest and the most tokens below `min_length` that a session can start from too."""
 

@@ -27,6 +27,7 @@ from dsd_engine.model.tokenizer import vocabulary_hash
 from dsd_node.limits.quotas import Quotas
 from dsd_node.metrics import Metrics
 from dsd_node.rpc.open_request import MAX_IDLE_SECONDS
+from dsd_node.stage.known_chats import KnownChats
 from dsd_node.stage.scheduler import Scheduler
 
 log = logging.getLogger(__name__)
@@ -54,6 +55,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         metrics: Metrics | None = None,
         *,
         keep_seconds: float = 0.0,
+        chats: KnownChats | None = None,
     ) -> None:
         self._source = source
         self._scheduler = scheduler
@@ -63,17 +65,22 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         self._sharpness = Sharpness()
         self._memory = DrafterMemory(scheduler.span, quotas.total_bytes)
         self._keep_seconds = keep_seconds
+        self._chats = chats or KnownChats()
+        """Every caller tag counts as a chat's label here."""
         tokenizer = source.tokenizer()
         self._vocabulary = bytes.fromhex(vocabulary_hash(tokenizer))
         self._unpadded_size = max(tokenizer.get_vocab().values()) + 1
         """The vocabulary size without padding ids. Those are never drafted, because the target model may have fewer."""
 
     async def expire_prefixes(self) -> None:
-        """Drop cached prefixes as they reach the node's time limit, until cancelled."""
-        pause = self._keep_seconds / EXPIRY_CHECKS
+        """Drop cached prefixes as they reach the node's time limit, or as their chats are deleted, until cancelled."""
+        pause, has_deleted = self._keep_seconds / EXPIRY_CHECKS, self._chats.has_deleted
         while self._keep_seconds:
-            await asyncio.sleep(pause)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(has_deleted.wait(), pause)
+            has_deleted.clear()
             with suppress(DsdError):  # The health service reports a broken backend.
+                await self._scheduler.run(lambda: self._memory.forget(self._chats.was_deleted))
                 await self._scheduler.run(lambda: self._memory.expire(self._keep_seconds - pause))
 
     async def DescribeDrafter(
@@ -127,7 +134,8 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
             raise Refused(f"the drafter supports 1 to {limit} tokens, not {capacity}", "ask for fewer")
         if len(request.caller_tag) > MAX_CALLER_TAG_BYTES:
             raise ProtocolError(f"a caller tag has at most {MAX_CALLER_TAG_BYTES} bytes, not {len(request.caller_tag)}")
-        caller = f"{owner}:{request.caller_tag.hex()}" if request.caller_tag and self._keep_seconds else None
+        chat = self._chats.of(owner, request.caller_tag, asyncio.get_running_loop().time())
+        caller = chat.id if request.caller_tag and self._keep_seconds else None
         session_id = secrets.token_bytes(SESSION_ID_BYTES)
         self._quotas.open_session(session_id, owner, self._scheduler.span.kv_bytes(capacity))
         try:
@@ -137,6 +145,8 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
                 yield drafter
             finally:
                 await self._scheduler.release(drafter)
+                if chat.is_deleted:  # The session has just left a prefix.
+                    self._chats.has_deleted.set()
         finally:
             self._quotas.close_session(session_id)
             log.info("drafting session %s closed", session_id.hex()[-8:])

@@ -40,6 +40,7 @@ from dsd_node.rpc.promised_sessions import Opening, PromisedSessions
 from dsd_node.rpc.session_opener import SessionOpener
 from dsd_node.stage.bandwidth import BandwidthMeter
 from dsd_node.stage.disk.cache import DISK_KEY_BYTES, DiskPrefixCache
+from dsd_node.stage.known_chats import KnownChats
 from dsd_node.stage.kv_allocator import KvRequest
 from dsd_node.stage.prefix_cache import Caller
 from dsd_node.stage.profiler import Profiler
@@ -80,10 +81,12 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         platform: stage_pb2.Platform | None = None,
         disk: DiskPrefixCache | None = None,
         is_deterministic: bool = False,
+        chats: KnownChats | None = None,
     ) -> None:
         """Create the service. `keep_seconds` is the prefix cache lifetime; 0 disables prefix caching."""
         self._activations, self._platform = activations, platform
         self._is_deterministic = is_deterministic
+        self._chats = chats or KnownChats()
         self._source = source
         self._scheduler = scheduler
         self._profiler = Profiler(scheduler)
@@ -318,7 +321,9 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         # Each fixed format has its own prefixes. Those chosen per hop share fp32's, so a new estimate costs no prefill.
         tag = bytes([request.activations]) + caller_tag_from_wire(request.caller_tag) if keeps else b""
         uses_disk = self._kv_allocator.disk is not None and len(request.disk_key) == DISK_KEY_BYTES
-        return Caller(owner, tag, request.disk_key if uses_disk else b"") if keeps else None
+        label = caller_tag_from_wire(request.chat)
+        chat = self._chats.of(owner, label, asyncio.get_running_loop().time()) if label else None
+        return Caller(owner, tag, request.disk_key if uses_disk else b"", chat) if keeps else None
 
     def _kv_request(self, options: SessionOptions, request: stage_pb2.OpenSessionRequest) -> KvRequest:
         return KvRequest(

@@ -446,7 +446,7 @@ class KvAllocator:
 
     async def _cache_prefix(self, session: ServedSession) -> int:
         caller, kv_cache = session.caller, session.kv_cache
-        if caller is None or kv_cache.closed or not (session.has_computed or session.goes_on):
+        if caller is None or caller.has_deleted_chat or kv_cache.closed or not (session.has_computed or session.goes_on):
             return 0
         line, tokens = await session.committed_path()
         if not line:

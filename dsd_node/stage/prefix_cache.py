@@ -1,6 +1,7 @@
 """The prefix cache: KV caches of closed sessions, reused by later sessions that start with the same tokens.
 
 Each entry belongs to one caller, identified by its authenticated peer id and a tag. No other caller can use or detect it.
+That of a deleted chat matches nothing from then on, and is freed with the expired ones.
 Cached prefixes count as free KV capacity and are evicted when sessions need it (`dsd_core/prefix_cache/eviction.py`).
 The requesting peer's entries go first, unless their reuse protects them.
 """
@@ -18,6 +19,7 @@ from dsd_core.speculation.prefix_tree import HashedPrefixTree, Tokens
 from dsd_engine.model.interface import SessionKvCache
 from dsd_engine.model.replay import to_replay
 from dsd_engine.model.swapping import usable_length
+from dsd_node.stage.known_chats import Chat
 
 MAX_CACHED_PREFIXES = 256
 """The maximum number of cached prefixes on a node. Beyond it, the caller with the most entries loses one."""
@@ -27,16 +29,24 @@ WHOLE_MATCH_ROWS = BLOCK
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """The owner of a cached prefix: a peer, and a tag that separates that peer's users."""
+    """The owner of a cached prefix: a peer, and a tag that separates that peer's users.
+
+    A user's chats are equal as callers. So they share prefixes in memory, such as a system prompt, and one share of the cache.
+    """
 
     peer: PeerId
     tag: bytes
-    disk_key: bytes = field(default=b"", repr=False)
+    disk_key: bytes = field(default=b"", repr=False, compare=False)
     """The secret under which its prefixes are encrypted on the disk. Without one, they stay in memory."""
+    chat: Chat | None = field(default=None, compare=False)
+
+    @property
+    def has_deleted_chat(self) -> bool:
+        return self.chat is not None and self.chat.is_deleted
 
     @property
     def allows_disk(self) -> bool:
-        return bool(self.disk_key)
+        return bool(self.disk_key) and not self.has_deleted_chat
 
 
 @dataclass(frozen=True, slots=True, eq=False, weakref_slot=True)
@@ -60,6 +70,11 @@ class CachedPrefix:
     @property
     def usage(self) -> Usage:
         return Usage(len(self.text), self.unshared_bytes or self.kv_cache.nbytes, self.since, self.reuse)
+
+    @property
+    def is_void(self) -> bool:
+        """Whether the backend has freed its KV cache, or its chat has been deleted."""
+        return self.kv_cache.closed or self.caller.has_deleted_chat
 
     @property
     def line(self) -> Sequence[int]:
@@ -111,7 +126,7 @@ class PrefixCache:
 
     def note_prompt(self, caller: Caller, prompt: Tokens, now: float, known: Reuse = Reuse.NONE) -> Reuse:
         """Record a prompt that is about to be cached, and return how it reuses the caller's earlier ones."""
-        return self._history.record(caller, prompt, now, self.seconds, known=known)
+        return self._history.record(caller, prompt, now, self.seconds, known=known, chat=caller.chat)
 
     def recall_prompt(self, caller: Caller, prompt: Tokens, now: float, known: Reuse) -> None:
         """Record what the disk knows of a prompt, if a restart or a long pause has emptied the history."""
@@ -128,7 +143,7 @@ class PrefixCache:
         """
         found = self._best_entries(caller, beginning)
         if not any(length == len(beginning) and not context.replay_rows(length) for length, context in found):
-            copyable = (each for each in (*self._taken, *open_prompts) if each.caller == caller and not each.kv_cache.closed)
+            copyable = (each for each in (*self._taken, *open_prompts) if each.caller == caller and not each.is_void)
             found += [(context.text.match_length(beginning), context) for context in copyable]
         found = [(usable_length(context.kv_cache, length), context) for length, context in found]
 
@@ -153,11 +168,10 @@ class PrefixCache:
         self._trees.setdefault(context.caller, HashedPrefixTree()).add_text(context, context.text)
 
     def pop_expired(self, now: float) -> list[CachedPrefix]:
-        """Remove and return the entries that have expired or whose KV cache the backend has freed."""
+        """Remove and return the entries that have expired or are void."""
         self._history.expire(now)
-        return self._drop(
-            [context for context in self._contexts if context.kv_cache.closed or now - context.since >= self.seconds]
-        )
+        self._history.forget(attrgetter("is_deleted"))
+        return self._drop([context for context in self._contexts if context.is_void or now - context.since >= self.seconds])
 
     def evict(
         self, nbytes: int, peer: PeerId | None = None, spared: CachedPrefix | None = None, caller: Caller | None = None
@@ -213,7 +227,7 @@ class PrefixCache:
             if most_saved >= length:
                 break
             for context in reversed(contexts):
-                if not context.kv_cache.closed and (usable := usable_length(context.kv_cache, length)):
+                if not context.is_void and (usable := usable_length(context.kv_cache, length)):
                     found.append((usable, context))
                     most_saved = max(most_saved, _saved_rows(context, usable, beginning))
                     if usable == length and not context.replay_rows(length):

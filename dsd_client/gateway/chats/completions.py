@@ -10,6 +10,7 @@ from typing import Any
 from dsd_client.chat.output_parser import reasoning_in, text_in
 from dsd_client.chat_store.records import Chat
 from dsd_client.chat_store.store import ChatStore
+from dsd_client.conversation_options import ChatKey
 from dsd_client.gateway.chats.messages import Json, request_messages
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.gateway import Gateway, stream_failure
@@ -37,6 +38,7 @@ class Completions:
     options: Mapping[str, Any]
     may_switch: bool
     """Whether the user has agreed that the swarm switches to the model of `options`."""
+    chat_key: ChatKey | None = None
 
     async def complete(self, store: ChatStore, chat: Chat) -> AsyncGenerator[bytes, None]:
         """Yield the server-sent events of the answer to a chat's last turn. Any failure is the last event."""
@@ -47,7 +49,8 @@ class Completions:
             body = {"messages": messages, **self.options, **FIXED_FIELDS}
             if is_continued:
                 body["continue_final_message"] = True
-            async with aclosing(self.stream(body)) as events:
+            key = await asyncio.to_thread(store.keys.of, chat.header.id)
+            async with aclosing(replace(self, chat_key=key).stream(body)) as events:
                 async for event in events:
                     yield event
         except Exception as error:
@@ -62,6 +65,7 @@ class Completions:
             async def translate() -> tuple[GenerationRequest, ResponseWriter]:
                 with consent_to_switch(self.may_switch):
                     generation, writer = await translate_chat(self.gateway, request, self.caller)
+                generation.options["chat_key"] = self.chat_key
                 writers.append(_RecordingWriter(generation, writer))
                 return generation, writers[-1]
 

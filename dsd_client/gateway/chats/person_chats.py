@@ -5,11 +5,13 @@ import logging
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 from weakref import WeakValueDictionary
 
+from dsd_client.chat_store.chat_keys import OnDeleted
 from dsd_client.chat_store.records import Answer, Attachment, Chat, ChatHeader, Turn, new_id, title_of
 from dsd_client.chat_store.store import ChatStore, now_milliseconds
 from dsd_client.chat_store.talks import migrate_talks
@@ -232,8 +234,9 @@ def _last_turn(chat: Chat, turn_id: str) -> Turn:
 class PageChats:
     """The chats of all who use a gateway's page, on any of its ports."""
 
-    def __init__(self, data_dir: Path | None) -> None:
-        """Without a `data_dir`, the chats last until `close`."""
+    def __init__(self, data_dir: Path | None, on_deleted: OnDeleted) -> None:
+        """Without a `data_dir`, the chats last until `close`. `on_deleted` is called on the event loop."""
+        self._on_deleted = on_deleted
         self._data_dir = data_dir
         self._temporary: TemporaryDirectory[str] | None = None
         self._people = WeakValueDictionary[Person, PersonChats]()
@@ -244,7 +247,9 @@ class PageChats:
         if self._data_dir is None:
             self._temporary = TemporaryDirectory(prefix="dsd-chats-")
             self._data_dir = Path(self._temporary.name)
-        return self._people.setdefault(person, PersonChats(ChatStore(self._data_dir, person.secret), self._tasks))
+        store = ChatStore(self._data_dir, person.secret)
+        store.keys.on_deleted = partial(asyncio.get_running_loop().call_soon_threadsafe, self._on_deleted)
+        return self._people.setdefault(person, PersonChats(store, self._tasks))
 
     async def open(self) -> None:
         """Bring in the chats that the terminal of an earlier release has saved."""

@@ -12,11 +12,20 @@ import grpc.aio
 from grpc_health.v1 import health_pb2_grpc
 
 from dsd_core.errors import PeerLost
-from dsd_core.wire.v1 import drafter_pb2_grpc, peer_pb2_grpc, relay_pb2_grpc, stage_pb2_grpc, switch_pb2_grpc, weights_pb2_grpc
+from dsd_core.wire.v1 import (
+    drafter_pb2_grpc,
+    peer_pb2_grpc,
+    prefixes_pb2_grpc,
+    relay_pb2_grpc,
+    stage_pb2_grpc,
+    switch_pb2_grpc,
+    weights_pb2_grpc,
+)
 
 if TYPE_CHECKING:
     from dsd_core.wire.v1.drafter_pb2_grpc import DraftServiceAsyncStub
     from dsd_core.wire.v1.peer_pb2_grpc import PeerServiceAsyncStub
+    from dsd_core.wire.v1.prefixes_pb2_grpc import PrefixServiceAsyncStub
     from dsd_core.wire.v1.relay_pb2_grpc import RelayServiceAsyncStub
     from dsd_core.wire.v1.stage_pb2_grpc import StageServiceAsyncStub
     from dsd_core.wire.v1.switch_pb2_grpc import SwitchServiceAsyncStub
@@ -71,6 +80,11 @@ def stage_stub(channel: grpc.aio.Channel) -> "StageServiceAsyncStub":
 def peer_stub(channel: grpc.aio.Channel) -> "PeerServiceAsyncStub":
     """Return a PeerService stub typed for asyncio."""
     return cast("PeerServiceAsyncStub", _stub(peer_pb2_grpc.PeerServiceStub, channel))
+
+
+def prefix_stub(channel: grpc.aio.Channel) -> "PrefixServiceAsyncStub":
+    """Return a PrefixService stub typed for asyncio."""
+    return cast("PrefixServiceAsyncStub", _stub(prefixes_pb2_grpc.PrefixServiceStub, channel))
 
 
 def switch_stub(channel: grpc.aio.Channel) -> "SwitchServiceAsyncStub":

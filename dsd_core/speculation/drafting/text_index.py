@@ -103,6 +103,10 @@ class IndexCache:
         index.extend(tokens[index.length :])
         return index
 
+    def clear(self) -> None:
+        """Drop this caller's indexes."""
+        self._entries[:] = [entry for entry in self._entries if entry[0] != self._caller]
+
     def put(self, index: TextIndex) -> None:
         """Cache an index that is no longer used, and evict the oldest others beyond the bound."""
         if index.length >= MIN_CACHED_TOKENS:

@@ -626,6 +626,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
     CALLER_TAG_FIELD_NUMBER: builtins.int
     KEEP_FIELD_NUMBER: builtins.int
     DISK_KEY_FIELD_NUMBER: builtins.int
+    CHAT_FIELD_NUMBER: builtins.int
     WEIGHTS_ID_FIELD_NUMBER: builtins.int
     BEGINNING_FIELD_NUMBER: builtins.int
     IS_TOOL_STEP_FIELD_NUMBER: builtins.int
@@ -665,6 +666,10 @@ class OpenSessionRequest(google.protobuf.message.Message):
     disk_key: builtins.bytes
     """With `keep`: 32 secret bytes under which the stage may also write the prefix to its disk, where it stays for days. The
     stage holds them only in memory. Without them, or with any other length, it writes and finds nothing there.
+    """
+    chat: builtins.bytes
+    """With `keep`: up to 32 bytes that label the saved chat to which the session belongs, for `PrefixService.ForgetChats`.
+    Each chat has a `disk_key` of its own. In memory, it shares prefixes with all sessions of the same `caller_tag`.
     """
     weights_id: builtins.bytes
     """With `keep`: the stage's `weights_id` as the client knows it. A stage that has restarted with other weights refuses."""
@@ -728,6 +733,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
         caller_tag: builtins.bytes = ...,
         keep: builtins.bool = ...,
         disk_key: builtins.bytes = ...,
+        chat: builtins.bytes = ...,
         weights_id: builtins.bytes = ...,
         beginning: global___Beginning | None = ...,
         is_tool_step: builtins.bool = ...,
@@ -746,7 +752,7 @@ class OpenSessionRequest(google.protobuf.message.Message):
         ring: global___Ring | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["beginning", b"beginning", "ring", b"ring", "sampling", b"sampling"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "boundaries", b"boundaries", "caller_tag", b"caller_tag", "disk_key", b"disk_key", "downstream", b"downstream", "downstream_addresses", b"downstream_addresses", "downstream_peer", b"downstream_peer", "downstream_relays", b"downstream_relays", "end_layer", b"end_layer", "first_layer", b"first_layer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "images", b"images", "is_tool_step", b"is_tool_step", "keep", b"keep", "max_tokens", b"max_tokens", "prompt_tokens", b"prompt_tokens", "received_activations", b"received_activations", "reserved_tokens", b"reserved_tokens", "ring", b"ring", "sampling", b"sampling", "sent_activations", b"sent_activations", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer", "weights_id", b"weights_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["activations", b"activations", "beginning", b"beginning", "boundaries", b"boundaries", "caller_tag", b"caller_tag", "chat", b"chat", "disk_key", b"disk_key", "downstream", b"downstream", "downstream_addresses", b"downstream_addresses", "downstream_peer", b"downstream_peer", "downstream_relays", b"downstream_relays", "end_layer", b"end_layer", "first_layer", b"first_layer", "head_depth", b"head_depth", "idle_seconds", b"idle_seconds", "images", b"images", "is_tool_step", b"is_tool_step", "keep", b"keep", "max_tokens", b"max_tokens", "prompt_tokens", b"prompt_tokens", "received_activations", b"received_activations", "reserved_tokens", b"reserved_tokens", "ring", b"ring", "sampling", b"sampling", "sent_activations", b"sent_activations", "session_id", b"session_id", "taps", b"taps", "upstream_peer", b"upstream_peer", "weights_id", b"weights_id"]) -> None: ...
 
 global___OpenSessionRequest = OpenSessionRequest
 

@@ -35,6 +35,7 @@ class Kind(Enum):
     EARLIER_PROJECTOR = rf"shared/({_HASH}\.gguf|{_DRAFT})|projectors/edge\d+-[0-9a-f]{{32}}/{_SPAN_FILE}"
     PREFIX = rf"[0-9a-f]{{32}}\.(prefix|block)|{_DRAFT}"
     SAVED_CHAT = rf"\d{{4}}-\d\d-\d\d-\d{{6}}-[0-9a-f]{{4}}\.json|{_DRAFT}"
+    CHAT_KEY = rf"[0-9a-f]{{32}}-[0-9a-f]{{32}}|{_DRAFT}"
     LLAMA_BUILD = r"[^/]+-[^/]+-[0-9a-f]{8}(\.old)*"
 
     def owns(self, path: Path) -> bool:

@@ -36,7 +36,7 @@ from dsd_core.system.tasks import TaskSet, cancel_all
 from dsd_engine.model.block_files import BlockFile
 from dsd_engine.model.interface import Model, SessionKvCache
 from dsd_engine.model.prefix_archive import Block, Poll, PrefixArchive, SavedPrefix, open_archive
-from dsd_node.stage.disk.entry import Entry
+from dsd_node.stage.disk.entry import Entry, Origin
 from dsd_node.stage.disk.store import PrefixStore, delete_all
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
 from dsd_node.stage.scheduler import Scheduler
@@ -195,7 +195,9 @@ class DiskPrefixCache:
 
     def _on_the_way(self, caller: Caller, prefix: PrefixHashes) -> list[tuple[int, asyncio.Task[None]]]:
         """Return the match length and the task of each of the caller's unwritten prefixes."""
-        return [(each.text.match_length(prefix), task) for each, (task, _) in self._unwritten.items() if each.caller == caller]
+        key = _key_of(caller)  # The caller's other chats have other keys.
+        own = {each: task for each, (task, _) in self._unwritten.items() if _key_of(each.caller) == key}
+        return [(each.text.match_length(prefix), task) for each, task in own.items()]
 
     def _stored_tokens(self, prefix: CachedPrefix) -> int:
         return self._store.match(_key_of(prefix.caller), PrefixHashes(prefix.text.blocks))[1]
@@ -279,7 +281,10 @@ class DiskPrefixCache:
         self, prefix: CachedPrefix, saved: SavedPrefix, copy_bytes: int, on_copied: Callable[[], None]
     ) -> bool:
         key, prompt_tokens = _key_of(prefix.caller), min(prefix.prompt_tokens, saved.length)
-        pending = await asyncio.to_thread(self._store.begin, key, prefix.text, saved, prompt_tokens, prefix.reuse)
+        if prefix.caller.has_deleted_chat:
+            return True
+        origin = _origin_of(prefix.caller)
+        pending = await asyncio.to_thread(self._store.begin, key, prefix.text, saved, prompt_tokens, prefix.reuse, origin)
         if pending is None:
             return True
         files: list[BlockFile] = []
@@ -299,6 +304,8 @@ class DiskPrefixCache:
             raise
         finally:
             self._pending_tokens = 0
+            if prefix.caller.has_deleted_chat:  # The deletion may have come before the commit.
+                await asyncio.to_thread(self._store.forget, {origin.chat})
         nbytes = sum(file.nbytes for file in files)
         log.info("saved a prefix of %d tokens to the disk, with %d new bytes", pending.entry.saved.length, nbytes)
         return True
@@ -398,6 +405,10 @@ def _in_copies(paths: Mapping[Block, str], max_bytes: int) -> Iterator[dict[Bloc
         group.append(block)
     if group:
         yield {each: paths[each] for each in reversed(group)}
+
+
+def _origin_of(caller: Caller) -> Origin:
+    return Origin(hashlib.sha256(f"{caller.peer} ".encode() + caller.tag).hexdigest(), caller.chat.id if caller.chat else "")
 
 
 def _key_of(caller: Caller) -> bytes:

@@ -1,12 +1,13 @@
 """The directory of the prefix cache on disk: its index, its budget and its evictions. Methods that change it block.
 
     DATA_DIR/prefix-cache/NAME.prefix    an entry (`entry.py`), written after all its blocks
-    DATA_DIR/prefix-cache/NAME.block     a block, which any number of one caller's entries share
+    DATA_DIR/prefix-cache/NAME.block     a block, which any number of entries with one key share
 
 The budget covers the entries of all models and layers that the node has served, so a switch back finds them. A kill leaves at
 most files that no entry names, and the next start deletes those, with the files of any other format.
 
 After a start all entries are locked: they count against the budget and expire, but match nothing before their key comes.
+Even then, only those are decrypted that a prompt can use.
 """
 
 import logging
@@ -27,24 +28,30 @@ from weakref import WeakValueDictionary
 from dsd_core.errors import StorageFull
 from dsd_core.network import private_file
 from dsd_core.prefix_cache.eviction import EvictionOrder, Reuse
+from dsd_core.speculation.prefix_hashes import BLOCK as HASHED_TOKENS
 from dsd_core.speculation.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_core.speculation.prefix_tree import HashedPrefixTree
 from dsd_core.system import atomic_file
 from dsd_engine.model.block_files import BlockFile, write_error
-from dsd_engine.model.prefix_archive import BLOCK_TOKENS, COMMON_KINDS, Block, SavedPrefix
+from dsd_engine.model.prefix_archive import Block, SavedPrefix
 from dsd_engine.weights.retention.deletion import Kind, delete
 from dsd_node.stage.disk.entry import (
     MAGIC,
+    MARK_BYTES,
+    NO_ORIGIN,
     PLAIN_MAGICS,
     Entry,
     Header,
+    Keyring,
+    Origin,
     Owner,
     StoredBlock,
     block_names,
-    caller_hash,
     decode,
     decode_header,
     encode,
+    key_hash,
+    shared_blocks,
 )
 
 log = logging.getLogger(__name__)
@@ -97,9 +104,9 @@ class PrefixStore:
         self._lock = threading.Lock()
         self._index_lock = threading.Lock()
         """Guards `_trees`, `_locked` and `_order`. The event loop takes it, so it is never held during I/O."""
-        self._trees: dict[Owner, HashedPrefixTree[Entry]] = {}
-        """The unlocked entries of each span and caller."""
-        self._locked: dict[Owner, dict[Header, None]] = {}
+        self._trees: dict[Keyring, HashedPrefixTree[Entry]] = {}
+        """The unlocked entries of each span and key."""
+        self._locked: dict[Keyring, dict[Header, None]] = {}
         """The other entries, the least recently used first."""
         self._order = EvictionOrder[Owner, Header]()
         self._held = Counter[Owner]()
@@ -128,29 +135,32 @@ class PrefixStore:
             return list(chain(*self._trees.values(), *self._locked.values()))
 
     def has_locked(self, key: bytes) -> bool:
-        return (self._span, caller_hash(key)) in self._locked
+        return (self._span, key_hash(key)) in self._locked
 
     def unlock(self, key: bytes, prefix: PrefixHashes | None = None) -> None:
-        """Decrypt the entries of the caller with this key, so that they match. Delete those that are damaged.
+        """Decrypt the entries with this key, so that they match. Delete those that are damaged.
 
-        With a `prefix`, the newest come first, and those that cannot have more of it than the best so far stay locked.
+        With a `prefix`, only its best match is decrypted, and a few others that may have some more of its last tokens.
         """
-        with self._index_lock:
-            pending = list(self._locked.get((self._span, caller_hash(key)), ()))
-        matched = 0
-        while pending:
-            best, length = (None, 0) if prefix is None else self.match(key, prefix)
-            if prefix is not None and best is not None and length > matched:
-                matched = length
-                pending = _may_have_more(pending, best, length) if length < len(prefix) else []
-            else:
-                self._unlock_entry(pending.pop(), key)
+        if prefix is None:
+            for header in self._locked_with(key):
+                self._unlock_entry(header, key)
+            return
+        shared = shared_blocks(key, prefix.blocks)
+        most = {header: _most_usable(header, prefix, shared(header)) for header in self._locked_with(key)}
+        near_misses = 0
+        for header in sorted(most, key=most.__getitem__, reverse=True):
+            gain = most[header] - self.match(key, prefix)[1]
+            near_misses += gain < HASHED_TOKENS
+            if gain <= 0 or near_misses > MAX_SIMILAR_ENTRIES:
+                break
+            self._unlock_entry(header, key)
 
     def match(self, key: bytes, prefix: PrefixHashes) -> tuple[Entry | None, int]:
-        """Return the caller's entry from which a session can take the most of `prefix`, and that number of tokens."""
+        """Return the entry with this key from which a session can take the most of `prefix`, and that number of tokens."""
         best, longest = None, 0
         with self._index_lock:
-            own = self._own(caller_hash(key))
+            own = self._own(key_hash(key))
             found = ((entry, length) for length, each in own.matches_hashes(prefix) for entry in reversed(each))
             for entry, length in found:
                 if (usable := entry.saved.usable_length(length)) > longest:
@@ -161,12 +171,12 @@ class PrefixStore:
 
     def holds(self, key: bytes, text: HashedTokens) -> bool:
         with self._index_lock:
-            return bool(self._own(caller_hash(key)).starting_with(text.tokens))
+            return bool(self._own(key_hash(key)).starting_with(text.tokens))
 
     def has_many_like(self, key: bytes, text: HashedTokens, shared: int) -> bool:
         """Return whether MAX_SIMILAR_ENTRIES can provide the first `shared` tokens of a text that continues no entry."""
         with self._index_lock:
-            own = self._own(caller_hash(key))
+            own = self._own(key_hash(key))
             newest = islice(reversed(own.starting_with(text.tokens[:shared])), MAX_SIMILAR_ENTRIES)
             usable = sum(entry.saved.min_length <= shared for entry in newest)
             return usable == MAX_SIMILAR_ENTRIES and not own.continued_by(text.tokens)
@@ -184,20 +194,22 @@ class PrefixStore:
         return saved, [BlockFile(str(self._path(file.name, BLOCK)), file.nbytes, file.seal) for file in needed]
 
     def begin(
-        self, key: bytes, text: HashedTokens, saved: SavedPrefix, prompt_tokens: int = 0, reuse: Reuse = Reuse.NONE
-    ) -> PendingWrite | None:
+        self, key: bytes, text: HashedTokens, saved: SavedPrefix, prompt_tokens: int = 0, reuse: Reuse = Reuse.NONE,
+        origin: Origin = NO_ORIGIN,
+    ) -> PendingWrite | None:  # fmt: skip
         """Free disk space for a prefix, or for as much of it as fits. Return None if nothing is to be written.
 
         Nothing is written in place of the caller's prefixes that are likelier to be reused. Otherwise `commit` or `abort` must
         follow. Raises a DsdError, such as StorageFull if the disk is too full.
         """
-        self.unlock(key)  # The new entry may share their blocks, and needs the seals.
+        if (fitting := self._within_budget(saved)) is None:
+            return None
+        text = text.head(fitting.length)
+        names = list(block_names(self._span, key, text.tokens, fitting.blocks))
+        self._unlock_related(key, text, set(names))
         with self._lock:
-            if (fitting := self._within_budget(saved)) is None:
-                return None
-            text = text.head(fitting.length)
             with self._index_lock:
-                longer = reversed(self._own(caller_hash(key)).starting_with(text.tokens))
+                longer = reversed(self._own(key_hash(key)).starting_with(text.tokens))
                 older = next((each for each in longer if _serves_as(each.saved, fitting)), None)
             if older is not None:
                 if reuse > older.reuse and len(text) >= older.stem:
@@ -205,11 +217,10 @@ class PrefixStore:
                     self._write_entry(older)
                 self._touch(older)
                 return None
-            names = list(block_names(self._span, key, text.tokens, fitting.blocks))
             new = {name: index for index, name in enumerate(names) if name not in self._blocks}
             unwritten = (StoredBlock(name, block.nbytes) for name, block in zip(names, fitting.blocks, strict=True))
             entry = Entry.of(self._span, key, text, fitting, tuple(self._blocks.get(file.name, file) for file in unwritten))
-            entry.prompt_tokens, entry.used_at = prompt_tokens, time.time()
+            entry.origin, entry.prompt_tokens, entry.used_at = origin, prompt_tokens, time.time()
             entry.reuse = max([reuse, *(older.reuse for older in self._superseded_by(entry))])
             self._users.update(set(names))
             needed = _entry_bytes(entry) + sum(_on_disk(fitting.blocks[index].nbytes) for index in new.values())
@@ -261,13 +272,34 @@ class PrefixStore:
                 if abs(time.time() - entry.used_at) > MAX_AGE_SECONDS:
                     self._remove(entry, "the prefix has expired")
 
+    def forget(self, chat_ids: Collection[str]) -> None:
+        """Delete all entries of these chats, whatever their span, and whether or not they are locked."""
+        with self._lock:
+            for entry in self._entries:
+                if entry.origin.chat in chat_ids:
+                    self._remove(entry, "its chat has been deleted")
+
+    def _locked_with(self, key: bytes) -> list[Header]:
+        """Return the locked entries with this key, the newest first."""
+        with self._index_lock:
+            return list(reversed(self._locked.get((self._span, key_hash(key)), {})))
+
+    def _unlock_related(self, key: bytes, text: HashedTokens, names: set[str]) -> None:
+        """Decrypt the entries that a new one may replace or repeat, and for each block that it reuses, one with the seal."""
+        shared = shared_blocks(key, text.blocks)
+        for header in sorted(self._locked_with(key), key=shared, reverse=True):
+            may_contain = shared(header) >= min(header.stem, len(text)) // HASHED_TOKENS
+            reused = (self._blocks.get(file.name) for file in header.files if file.name in names)
+            if may_contain or any(block and not block.seal for block in reused):
+                self._unlock_entry(header, key)
+
     def _unlock_entry(self, header: Header, key: bytes) -> None:
         """Only the change of the index takes the lock, so a request does not wait while a write unlocks all entries."""
-        if header not in self._locked.get(header.owner, ()):
+        if header not in self._locked.get(header.keyring, ()):
             return
         entry = decode(_read_entry(self._path(header.name, ENTRY)), key)
         with self._lock:
-            if header not in self._locked.get(header.owner, ()):
+            if header not in self._locked.get(header.keyring, ()):
                 return
             if entry is None or _summary(entry) != _summary(header):
                 self._remove(header, "the prefix is damaged")
@@ -302,18 +334,18 @@ class PrefixStore:
     def _is_present(self, file: StoredBlock) -> bool:
         return self._path(file.name, BLOCK).stat().st_size == file.nbytes
 
-    def _own(self, caller: str) -> HashedPrefixTree[Entry]:
-        return self._trees.get((self._span, caller)) or HashedPrefixTree()
+    def _own(self, hashed_key: str) -> HashedPrefixTree[Entry]:
+        return self._trees.get((self._span, hashed_key)) or HashedPrefixTree()
 
     def _superseded_by(self, entry: Entry) -> list[Entry]:
-        """Return the caller's entries whose text `entry` continues. A conversation does not return to them."""
+        """Return the entries with its key whose text `entry` continues. A conversation does not return to them."""
         with self._index_lock:
-            continued = self._own(entry.caller).continued_by(entry.text.tokens)
+            continued = self._own(entry.key_hash).continued_by(entry.text.tokens)
         return [older for older in continued if older.is_superseded_by(entry.text)]
 
     def _within_budget(self, saved: SavedPrefix) -> SavedPrefix | None:
         """Return the longest usable part of a prefix that the whole budget can hold."""
-        nbytes = _on_disk(4 * saved.length + ENTRY_BYTES_PER_BLOCK * (2 + len(saved.blocks)))
+        nbytes = _entry_file_bytes(saved.length, len(saved.blocks))
         for block in sorted(saved.blocks, key=lambda block: block.start):  # A window comes last, but lies near the start.
             nbytes += _on_disk(block.nbytes)
             if nbytes > self._budget_bytes:
@@ -347,7 +379,7 @@ class PrefixStore:
     def _closest(self, new: Entry) -> Entry | None:
         """Return the newest of the entries that have the most tokens in common with `new`."""
         with self._index_lock:
-            closest = next((entries for _, entries in self._own(new.caller).matches(new.text.tokens)), ())
+            closest = next((entries for _, entries in self._own(new.key_hash).matches(new.text.tokens)), ())
             return max(reversed(closest), key=lambda entry: entry.used_at, default=None)
 
     def _add(self, entry: Header) -> None:
@@ -356,23 +388,24 @@ class PrefixStore:
         self._held[entry.owner] += _entry_bytes(entry) + sum(_on_disk(file.nbytes) for file in new.values())
         with self._index_lock:
             if isinstance(entry, Entry):
-                self._trees.setdefault(entry.owner, HashedPrefixTree()).add_text(entry, entry.text, entry.stem)
+                self._trees.setdefault(entry.keyring, HashedPrefixTree()).add_text(entry, entry.text, entry.stem)
             else:
-                self._locked.setdefault(entry.owner, {})[entry] = None
+                self._locked.setdefault(entry.keyring, {})[entry] = None
             self._order.add(entry.owner, entry, entry.usage)
 
     def _forget(self, entry: Header) -> None:
-        self._held[owner := entry.owner] -= _entry_bytes(entry)
+        self._held[entry.owner] -= _entry_bytes(entry)
+        keyring = entry.keyring
         with self._index_lock:
             self._order.remove(entry)
             if isinstance(entry, Entry):
-                self._trees[owner].remove(entry)
-                if not self._trees[owner]:
-                    del self._trees[owner]
+                self._trees[keyring].remove(entry)
+                if not self._trees[keyring]:
+                    del self._trees[keyring]
             else:
-                del self._locked[owner][entry]
-                if not self._locked[owner]:
-                    del self._locked[owner]
+                del self._locked[keyring][entry]
+                if not self._locked[keyring]:
+                    del self._locked[keyring]
 
     def _remove(self, entry: Header, reason: str) -> None:
         self._forget(entry)
@@ -395,7 +428,7 @@ class PrefixStore:
     def _touch(self, entry: Entry) -> None:
         entry.used_at = time.time()
         with self._index_lock:
-            if entry in (own := self._own(entry.caller)):  # A write may have evicted it since its match.
+            if entry in (own := self._own(entry.key_hash)):  # A write may have evicted it since its match.
                 own.remove(entry)
                 own.add_text(entry, entry.text, entry.stem)
                 self._order.add(entry.owner, entry, entry.usage)
@@ -409,8 +442,18 @@ class PrefixStore:
 def expire_prefixes(data_dir: Path) -> None:
     """Delete the expired prefixes of a data directory, whether or not a span has it open. Raises OSError."""
     with _opening:
-        store = _open_stores.get(data_dir) or PrefixStore(data_dir, sys.maxsize, span="")
-        store.expire()
+        _store_of(data_dir).expire()
+
+
+def forget_chats(data_dir: Path, chat_ids: Collection[str]) -> None:
+    """Delete the prefixes of these chats from a data directory, whether or not a span has it open. Raises OSError."""
+    with _opening:
+        if (data_dir / DIRECTORY).is_dir():
+            _store_of(data_dir).forget(chat_ids)
+
+
+def _store_of(data_dir: Path) -> PrefixStore:
+    return _open_stores.get(data_dir) or PrefixStore(data_dir, sys.maxsize, span="")
 
 
 def delete_all(data_dir: Path) -> None:
@@ -445,21 +488,15 @@ def _read_entry(path: Path) -> bytes:
     return b""
 
 
-def _may_have_more(locked: list[Header], best: Entry, length: int) -> list[Header]:
-    """Return the entries that may have more of a prompt than the `length` tokens that `best` has.
-
-    A block's name depends on all tokens up to its end, so they share a block for the last whole range of those tokens.
-    """
-    files = zip(best.saved.blocks, best.files, strict=True)
-    stop = length // BLOCK_TOKENS * BLOCK_TOKENS
-    shared = {file.name for block, file in files if block.stop == stop and block.kind in COMMON_KINDS}
-    longer = [header for header in locked if header.length > length]
-    return [header for header in longer if not shared or any(file.name in shared for file in header.files)]
+def _most_usable(header: Header, prefix: PrefixHashes, blocks: int) -> int:
+    """Return the most tokens that a session may take from a locked entry that shares so many hashed `blocks` with it."""
+    tokens = blocks * HASHED_TOKENS + len(prefix.tokens_after(blocks))
+    return header.outline.usable_length(min(header.length, tokens)) if blocks else 0
 
 
 def _summary(entry: Header) -> tuple[object, ...]:
     """Return what the index and the budget have taken from an entry's header."""
-    return entry.owner, entry.name, entry.length, [(file.name, file.nbytes) for file in entry.files]
+    return entry.owner, entry.keyring, entry.name, entry.length, [(file.name, file.nbytes) for file in entry.files]
 
 
 def _sync_directory(directory: Path) -> None:
@@ -492,7 +529,11 @@ def _on_disk(nbytes: int) -> int:
 
 
 def _entry_bytes(entry: Header) -> int:
-    return _on_disk(4 * entry.length + ENTRY_BYTES_PER_BLOCK * (2 + len(entry.files)))
+    return _entry_file_bytes(entry.length, len(entry.files))
+
+
+def _entry_file_bytes(tokens: int, blocks: int) -> int:
+    return _on_disk(4 * tokens + 2 * MARK_BYTES * (tokens // HASHED_TOKENS) + ENTRY_BYTES_PER_BLOCK * (3 + blocks))
 
 
 def _delete(paths: Collection[Path], reason: str) -> None:

@@ -16,11 +16,12 @@ from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.transport import Secure
 from dsd_core.release import PROTOCOL_VERSION
-from dsd_core.wire.v1 import drafter_pb2, drafter_pb2_grpc
+from dsd_core.wire.v1 import drafter_pb2, drafter_pb2_grpc, prefixes_pb2_grpc
 from dsd_engine.model.tokenizer import vocabulary_hash
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.rpc.drafter import DraftService
 from dsd_node.rpc.interceptor import Admission
+from dsd_node.rpc.prefixes import PrefixService
 from dsd_node.rpc.stage import kv_budget_bytes
 from tests.conftest import CALLER, LAYERS, TinyModel, WatchedEngine
 
@@ -88,6 +89,8 @@ class Scripted(drafter_pb2_grpc.DraftServiceServicer):
 async def listening(servicer: Any, transport: Secure, quotas: Quotas | None = None, **options: Any) -> DrafterNode:
     server = grpc.aio.server(options=SERVER_OPTIONS, **options)
     drafter_pb2_grpc.add_DraftServiceServicer_to_server(servicer, server)
+    if isinstance(servicer, DraftService):
+        prefixes_pb2_grpc.add_PrefixServiceServicer_to_server(PrefixService(transport, servicer._chats, None), server)
     port = transport.listen(server, Address("127.0.0.1", 0))
     await server.start()
     return DrafterNode(server, f"127.0.0.1:{port}", transport.peer_id, servicer, quotas)

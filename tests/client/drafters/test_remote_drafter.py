@@ -8,6 +8,7 @@ import pytest
 
 from dsd_client import SamplingParams
 from dsd_client.client import Client
+from dsd_client.conversation_options import ChatKey
 from dsd_client.drafters import remote as module
 from dsd_client.drafters.local import NgramSource
 from dsd_client.drafters.recall import RecallSource
@@ -463,6 +464,20 @@ async def test_a_drafter_that_is_banned_in_mid_conversation_sees_no_further_toke
         _ = [chunk async for chunk in talk.ask([8, 9], max_new_tokens=4)]
     assert len(node.service.asked) == asked > 0
     assert "is banned here" in talk.result.stats.drafter
+
+
+@pytest.mark.faults("sessions")
+async def test_a_drafter_node_drops_the_prefix_of_a_deleted_chat(start_drafter, two_stages, target, drafter):
+    node = await start_drafter(drafter)
+    memory, join = node.service._memory, [*two_stages.addresses, node.address]
+    async with Client(join, str(target), "swarm") as client, in_background(node.service.expire_prefixes()):
+        for name in ("kept", "deleted"):
+            await client.generate(PROMPT, max_new_tokens=NEW, chat_key=ChatKey(name), **BLOCKING)
+        await eventually(lambda: len(memory._prefixes) == 2)
+        kept, deleted = memory._prefixes
+        await client.forget_chats(["deleted"])
+        await eventually(lambda: deleted.kv_cache.closed)
+    assert memory._prefixes == [kept]
 
 
 @pytest.mark.faults("sessions")

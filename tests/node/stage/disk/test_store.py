@@ -17,24 +17,31 @@ from dsd_core.speculation.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_engine.model.block_files import Background, read_blocks, write_blocks
 from dsd_engine.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_node.stage.disk import entry as entries
-from dsd_node.stage.disk.store import DIRECTORY, MAX_AGE_SECONDS, PrefixStore, expire_prefixes
+from dsd_node.stage.disk.store import (
+    DIRECTORY,
+    MAX_AGE_SECONDS,
+    MAX_SIMILAR_ENTRIES,
+    PrefixStore,
+    expire_prefixes,
+    forget_chats,
+)
 
 pytestmark = pytest.mark.quick
 
 TOKEN_BYTES = 128
 BLOCK_BYTES = 128 * TOKEN_BYTES
 CHECKED_FROM = len(entries.MAGIC) + entries.DIGEST_BYTES
-FROZEN = Path(__file__).with_name("format_4")
+FROZEN = Path(__file__).with_name("format_5")
 
 
 def text(length, first=1):
     return [first, *range(2, length + 1)]
 
 
-def save(store, tokens, key=b"a", *, commits=True, kind="kv"):
+def save(store, tokens, key=b"a", *, commits=True, kind="kv", origin=entries.NO_ORIGIN, min_length=1):
     """Save a prefix whose every byte is its block's number, and return the number of blocks written."""
     blocks = tuple(Block(kind, start, stop, TOKEN_BYTES * (stop - start)) for start, stop in block_ranges(len(tokens)))
-    pending = store.begin(key, HashedTokens(np.array(tokens)), SavedPrefix(len(tokens), blocks))
+    pending = store.begin(key, HashedTokens(np.array(tokens)), SavedPrefix(len(tokens), blocks, min_length), origin=origin)
     if pending is None:
         return 0
     data = [(path, np.full(block.nbytes, blocks.index(block), np.uint8)) for block, path in pending.paths.items()]
@@ -95,6 +102,33 @@ def test_the_caller_that_holds_the_most_loses_its_oldest_entry(tmp_path):
     assert [found(store, text(256), b"b"), *(found(store, text(256, first)) for first in (1, 2, 3))] == [256, 0, 256, 256]
     PrefixStore(tmp_path, 3 * BLOCK_BYTES, "span")
     assert 0 < used_bytes(tmp_path) <= 3 * BLOCK_BYTES
+
+
+def test_a_callers_chats_have_one_share_of_the_budget(tmp_path):
+    store = PrefixStore(tmp_path, 8 * BLOCK_BYTES, "span")
+    save(store, text(256), b"other")
+    for key in (b"1", b"2", b"3"):
+        save(store, text(256), key, origin=entries.Origin("caller", key.decode()))
+    assert [found(store, text(256), key) for key in (b"other", b"1", b"2", b"3")] == [256, 0, 256, 256]
+
+
+@pytest.mark.parametrize("is_open", [True, False], ids=["with a span", "paused"])
+def test_a_deleted_chat_loses_its_files_of_all_spans_and_other_chats_keep_theirs(tmp_path, is_open):
+    save(PrefixStore(tmp_path, 1 << 30, "span"), text(300), b"kept", origin=entries.Origin("caller", "kept"))
+    kept = set((tmp_path / DIRECTORY).iterdir())
+    for span in ("earlier span", "span"):
+        save(store := PrefixStore(tmp_path, 1 << 30, span), text(300), origin=entries.Origin("caller", "deleted"))
+    if not is_open:
+        del store
+    forget_chats(tmp_path, {"deleted"})
+    assert set((tmp_path / DIRECTORY).iterdir()) == kept
+    assert found(PrefixStore(tmp_path, 1 << 30, "span"), text(300), b"kept") == 300
+
+
+def test_a_start_deletes_the_entries_of_format_4_which_name_no_chat(tmp_path):
+    shutil.copytree(FROZEN.with_name("format_4"), tmp_path / DIRECTORY, copy_function=shutil.copyfile)
+    expire_prefixes(tmp_path)
+    assert used_bytes(tmp_path) == 0
 
 
 def test_of_a_prefix_beyond_the_budget_the_beginning_is_saved(tmp_path):
@@ -205,21 +239,52 @@ def conversation(number, length=700):
     return [*text(400), *range(1000 * (number + 1), 1000 * (number + 1) + length - 400)]
 
 
-def restarted(data_dir, texts):
+def restarted(data_dir, texts, **options):
     """Return a new store of these texts, of which the last is the newest."""
     store, known = PrefixStore(data_dir, 1 << 30, "span"), set()
     for age, tokens in zip(range(len(texts), 0, -1), texts, strict=True):
-        save(store, tokens)
+        save(store, tokens, **options)
         [path] = set((data_dir / DIRECTORY).glob("*.prefix")) - known
         known.add(path)
         os.utime(path, (time.time() - age,) * 2)
     return PrefixStore(data_dir, 1 << 30, "span")
 
 
-def test_the_first_request_after_a_start_decrypts_from_the_newest_entry_to_its_own(tmp_path, monkeypatch):
-    store, decoded = restarted(tmp_path, [*map(conversation, range(8))]), []
-    monkeypatch.setattr("dsd_node.stage.disk.store.decode", lambda *given: decoded.append(1) or entries.decode(*given))
-    for number, decrypted in (6, 2), (7, 2), (4, 4):
+@pytest.fixture
+def decoded(monkeypatch):
+    calls = []
+    monkeypatch.setattr("dsd_node.stage.disk.store.decode", lambda *given: calls.append(1) or entries.decode(*given))
+    return calls
+
+
+@pytest.mark.parametrize(
+    ("prompt", "min_length", "matched", "decrypted"),
+    [
+        (text(900, first=5), 1, 0, 0),
+        (conversation(99), 1, 384, 1),
+        (conversation(99, 410), 1, 400, 1 + MAX_SIMILAR_ENTRIES),
+        (conversation(99), 700, 0, 0),
+        (conversation(3), 700, 700, 1),
+    ],
+    ids=["unrelated", "the same system prompt", "and a short question", "a hybrid that cannot rewind", "a hybrid's own"],
+)
+def test_a_first_request_decrypts_only_what_it_can_use(tmp_path, decoded, prompt, min_length, matched, decrypted):
+    store = restarted(tmp_path, [*map(conversation, range(12))], min_length=min_length)
+    store.unlock(b"a", hashes := PrefixHashes.of(prompt))
+    assert (store.match(b"a", hashes)[1], len(decoded)) == (matched, decrypted)
+
+
+def test_a_first_write_decrypts_only_the_turn_that_it_replaces_or_one_entry_whose_blocks_it_shares(tmp_path, decoded):
+    store = restarted(tmp_path, [*map(conversation, range(4))])
+    assert (save(store, conversation(9)), len(decoded)) == (3, 1)
+    assert (save(store, conversation(1, 900)), len(decoded)) == (3, 2)
+    assert len(list((tmp_path / DIRECTORY).glob("*.prefix"))) == 5
+    assert len(read_blocks(files_of(store, conversation(9)))) == 6
+
+
+def test_each_first_request_after_a_start_decrypts_its_own_entry(tmp_path, decoded):
+    store = restarted(tmp_path, [*map(conversation, range(8))])
+    for number, decrypted in (6, 1), (7, 2), (4, 3), (6, 3):
         store.unlock(b"a", prompt := PrefixHashes.of(conversation(number, 900)))
         assert (store.match(b"a", prompt)[1], len(decoded)) == (640, decrypted)
     assert found(store, conversation(0)) == 700
@@ -257,7 +322,7 @@ def test_a_prefix_that_extends_a_locked_one_can_read_the_blocks_that_they_share(
 
 
 @pytest.mark.parametrize("free_bytes", [None, 0], ids=["read", "mapped"])
-def test_a_cache_of_format_4_is_read_and_verified(tmp_path, free_bytes, monkeypatch):
+def test_a_cache_of_format_5_is_read_and_verified(tmp_path, free_bytes, monkeypatch):
     monkeypatch.setattr("dsd_engine.model.block_files.available_bytes", lambda: free_bytes)
     monkeypatch.setattr("dsd_engine.model.block_files.CHUNK_BYTES", 50)
     shutil.copytree(FROZEN, tmp_path / DIRECTORY, copy_function=shutil.copyfile)

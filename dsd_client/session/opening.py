@@ -95,7 +95,7 @@ class SessionOpener:
         grammar = await self.compile_constraint(schema, given["grammar"])
         rule = choice_rule(given, self.target, asked, drafts, grammar, answer_at)
         matcher = await self.grammars.matcher(grammar) if grammar else None
-        guide = Guide(matcher.copy(), rule.answer_at) if matcher and (drafts or uses_head) else None
+        guide = Guide(matcher.copy(), rule.answer_at) if matcher else None
         kept = self.prefixes_of(given["caller"], given["chat_key"])
         tiles = tiles_of(beginning)
         images = SessionImages(tiles, self.images.width) if tiles else NO_IMAGES

@@ -25,6 +25,7 @@ from dsd_core.speculation.acceptance.saving import seconds_saved
 from dsd_core.speculation.counts import Counts
 from dsd_core.speculation.events import CommittedToken, DraftKind, FinishReason, Origin
 from dsd_core.speculation.ids import LaneId
+from dsd_core.speculation.sampling.history import History
 from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.system.caller_errors import as_usage_error
 from dsd_engine.grammar.matcher import Matcher
@@ -68,7 +69,7 @@ class AnswerStream:
         self._kept = kept
         self._boundaries = boundaries
         self._matcher = matcher
-        self._checked = array("q")
+        self._checked = History()
         """The tokens of the current completion that have been checked against the grammar."""
         self._schema = schema
         self._tokens: list[Token] = []
@@ -116,7 +117,7 @@ class AnswerStream:
             images = self._conversation.images
             images.require_same(prompt)
             text_tokens = without_images(prompt) if images else prompt
-            self._tokens, self._claims, self._checked = [], [], self._checked[:0]
+            self._tokens, self._claims, self._checked = [], [], History()
             self._kl_bound, self._tokens_without_statistics = 0.0, 0
             if structure is None or self._schema is not None:
                 structure = OutputStructure(schema=self._schema)
@@ -188,14 +189,18 @@ class AnswerStream:
         return replace(stats, cache_miss=miss.reason.value, prompt_changed_at=miss.changed_at, cache_note=str(miss))
 
     def _require_grammatical(self, committed: Sequence[CommittedToken]) -> None:
-        """Raise ProtocolError for a token outside the grammar. Past such a token a stage constrains nothing."""
+        """Raise an error for a token outside the grammar: UsageError at a dead end, and otherwise ProtocolError.
+
+        A stage constrains nothing at a dead end, or past such a token.
+        """
         if self._matcher is None:
             return
-        self._checked.fromlist([token.token for token in committed])
+        self._checked = self._checked.continued(len(self._checked), [token.token for token in committed])
         valid = self._matcher.valid_length(self._checked)
         if valid < len(self._checked):
-            stage = self._conversation.route[-1]
-            raise ProtocolError(f"token {valid + 1} from the last stage at {stage} breaks the grammar", "upgrade that node")
+            self._matcher.require_continuation(self._checked[:valid])
+            cause = f"token {valid + 1} from the last stage at {self._conversation.route[-1]} breaks the grammar"
+            raise ProtocolError(cause, "that node may be broken; ask its owner to restart it")
 
     def _relaxed(self, asked: Relaxation) -> dict[str, Any]:
         """Return the fields of `Stats` that describe relaxed acceptance."""

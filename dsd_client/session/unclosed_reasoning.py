@@ -12,7 +12,6 @@ A small limit is all reserve. The closing tag then follows the opening one at on
 
 import asyncio
 import re
-from array import array
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace
@@ -31,6 +30,7 @@ from dsd_core.speculation.acceptance.zones import Zones
 from dsd_core.speculation.events import CommittedToken, Origin
 from dsd_core.speculation.frames import Candidate
 from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.sampling.history import History
 from dsd_engine.chat.reasoning_formats import PROBE_ANSWER, ReasoningTags, render_probe_turn
 from dsd_engine.grammar.matcher import Matcher
 
@@ -205,7 +205,7 @@ class ReasoningCloser:
             return False
         if self.matcher is None:
             return True
-        closed = array("q", [*(token.id for token in self.output), *closing])
+        closed = History().with_drafts([*(token.id for token in self.output), *closing])
         return self.matcher.valid_length(closed) == len(closed)
 
     def _take(self, closings: list[list[TokenId]]) -> list[TokenId]:

@@ -2,6 +2,7 @@
 
 The mask depends only on the grammar and the preceding output, so one matcher serves a whole session. It moves between tree
 tokens by rolling back and advancing, at a microsecond per step. A stage that takes over a session starts a new matcher.
+Paths that are `History` objects share their beginning, so a move costs the same however long the completion is.
 """
 
 import sys
@@ -12,8 +13,8 @@ import numpy as np
 from llguidance import LLMatcher, LLParserLimits, LLTokenizer
 
 from dsd_core.errors import UsageError
-from dsd_core.speculation.drafting.guide import TokenPath
-from dsd_core.speculation.sampling.target import NO_HISTORY, Grammar
+from dsd_core.speculation.sampling.history import History, HistoryLike
+from dsd_core.speculation.sampling.target import Grammar
 from dsd_core.speculation.sampling.token_mask import TokenMask
 from dsd_core.system.large_stack import on_large_stack
 from dsd_engine.grammar.harmless import require_safe_grammar
@@ -27,7 +28,14 @@ MAX_STACK_MIB = 255 if sys.platform == "win32" else sys.maxsize
 """Python on Windows refuses a thread with a larger stack."""
 LEVELS_PER_STACK_MIB = 256
 """A rule or a bracket within another takes up to 3 KiB of the stack, as measured on x86-64 Linux."""
-TOKEN_BYTES = 8
+NO_EXTENSION = "NoExtension"
+"""The start of llguidance's error for a mask without any token."""
+
+
+class DeadEnd(UsageError):
+    """A grammar allows an output, but neither its end nor any token after it."""
+
+    code = UsageError.code
 
 
 class Matcher:
@@ -45,12 +53,14 @@ class Matcher:
         self._vocabulary = vocabulary
         stack_bytes = _stack_mib(grammar.text) << 20
         self._matcher = on_large_stack(lambda: LLMatcher(vocabulary, grammar.text, log_level=0, limits=LIMITS), stack_bytes)
-        self._path = b""
-        """The output tokens that the matcher has consumed, as int64. Bytes are compared faster than arrays."""
+        self._path = History()
+        """The latest path that was asked about."""
+        self._consumed = 0
+        """The leading tokens of that path that the grammar has accepted."""
         self._at_start = self._matcher
         """A matcher kept in the initial state. llguidance's errors are permanent, so recovery starts from a copy of it."""
         self._raise_on_error()
-        self.mask(NO_HISTORY)  # An unsatisfiable grammar fails only when a mask is computed.
+        self.require_continuation(self._path)
         self._at_start = self._matcher.deep_copy()
 
     def copy(self) -> "Matcher":
@@ -59,7 +69,7 @@ class Matcher:
         other._reset()
         return other
 
-    def allows(self, path: TokenPath, token: int) -> bool:
+    def allows(self, path: HistoryLike, token: int) -> bool:
         """Return whether `token` may follow the output tokens `path`, without computing a mask. Raises as `mask` does.
 
         Where the grammar forces text, any of its tokenizations is allowed, although the mask may have only the usual one.
@@ -74,43 +84,41 @@ class Matcher:
         self._raise_on_error()
         return is_valid
 
-    def mask(self, path: TokenPath) -> TokenMask | None:
+    def mask(self, path: HistoryLike) -> TokenMask | None:
         """Return the tokens that may follow the output tokens `path` as one bit each, least significant bit first.
 
-        Return None if `path` violates the grammar or has ended the completion, since nothing after it is ever committed. Raises
-        UsageError if the grammar exceeds llguidance's limits.
+        Return None if `path` violates the grammar, has ended the completion or is a dead end, since nothing after it is ever
+        committed. Raises UsageError if the grammar exceeds llguidance's limits.
         """
-        if not self._go_to(path):
+        try:
+            return self._compute_mask() if self._go_to(path) else None
+        except DeadEnd:  # It may be a draft's, which must not fail the request.
             return None
-        mask = bytearray(self._matcher.compute_bitmask())
-        self._raise_on_error()
-        del mask[-(-self._size // 8) :]
-        if mask[self._satisfied // 8] >> self._satisfied % 8 & 1:
-            mask[self._satisfied // 8] ^= 1 << self._satisfied % 8
-            for token in self._ends:
-                mask[token // 8] |= 1 << token % 8
-        elif mask == bytes(len(mask)):
-            raise UsageError("the schema cannot be written with this model's tokens", "change it")
-        return np.frombuffer(mask, np.uint8)
 
-    def valid_length(self, path: TokenPath) -> int:
+    def require_continuation(self, path: HistoryLike) -> None:
+        """Raise UsageError if `path` is a dead end, which only its mask shows, or if that exceeds llguidance's limits."""
+        if self._go_to(path):
+            self._compute_mask()
+
+    def valid_length(self, path: HistoryLike) -> int:
         """Count the leading tokens of `path` that match the grammar, without computing a mask. Raises as `mask` does."""
-        is_valid = self._go_to(path)
-        length = len(self._path) // TOKEN_BYTES
-        if is_valid or path[length] not in self._ends:
-            return length
+        if self._go_to(path):
+            return self._consumed
+        refused = self._path[self._consumed : self._consumed + 1].item()
+        if refused not in self._ends:
+            return self._consumed
         ended = self._matcher.deep_copy()
         if not ended.is_accepting():  # A grammar may spell out the end token itself.
-            ended.try_consume_tokens([int(path[length])])
-        return length + ended.is_accepting()
+            ended.try_consume_tokens([refused])
+        return self._consumed + ended.is_accepting()
 
-    def forced(self, path: TokenPath) -> Sequence[int]:
+    def forced(self, path: HistoryLike) -> Sequence[int]:
         """Return the fast-forward tokens that the grammar forces after `path`. Raises UsageError as `mask` does."""
         tokens = self._matcher.compute_ff_tokens() if self._go_to(path) else []
         self._raise_on_error()
         return tokens
 
-    def likely(self, path: TokenPath) -> int | None:
+    def likely(self, path: HistoryLike) -> int | None:
         """Return the first token of the text that the grammar forces after `path`, such as a string's opening quote.
 
         It is only likely, because a longer token could include the string's first characters too. Return None if no text is
@@ -121,33 +129,45 @@ class Matcher:
         whole = text.decode(errors="ignore").encode()  # The bytes may end inside a UTF-8 character.
         return next(iter(self._vocabulary.tokenize_bytes(whole)), None) if whole else None
 
-    def _go_to(self, path: TokenPath) -> bool:
+    def _compute_mask(self) -> TokenMask:
+        """Return the mask after the consumed tokens. Raises DeadEnd if it is empty."""
+        mask = bytearray(self._matcher.compute_bitmask())
+        self._raise_on_error()
+        del mask[-(-self._size // 8) :]
+        if mask[self._satisfied // 8] >> self._satisfied % 8 & 1:
+            mask[self._satisfied // 8] ^= 1 << self._satisfied % 8
+            for token in self._ends:
+                mask[token // 8] |= 1 << token % 8
+        elif mask == bytes(len(mask)):
+            raise DeadEnd("the schema cannot be written with this model's tokens", "change it")
+        return np.frombuffer(mask, np.uint8)
+
+    def _go_to(self, path: HistoryLike) -> bool:
         """Roll back and advance the matcher along `path`, and return whether the grammar accepted all of it."""
-        wanted = path.tobytes()
-        if wanted == self._path:
-            return True
-        # Paths differ near their ends, and rolling back a little too far is harmless.
-        kept, step = min(len(path), len(self._path) // TOKEN_BYTES), 1
-        while not wanted.startswith(self._path[: kept * TOKEN_BYTES]):
-            kept, step = max(0, kept - step), 2 * step
-        if surplus := len(self._path) // TOKEN_BYTES - kept:
-            self._matcher.rollback(surplus)
-        new = path[kept:].tolist()
+        if path is self._path:
+            return self._consumed == len(path)
+        wanted = History.of(path)
+        kept = min(self._consumed, wanted.common_prefix(self._path))
+        if kept < self._consumed:
+            self._matcher.rollback(self._consumed - kept)
+        new = wanted[kept:].tolist()
         if ends := self._ends.intersection(new):
             del new[min(map(new.index, ends)) :]
         taken = self._matcher.try_consume_tokens(new) if new else 0
-        self._path = wanted[: (kept + taken) * TOKEN_BYTES]
+        self._path, self._consumed = wanted, kept + taken
         self._raise_on_error()  # Running out of fuel must not pass for an illegal draft, below which any token is allowed.
-        return kept + taken == len(path)
+        return self._consumed == len(wanted)
 
     def _raise_on_error(self) -> None:
         if self._matcher.is_error():
-            reason = _reason(self._matcher.get_error())
+            error = self._matcher.get_error()
+            reason = _reason(error)
+            kind = DeadEnd if error.startswith(NO_EXTENSION) else UsageError
             self._reset()
-            raise UsageError(f"the schema cannot be enforced: {reason}", "change it") from UsageError(reason)
+            raise kind(f"the schema cannot be enforced: {reason}", "change it") from UsageError(reason)
 
     def _reset(self) -> None:
-        self._matcher, self._path = self._at_start.deep_copy(), b""
+        self._matcher, self._path, self._consumed = self._at_start.deep_copy(), History(), 0
 
 
 def _stack_mib(text: str) -> int:
@@ -163,7 +183,7 @@ def _stack_mib(text: str) -> int:
 
 def _reason(error: str) -> str:
     """Reduce an llguidance error to one line without its debugging details."""
-    if error.startswith("NoExtension"):
+    if error.startswith(NO_EXTENSION):
         return "it allows nothing"
     lines = [line.strip() for line in error.splitlines() if line.strip() not in ("", "<non-verbose/>")]
     line = next((line.removeprefix("error: ") for line in lines if line.startswith("error: ")), lines[0] if lines else "")

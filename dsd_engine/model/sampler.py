@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from dsd_core.speculation.drafting.shortlist import Shortlist, shortlist
 from dsd_core.speculation.frames import HeadDrafts, Verdict
 from dsd_core.speculation.ids import TreeTokenId
-from dsd_core.speculation.sampling.history import HistoryLike
+from dsd_core.speculation.sampling.history import History, HistoryLike
 from dsd_core.speculation.sampling.one_scan import scanned_verdict
 from dsd_core.speculation.sampling.target import ChoiceRule, verdict
 from dsd_core.speculation.sampling.token_mask import MaskedLogits, TokenMask
@@ -62,7 +62,7 @@ class SampleRequest:
     sampler: Sampler
     histories: Sequence[HistoryLike]
     """For each asked row, the token ids up to and including it. They may be empty unless the rule needs them."""
-    grammar_mask: Callable[[NDArray[np.int64]], TokenMask | None] | None = None
+    grammar_mask: Callable[[History], TokenMask | None] | None = None
     """Returns the mask after a completion's tokens, or None on a branch that cannot be committed. May raise UsageError."""
     skips_refuted: bool = False
     """Whether a backend may leave out the verdicts of drafts that the choices for this frame's other rows refute."""
@@ -76,4 +76,4 @@ class SampleRequest:
         answer_at = self.sampler.rule.answer_at
         if self.grammar_mask is None or len(history) < answer_at:
             return None
-        return self.grammar_mask(history[answer_at:])
+        return self.grammar_mask(History.of(history).since(answer_at))

@@ -6,20 +6,14 @@ a forbidden token.
 Masks are costly, so the client tests a draft against the grammar without computing one.
 """
 
-from array import array
 from collections.abc import Sequence
-from typing import Protocol, TypeAlias
-
-import numpy as np
-from numpy.typing import NDArray
+from typing import Protocol
 
 from dsd_core.errors import UsageError
 from dsd_core.speculation.events import DraftedToken
 from dsd_core.speculation.ids import TokenId, TreeTokenId
+from dsd_core.speculation.sampling.history import History
 from dsd_core.speculation.tree import TokenTree, TreeToken
-
-TokenPath: TypeAlias = "NDArray[np.int64] | array[int]"
-"""The token ids of a partial completion, as int64."""
 
 MAX_FREE_ROWS = 1024
 """The tree tokens that are remembered as having no forced text. A policy asks about a draft again at every event."""
@@ -32,13 +26,13 @@ class TokenConstraint(Protocol):
     """A grammar matcher that says which tokens may follow a partial completion. Its methods raise UsageError if matching
     fails."""
 
-    def allows(self, path: TokenPath, token: int) -> bool: ...
+    def allows(self, path: History, token: int) -> bool: ...
 
-    def mask(self, path: TokenPath) -> NDArray[np.uint8] | None: ...
+    def require_continuation(self, path: History) -> None: ...
 
-    def forced(self, path: TokenPath) -> Sequence[int]: ...
+    def forced(self, path: History) -> Sequence[int]: ...
 
-    def likely(self, path: TokenPath) -> int | None: ...
+    def likely(self, path: History) -> int | None: ...
 
 
 class Guide:
@@ -50,15 +44,15 @@ class Guide:
     def __init__(self, constraint: TokenConstraint, answer_at: int) -> None:
         self._constraint = constraint
         self._answer_at = answer_at
-        self._completion = array("q")
+        self._completion = History()
         """The committed tokens of the current completion."""
-        self._latest: tuple[TreeToken, TokenPath] | None = None
+        self._latest: tuple[TreeToken, History] | None = None
         """The latest tree token and its path. The candidates for a position are tested one after another."""
         self._free: set[TreeTokenId] = set()
 
     def begin(self) -> None:
         """Reset the state for a new completion."""
-        self._completion, self._latest = self._completion[:0], None
+        self._completion, self._latest = History(), None
         self._free.clear()
 
     def forced(self, tree: TokenTree, row: TreeToken) -> Sequence[TokenId]:
@@ -100,13 +94,13 @@ class Guide:
             return False
 
     def require_continuation(self, tree: TokenTree) -> None:
-        """Raise UsageError if no stage could continue after the tip. Only computing its mask shows that."""
-        self._constraint.mask(self._path(tree, tree.tip))
+        """Raise UsageError if no stage could continue after the tip."""
+        self._constraint.require_continuation(self._path(tree, tree.tip))
 
-    def _path(self, tree: TokenTree, row: TreeToken) -> TokenPath:
+    def _path(self, tree: TokenTree, row: TreeToken) -> History:
         if self._latest is None or self._latest[0] is not row:
             if (known := self._answer_at + len(self._completion)) < len(tree.tokens):
-                self._completion.fromlist(list(tree.tokens[known:]))
+                self._completion = self._completion.continued(len(self._completion), tree.tokens[known:])
             drafted = tree.last_tokens(row.id, row.position - tree.tip.position) if row is not tree.tip else []
-            self._latest = row, self._completion + array("q", drafted)
+            self._latest = row, self._completion.with_drafts(drafted)
         return self._latest[1]

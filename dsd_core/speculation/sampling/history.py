@@ -4,7 +4,7 @@ Each row of a frame has a history of its own. They share all but their latest to
 """
 
 from array import array
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 import numpy as np
@@ -21,6 +21,13 @@ MAX_RECENT_TOKENS = 2048
 @dataclass(frozen=True, eq=False)
 class _Shared:
     tokens: NDArray[np.int64]
+    _tails: "dict[int, _Shared]" = field(default_factory=dict)
+
+    def since(self, start: int) -> "_Shared":
+        """Return a view of the tokens from `start` on. It is the same object each time, since identity saves comparing."""
+        if start not in self._tails:
+            self._tails[start] = _Shared(self.tokens[start:])
+        return self._tails[start]
 
     @cached_property
     def distinct(self) -> NDArray[np.int64]:
@@ -61,8 +68,16 @@ class History:
 
     def common_prefix(self, other: "History") -> int:
         """Return the length of the common prefix."""
-        start = len(self._shared.tokens) if self._shared is other._shared else 0
-        return start + common_prefix(self[start:], other[start:])
+        if self._shared is other._shared:
+            return len(self._shared.tokens) + common_prefix(self._recent, other._recent)
+        return common_prefix(self[:], other[:])
+
+    def since(self, start: int) -> "History":
+        """Return the tokens from position `start` on, without copying the shared ones."""
+        shared_length = len(self._shared.tokens)
+        if start < shared_length:
+            return History(self._shared.since(start), self._recent)
+        return History(_NOTHING, self._recent[start - shared_length :])
 
     def with_drafts(self, drafts: Integers) -> "History":
         """Return this history followed by a few tokens."""

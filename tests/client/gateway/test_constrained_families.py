@@ -48,6 +48,7 @@ async def test_a_stage_that_violates_the_grammar_fails_the_request(client, opena
         with pytest.raises(ProtocolError, match="breaks the grammar") as failure:
             await client.generate("fox", schema=NOTE, speculation=speculation)
         assert '{"name": "'.startswith(failure.value.text)
+        assert "upgrade" not in failure.value.remedy
     with pytest.raises(APIError, match="breaks the grammar"):
         await openai.chat.completions.create(model=model, response_format=FORMAT, **ASKED)
 

@@ -11,6 +11,8 @@ from llguidance import LLTokenizer, TokenizerWrapper
 
 from dsd_core.errors import UsageError
 from dsd_core.speculation.ids import TokenId
+from dsd_core.speculation.sampling import history
+from dsd_core.speculation.sampling.history import History
 from dsd_core.speculation.sampling.target import Grammar
 from dsd_engine.grammar.grammars import Grammars
 from dsd_engine.grammar.harmless import require_safe_grammar
@@ -185,3 +187,14 @@ async def test_matchers_of_one_grammar_have_independent_state() -> None:
     allowed = allowed_ids(other, tokens(""))
     assert allowed is not None
     assert {TOKENIZER.decode([token])[:1] for token in allowed.tolist()} == {"{"}
+
+
+def test_a_move_in_a_long_completion_compares_only_recent_tokens(monkeypatch):
+    compared, common_prefix = [], history.common_prefix
+    monkeypatch.setattr(history, "common_prefix", lambda *pair: compared.append(min(map(len, pair))) or common_prefix(*pair))
+    prompt, said = tokens("the fox").tolist(), tokens('{"name": "' + "fox " * 5000).tolist()
+    trunk, found, fresh = History().continued(0, prompt + said), matcher(PERSON), matcher(PERSON)
+    branches = [tokens(text).tolist() for text in ("dog", '", "age": 1', "", '", ')]
+    masks = [found.mask(trunk.with_drafts(drafts).since(len(prompt))) for drafts in branches]
+    assert max(compared) <= history.MAX_RECENT_TOKENS < len(said)
+    assert np.array_equal(masks, [fresh.copy().mask(np.array(said + drafts)) for drafts in branches])

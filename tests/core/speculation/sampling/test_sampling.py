@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from dsd_core.errors import UsageError
+from dsd_core.speculation.prefix import common_prefix
 from dsd_core.speculation.sampling.filters import kept_tokens
 from dsd_core.speculation.sampling.history import History
 from dsd_core.speculation.sampling.sampling import SamplingParams, adjusted, log_probs, penalised
@@ -152,3 +153,16 @@ def test_every_penalty_covers_the_window_including_the_prompt(window: int, expec
     tokens = np.array([0] * 3000 + [1, 1, 2])
     for history in (tokens, History().continued(0, tokens)):
         assert adjusted(np.full(4, 8, np.float32), history, params, answer_at=len(tokens)).tolist() == expected
+
+
+def test_a_history_equals_a_list_after_any_rollbacks():
+    chance, history, tokens = np.random.default_rng(0), History(), []
+    for _ in range(60):
+        kept = max(0, len(tokens) - int(chance.choice([0, 3, 300])))
+        added = chance.integers(0, 9000, chance.choice([1, 900])).tolist()
+        earlier, earlier_tokens = history, tokens
+        history, tokens = history.continued(kept, added), tokens[:kept] + added
+        start = int(chance.integers(0, kept + 1))
+        assert history.since(start)[:].tolist() == tokens[start:]
+        assert set(history.seen().tolist()) == set(tokens)
+        assert history.since(start).common_prefix(earlier.since(start)) == common_prefix(tokens, earlier_tokens) - start

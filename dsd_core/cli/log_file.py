@@ -37,4 +37,17 @@ class LogFile(RotatingFileHandler):
 
 def printable(text: str) -> str:
     """Replace control characters, since a message may quote a peer."""
-    return "".join(character if character.isprintable() else " " for character in text)
+    return text if text.isprintable() else "".join(character if character.isprintable() else " " for character in text)
+
+
+def printable_traceback(text: str) -> str:
+    """Do the same for each line, and indent it, so that no line of an error's message passes for a record."""
+    return "\n".join(f"  {printable(line)}" for line in text.splitlines())
+
+
+class PlainFormatter(logging.Formatter):
+    """Formats a record as one printable line, and any traceback below it."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        message = printable(record.getMessage())
+        return f"{message}\n{printable_traceback(self.formatException(record.exc_info))}" if record.exc_info else message

@@ -1,4 +1,7 @@
-"""Logging setup for both programs. Each record is one line on stderr; prompts and tokens appear only at DEBUG."""
+"""Logging setup for both programs. Each record is one line on stderr; prompts and tokens appear only at DEBUG.
+
+A message may quote a request or a peer. So none can have a terminal code, or begin a line that looks like another record.
+"""
 
 import logging
 import os
@@ -8,6 +11,8 @@ from typing import Any
 
 import structlog
 from structlog.typing import EventDict
+
+from dsd_core.cli.log_file import printable, printable_traceback
 
 ROUTINE = (
     "dsd_node.stage.session_table", "dsd_node.rpc.drafter", "dsd_node.stage.kv_allocator", "dsd_node.serving_history",
@@ -35,6 +40,7 @@ def configure(*, verbose: bool = False, quiet: bool = False, log_format: str = "
                 _abbreviate if is_brief else structlog.stdlib.add_logger_name,
                 times,
                 structlog.processors.format_exc_info,
+                _as_plain_text,
             ],
             processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, renderer],
         )
@@ -51,6 +57,13 @@ def _abbreviate(_logger: object, level: str, record: EventDict) -> EventDict:
     """Shorten the peer ids of an INFO record. A warning keeps them whole, since its remedy may need one."""
     if level == "info":
         record["event"] = _PEER_ID.sub(lambda found: found[0][:SHORT_ID_CHARACTERS], str(record["event"]))
+    return record
+
+
+def _as_plain_text(_logger: object, _level: str, record: EventDict) -> EventDict:
+    for name, value in record.items():
+        if isinstance(value, str):
+            record[name] = printable_traceback(value) if name in ("exception", "stack_info") else printable(value)
     return record
 
 

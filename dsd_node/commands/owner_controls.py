@@ -72,6 +72,7 @@ class _Records(logging.Handler):
 
     def __init__(self, write: Callable[[str], None]) -> None:
         super().__init__(logging.INFO)
+        self.setFormatter(log_file.PlainFormatter())
         self._write = write
 
     def emit(self, record: logging.LogRecord) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from dsd_core.cli import logs
 from dsd_core.network.identity import Identity
+from dsd_node.commands.owner_controls import _Records
 
 
 @pytest.fixture(autouse=True)
@@ -79,3 +80,31 @@ def test_a_traceback_shows_no_variables(capsys: pytest.CaptureFixture[str], log_
     said = capsys.readouterr().err
     assert "ValueError: no" in said
     assert "my secret" not in said
+
+
+FORGED = "\x1b]0;title\x07\x9b2J\r\n12:00:00 [warning] forged\u2028\u202e"
+
+
+def log_forged_text(log):
+    log.warning("refused %s", FORGED)
+    log.error("a bug", exc_info=ValueError(FORGED))
+
+
+def assert_two_records(text):
+    lines = text.removesuffix("\n").split("\n")
+    assert all(line.isprintable() for line in lines)
+    assert (len([line for line in lines if not line.startswith(" ")]), text.count("forged")) == (2, 2)
+
+
+@pytest.mark.parametrize("how", [{}, {"verbose": True}, {"log_format": "json"}])
+def test_quoted_text_brings_no_terminal_code_and_begins_no_record(capsys, how):
+    logs.configure(**how)
+    log_forged_text(logging.getLogger("dsd_client.test"))
+    assert_two_records(capsys.readouterr().err)
+
+
+def test_the_same_holds_for_a_nodes_log_file():
+    log, written = logging.Logger("dsd_node.test"), []
+    log.addHandler(_Records(written.append))
+    log_forged_text(log)
+    assert_two_records("\n".join(written))

@@ -1,7 +1,6 @@
 """`dsd backup` and `dsd restore`, which move a swarm's founder to a new machine."""
 
 import asyncio
-import tempfile
 import time
 from contextlib import suppress
 from dataclasses import replace
@@ -147,21 +146,14 @@ def read_backup(source: Path) -> Backup:
 
 
 def _read_directory(source: Path) -> Backup:
-    """Read a private copy of the founder's files, since a backup has often lost the modes that DSD insists on."""
+    """Read the founder's files where they are. A private copy of them would outlast a killed restore."""
     home = Home(source)
     node_dir = home.node_dir if home.node_dir.is_dir() else source
-    with tempfile.TemporaryDirectory() as directory:
-        copy = Home(Path(directory))
-        for pattern in (KEY_FILE, PROOFS_FILE, *SWARM_FILES):
-            for path in node_dir.glob(pattern):
-                private_file.create(copy.node_dir / path.relative_to(node_dir), path.read_bytes())
-        if home.setup_file.exists():
-            private_file.create(copy.setup_file, home.setup_file.read_bytes())
-        try:
-            backup = _backup_of(copy.node_dir, copy.read_setup())
-        except UsageError as error:
-            cause = error.cause.replace(str(copy.node_dir), str(node_dir)).replace(directory, str(source))
-            raise UsageError(cause, "use another copy, even an older one") from None
+    try:
+        with private_file.reading_copies():
+            backup = _backup_of(node_dir, home.read_setup())
+    except UsageError as error:
+        raise UsageError(error.cause, "use another copy, even an older one") from None
     if backup is None:
         files = f"{KEY_FILE}, {PROOFS_FILE} and {last_swarm.FILE}"
         raise UsageError(f"{source} lacks a founder's {files}", "name the founder's data directory, or a file of `dsd backup`")

@@ -6,6 +6,7 @@ import stat
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
 
 from dsd_core.errors import StorageFull, UsageError
@@ -20,6 +21,8 @@ log = logging.getLogger(__name__)
 
 MAX_BYTES = 4096
 """The default size limit for reading a private file, in bytes."""
+
+_reads_copies = ContextVar("reads_copies", default=False)
 
 
 def create(path: Path, content: bytes) -> bool:
@@ -59,12 +62,23 @@ def read(path: Path, most: int = MAX_BYTES) -> bytes | None:
 def exists(path: Path) -> bool:
     """Return whether a file exists, without opening it. Raises UsageError as `read` does."""
     with _reading(path):
-        _require_own(path.parent, path.parent.stat(), others_may=0o055)
-        _require_own(path, path.stat(), others_may=0)
-        if not path.is_file():
+        if not _reads_copies.get():
+            _require_own(path.parent, path.parent.stat(), others_may=0o055)
+            _require_own(path, path.stat(), others_may=0)
+        if not stat.S_ISREG(path.stat().st_mode):
             raise UsageError(f"{path} is not a file", "move it away", "name another --data-dir")
         return True
     return False
+
+
+@contextmanager
+def reading_copies() -> Iterator[None]:
+    """Let the block read files of any owner and mode, as those on a USB stick are. Only for what the user has named."""
+    token = _reads_copies.set(True)
+    try:
+        yield
+    finally:
+        _reads_copies.reset(token)
 
 
 def read_text(path: Path, most: int = MAX_BYTES) -> bytes | None:

@@ -114,6 +114,15 @@ def test_a_copied_directory_restores_although_it_has_lost_its_modes(north, new, 
     assert Backup.of_node(new.node_dir).encode() == Backup.of_node(north.node_dir).encode()
 
 
+def test_reading_a_directory_writes_no_file_that_a_kill_could_leave(north, tmp_path, monkeypatch):
+    copy = shutil.copytree(north.directory, tmp_path / "stick")
+    monkeypatch.setattr("dsd_core.system.atomic_file.writing", lambda path, **_: pytest.fail(f"{path} is written"))
+    assert read_backup(copy).identity.peer_id == Backup.of_node(north.node_dir).identity.peer_id
+    (copy / "node" / "identity.key").chmod(0o644)
+    with pytest.raises(UsageError, match="open to other users"):
+        Backup.of_node(copy / "node")
+
+
 def test_up_founds_no_second_swarm_over_a_node_directory_which_restores_in_place(north, new):
     shutil.copytree(north.node_dir, new.node_dir)
     for words in (["up"], ["up", "smollm2"]):

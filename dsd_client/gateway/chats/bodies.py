@@ -3,8 +3,8 @@
 import asyncio
 import base64
 import json
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager, nullcontext
 from typing import Annotated, Any, Literal, Self, TypeVar
 
 from fastapi import Request
@@ -16,16 +16,12 @@ from dsd_client.chat_store.records import Attachment, new_id
 from dsd_client.gateway.chats.person_chats import UserMessage
 from dsd_client.gateway.http.edge import MAX_BODY_BYTES, MAX_UPLOAD_BYTES, RETRY_SECONDS
 from dsd_client.gateway.openai.fields import Effort, ReasoningBudget, TokenLimit
+from dsd_client.gateway.protocol.bounds import LONG, MAX_INLINE_BYTES, USUAL, ValueCounter, require_bounded
 from dsd_client.surrogates import replace_surrogates
 from dsd_core.errors import OutOfCapacity
 
 MAX_HELD_BYTES = 2 * MAX_UPLOAD_BYTES
 """The most bytes of all uploads that are being read or stored."""
-MAX_SEPARATORS = 1 << 23
-"""The most commas and opening brackets of an upload, which bounds the memory of its parsed values before they are parsed.
-
-An imported conversation has three for each token.
-"""
 MAX_TITLE_CHARACTERS = 200
 MAX_QUERY_CHARACTERS = 1000
 MAX_ATTACHMENTS = 1024
@@ -128,18 +124,26 @@ class Uploads:
 
     def __init__(self) -> None:
         self._held_bytes = 0
+        self._turn = asyncio.Lock()
+        """Large bodies are parsed one at a time, which leaves the other threads to small requests."""
 
     @asynccontextmanager
-    async def read(self, request: Request, model: type[Parsed]) -> AsyncIterator[Parsed]:
-        """Yield the validated body, which counts towards MAX_HELD_BYTES during the block. Raises OutOfCapacity."""
-        content = bytearray()
+    async def read(self, request: Request, model: type[Parsed], long_fields: Collection[str] = ()) -> AsyncIterator[Parsed]:
+        """Yield the validated body, which counts towards MAX_HELD_BYTES during the block. Raises OutOfCapacity.
+
+        It has the bounds of the APIs' bodies, with `long_fields` as in `require_bounded`.
+        """
+        content, values = bytearray(), ValueCounter(LONG if long_fields else USUAL)
         try:
             async for chunk in request.stream():
                 content += chunk
                 self._held_bytes += len(chunk)
                 if self._held_bytes > MAX_HELD_BYTES:
                     raise OutOfCapacity("the gateway holds too many uploads", "try again later", retry_after=RETRY_SECONDS)
-            yield await asyncio.to_thread(_parse, content, model)
+                values.feed(chunk)
+            async with self._turn if len(content) > MAX_INLINE_BYTES else nullcontext():
+                body = await asyncio.to_thread(_parse, content, model, long_fields)
+            yield body
         finally:
             self._held_bytes -= len(content)
 
@@ -149,11 +153,13 @@ def _integer(digits: str) -> int:
     return int(digits)
 
 
-def _parse(content: bytearray, model: type[Parsed]) -> Parsed:
-    if sum(map(content.count, (b",", b"[", b"{"))) > MAX_SEPARATORS:
-        raise InvalidRequest(f"the request has more than {MAX_SEPARATORS} JSON values", None, "send less")
+def _parse(content: bytearray, model: type[Parsed], long_fields: Collection[str]) -> Parsed:
     try:
-        return model.model_validate(json.loads(content, parse_int=_integer))
+        text = content.decode(errors="surrogatepass")  # `json` would also take UTF-16, whose values were not counted.
+        body = json.loads(text, parse_int=_integer)
+        if isinstance(body, dict):
+            require_bounded(body, long_fields)
+        return model.model_validate(body)
     except ValidationError as error:
         errors = error.errors(include_url=False, include_input=False)
         raise RequestValidationError([{**each, "loc": ("body", *each["loc"])} for each in errors]) from None

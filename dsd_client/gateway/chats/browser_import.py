@@ -15,14 +15,14 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, Strict, field_validator
+from pydantic import Field, Strict, field_validator, model_validator
 
 from dsd_client.chat.messages import Body, Text
 from dsd_client.chat_store.errors import ChatNotFound
 from dsd_client.chat_store.records import Answer, Attachment, Chat, ChatHeader, Output, Turn, title_of
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.gateway.chats.bodies import Content, MediaType
-from dsd_client.gateway.protocol.bounds import MAX_MEMBERS
+from dsd_client.gateway.protocol.bounds import require_bounded
 
 Index = Annotated[int, Field(ge=0, lt=2**53)]
 MAX_ORIGINS = 1 << 17
@@ -61,6 +61,14 @@ class OldTurn(Body):
     stats: dict[str, Any]
     route: list[Text]
 
+    @model_validator(mode="before")
+    @classmethod
+    def _require_usual_bounds(cls, turn: Any) -> Any:
+        """Only origins may be long."""
+        if isinstance(turn, dict):
+            require_bounded({name: value for name, value in turn.items() if name not in ("content", "reasoning")})
+        return turn
+
     def as_answer(self) -> Answer:
         error = self.error and {"longer_context" if name == "longerContext" else name: self.error[name] for name in self.error}
         return Answer(self.content.as_output(), self.reasoning.as_output(), self.finish, error, self.stats, tuple(self.route))
@@ -82,14 +90,6 @@ class OldConversation(Body):
     first_reasoning: Index = Field(0, alias="firstReasoning")
     turns: list[OldTurn] = Field(min_length=1)
     files: dict[str, OldFile]
-
-    @field_validator("files", mode="before")
-    @classmethod
-    def _require_few_files(cls, files: Any) -> Any:
-        """Count them first, since pydantic makes an error for every wrong member of an object."""
-        if isinstance(files, dict) and len(files) > MAX_MEMBERS:
-            raise ValueError(f"there are {len(files)}, but the limit is {MAX_MEMBERS}; send fewer")
-        return files
 
     def as_chat(self) -> Chat:
         turns: list[Turn] = []

@@ -93,7 +93,7 @@ def chat_routes(gateway: Gateway, backlog: RequestBacklog) -> APIRouter:
 
     @routes.post("/import")
     async def import_old(request: Request, visit: Annotated[Visit, visitor]) -> None:
-        async with uploads.read(request, OldConversation) as old:
+        async with uploads.read(request, OldConversation, long_fields=("turns",)) as old:
             await asyncio.to_thread(import_conversation, visit.chats.store, old)
         visit.chats.changes.notify()
 

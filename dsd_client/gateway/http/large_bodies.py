@@ -12,11 +12,9 @@ from pydantic import BaseModel, ValidationError
 from dsd_client.gateway.embeddings.admission import EMBEDDING_PATHS
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.edge import MEDIA
-from dsd_client.gateway.protocol.bounds import require_bounded
+from dsd_client.gateway.protocol.bounds import MAX_INLINE_BYTES, require_bounded
 from dsd_core.errors import PromptTooLong
 
-MAX_INLINE_BYTES = 128 << 10
-"""The largest body that is validated on the event loop, which takes 20 ms if it is all tiny messages."""
 MAX_ERRORS = 100
 """The most validation errors among which the one to report is chosen. Every member of an object may have several."""
 LONG_FIELDS = {

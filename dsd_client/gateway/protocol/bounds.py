@@ -11,6 +11,8 @@ from typing import Any
 
 from dsd_client.chat.messages import InvalidRequest
 
+MAX_INLINE_BYTES = 128 << 10
+"""The largest body that is validated on the event loop, which takes 20 ms if it is all tiny messages."""
 MAX_DEPTH = 128
 """The most levels of lists and objects in a field. A schema takes two for each of its own, and Python's stack several."""
 MAX_MEMBERS = 8192
@@ -28,7 +30,29 @@ class Bounds:
 USUAL = Bounds(items=32_768, values=262_144)
 """Enough for 10,000 steps of an agent, which exceed any context length."""
 LONG = Bounds(items=2_097_152, values=2_097_152)
-"""For token ids, and the texts of an embedding request, which cost no more to validate than to parse."""
+"""For token ids, texts to embed and the origins in an imported chat, which cost little more to validate than to parse."""
+
+
+class ValueCounter:
+    """Bounds the values of a JSON text while it arrives, for a body that is too large to be parsed first."""
+
+    def __init__(self, bounds: Bounds) -> None:
+        self._limit = bounds.values
+        self._values = 0
+        self._is_in_string = False
+        self._open_escape = b""
+        """The backslash at the end of the last chunk, if it escapes the first byte of the next."""
+
+    def feed(self, chunk: bytes) -> None:
+        """Count the commas and opening brackets outside strings. Raises InvalidRequest once they exceed the bound."""
+        plain = (self._open_escape + chunk).replace(b"\\\\", b"").replace(b'\\"', b"")
+        self._open_escape = b"\\" if plain.endswith(b"\\") else b""
+        pieces = plain.split(b'"')
+        structure = b"".join(pieces[self._is_in_string :: 2])
+        self._is_in_string ^= len(pieces) % 2 == 0
+        self._values += sum(map(structure.count, (b",", b"[", b"{")))
+        if self._values > self._limit:
+            raise InvalidRequest(f"the request has more than {self._limit} JSON values", None, "send fewer")
 
 
 def require_bounded(body: Mapping[str, Any], long_fields: Collection[str] = ()) -> None:

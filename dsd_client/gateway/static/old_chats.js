@@ -8,6 +8,7 @@ const VERSION_1 = "dsd.conversation.";
 const UNSAVED = "dsd.unsaved.";
 const RECORDS = "dsd.conversations";
 const ATTACHMENTS = "dsd";
+const MAX_ORIGINS = 500000; // each is three of the two million JSON values that an import may have
 
 const turnsOf = (id) => IDBKeyRange.bound([id, 0], [id, Infinity]);
 const attachmentsOf = (id) => IDBKeyRange.bound(`${id}.`, `${id}/`); // "/" follows "."
@@ -23,7 +24,7 @@ export async function importOldChats(upload, unsettledSeconds) {
     try {
       const conversation = await readLatest(id);
       if (!conversation) continue;
-      await upload({ ...conversation, files: await readFiles(id) });
+      await upload({ ...conversation, turns: withFewOrigins(conversation.turns), files: await readFiles(id) });
       const fingerprint = fingerprintOf(conversation);
       const removal = settled.then(() => removeUnchanged(id, fingerprint)).catch(() => {}); // the next visit tries again
       if (!unsettledSeconds) await removal;
@@ -34,6 +35,17 @@ export async function importOldChats(upload, unsettledSeconds) {
   if (!failures.length) return "";
   const subject = failures.length === 1 ? "An earlier conversation is" : `${failures.length} earlier conversations are`;
   return `${subject} kept in this browser, and cannot be shown yet: ${failures[0].message}. A reload tries again.`;
+}
+
+/** Return `turns` with the colours of only so many of the latest that the upload stays within the gateway's bounds. */
+function withFewOrigins(turns) {
+  let left = MAX_ORIGINS;
+  const trimmed = (output) => {
+    const origins = output?.origins?.slice(0, left);
+    left -= origins?.length ?? 0;
+    return { ...output, origins };
+  };
+  return [...turns].reverse().map((turn) => ({ ...turn, content: trimmed(turn.content), reasoning: trimmed(turn.reasoning) })).reverse();
 }
 
 async function listIds() {

@@ -370,15 +370,14 @@ async def test_a_tab_that_has_missed_a_message_cannot_regenerate_the_one_before(
         b"{",
         b"\xff",
         b"[" * 100_000,
-        b'{"prompt": "a", "options": {}, "other": [%s0]}' % (b"0," * 200_000),
+        b'{"prompt": "a", "options": {}, "other": [%s0]}' % (b"0," * 40_000),
         b'{"prompt": "", "options": {}}',
         b'{"prompt": "a", "options": {"max_tokens": 0}}',
         b'{"prompt": "a", "options": {}, "attachments": [{"kind": "image", "content": "*"}]}',
     ],
     ids=["cut", "not UTF-8", "nested", "many values", "empty", "limit", "not base64"],
 )
-async def test_a_malformed_message_is_refused_and_stores_nothing(guest, body, monkeypatch):
-    monkeypatch.setattr(bodies, "MAX_SEPARATORS", 150_000)
+async def test_a_malformed_message_is_refused_and_stores_nothing(guest, body):
     assert (await guest.http.post("messages", content=body)).status_code == 400
     assert await guest.chats() == []
 

@@ -42,6 +42,7 @@ from dsd_client.terminal.keyboard import NEW_LINE_KEY, QUOTES, EditorKeyboard, K
 from dsd_client.terminal.prefill_line import PrefillLine
 from dsd_client.terminal.screen import PlainScreen, Screen, TerminalScreen
 from dsd_client.terminal.spinner import SPINNER
+from dsd_client.terminal.typed_paths import typed_path
 from dsd_core.errors import DsdError, Fault, OutOfCapacity, PromptTooLong, UsageError
 from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS
 from dsd_core.planning.needs import SwarmModel
@@ -289,7 +290,7 @@ class _Chat:
             case "/model", "":
                 self._note(self._client.target.name)
             case "/model", model:
-                self.wanted_model = model
+                self.wanted_model = typed_path(model)
                 return False
             case ("/file" | "/image") as command, rest:
                 return self._attach(command, rest)

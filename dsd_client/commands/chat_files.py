@@ -10,6 +10,7 @@ from dsd_client.chat_store.export import as_json, as_markdown
 from dsd_client.chat_store.records import Chat, ChatHeader
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.terminal.screen import Screen
+from dsd_client.terminal.typed_paths import typed_path
 from dsd_core.errors import UsageError
 
 MAX_TITLE_CHARACTERS = 60
@@ -91,11 +92,11 @@ def export(current: OpenChat, model: str, name: str) -> Path:
     """Write the conversation to a new file, and return its path. Raises UsageError, also if the file exists."""
     chat = replace(current.chat, header=replace(current.chat.header, model=model, title=current.chat.header.title or model))
     try:
-        path = Path(name).expanduser()
-        text = as_json(chat, current.attachment) if path.suffix == ".json" else as_markdown(chat)
+        path = Path(typed_path(name))
+        text = as_json(chat, current.attachment) if path.name.lower().endswith(".json") else as_markdown(chat)
         with path.open("x", encoding="utf-8", errors="replace") as file:
             file.write(text)
-    except (OSError, RuntimeError) as error:  # expanduser() raises RuntimeError for an unknown user.
+    except (OSError, ValueError) as error:  # The latter is for a NUL in the name.
         why = error.strerror if isinstance(error, OSError) else error
         raise UsageError(f"cannot write {name}: {why}", "write /save FILE, with another name") from None
     return path

@@ -2,6 +2,7 @@
 
 import os
 import re
+import sys
 from collections.abc import Callable
 from urllib.parse import unquote, urlsplit
 
@@ -25,15 +26,34 @@ def split_paths(line: str, may_follow: Callable[[str], bool] = is_image_name) ->
     return paths, line
 
 
+def typed_path(line: str) -> str:
+    """Return the path that all of `line` names, whether or not it exists. It is spelt as for `split_paths`."""
+    if quoted := QUOTED.fullmatch(line):
+        return _expanded(_unquoted(quoted))
+    return _expanded(line if sys.platform == "win32" else _unescaped(line))  # There a backslash separates folders.
+
+
 def _leading_file(line: str) -> tuple[str, str] | None:
     """Return the longest start of `line` that names a file, and the rest. A path with spaces needs no quotes."""
     if quoted := QUOTED.match(line):
-        spellings = [(quoted["double"] or re.sub(r"'\\''|''", "'", quoted["single"]), quoted.end())]
+        spellings = [(_unquoted(quoted), quoted.end())]
     else:
         ends = [word.end() for word in re.finditer(r"\S+", line[:MAX_PATH_CHARACTERS])]
-        spellings = [(text, end) for end in reversed(ends) for text in (line[:end], re.sub(r"\\(.)", r"\1", line[:end]))]
-    paths = ((os.path.expanduser(_from_url(text)), line[end:]) for text, end in spellings if "\0" not in text)
+        spellings = [(text, end) for end in reversed(ends) for text in (line[:end], _unescaped(line[:end]))]
+    paths = ((_expanded(text), line[end:]) for text, end in spellings if "\0" not in text)
     return next((found for found in paths if os.path.isfile(found[0])), None)
+
+
+def _unquoted(quoted: re.Match[str]) -> str:
+    return quoted["double"] or re.sub(r"'\\''|''", "'", quoted["single"])
+
+
+def _unescaped(text: str) -> str:
+    return re.sub(r"\\(.)", r"\1", text)
+
+
+def _expanded(text: str) -> str:
+    return os.path.expanduser(_from_url(text))
 
 
 def _from_url(text: str) -> str:

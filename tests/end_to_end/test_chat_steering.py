@@ -128,3 +128,9 @@ def test_a_message_is_written_in_an_editor_and_deleted_after_a_question(argument
         assert (store.headers(), b"draft one" in on_disk(tmp_path / "data")) == ([], False)
     finally:
         terminal.close()
+
+
+def test_save_and_model_read_quoted_names_and_any_case_of_json(run, target, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run(f'/model "{target}"\nhello\n/save "my trip.md"\n/save TRIP.JSON\n')
+    assert [(tmp_path / name).read_text()[0] for name in ("my trip.md", "TRIP.JSON")] == ["#", "{"]

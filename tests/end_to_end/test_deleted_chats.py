@@ -55,6 +55,7 @@ async def test_the_terminal_the_page_and_a_gateway_without_a_model_each_remove_o
         async with served(client, data_dir=data_dir) as gateway, visitor(gateway.url) as guest:
             await guest.ended(chat := await guest.send(SECRET, options={"max_tokens": 4}))
             await eventually(lambda: chats_on_disk(tmp_path) == [2, 2], SAVE_SECONDS)
+            assert (await guest.http.get(f"{chat}/export/json")).json()["model"] == gateway.gateway.model
             await guest.post(f"{chat}/delete")
         await eventually(lambda: entries(tmp_path) == kept)
 

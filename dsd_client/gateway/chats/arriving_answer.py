@@ -113,7 +113,8 @@ class ArrivingAnswer:
         self._content += self._pieces_of(delta.get("content") or "")
         finish = choice.get("finish_reason") or self._state.finish
         route = tuple(about.get("route", self._state.route))
-        self._state = replace(self._state, finish=finish, route=route, stats=self._stats(about, now))
+        stats = self._stats(about, now) | ({"model": chunk["model"]} if "model" in chunk else {})
+        self._state = replace(self._state, finish=finish, route=route, stats=stats)
 
     def _pieces_of(self, text: str) -> list[Piece]:
         """Split `text` by origin, and consume the pending tokens that produced it."""

@@ -90,10 +90,14 @@ class Detokenizer:
         self._scanner.note(token)
         return self._scanner.push(self._new_text())
 
-    def flush(self) -> str:
-        """Return the text still held back at the end of the completion. A second call returns an empty string."""
-        text = self._decode(self._window)
-        rest, self._shown = text[len(self._shown) :], text
+    def flush(self, *, is_cut: bool = False) -> str:
+        """Return the text still held back at the end of the completion. A second call returns an empty string.
+
+        A completion that `is_cut` ends before a partial character, which its continuation then generates whole.
+        """
+        text = self._whole_characters(self._window) if is_cut else self._decode(self._window)
+        rest = text[len(self._shown) :]
+        self._shown += rest
         return self._scanner.push(rest) + self._scanner.flush()
 
     def _new_text(self) -> str:
@@ -120,7 +124,7 @@ class Detokenizer:
         return prompt[-MAX_LOOKBACK_TOKENS:]
 
     def _whole_characters(self, tokens: list[int]) -> str:
-        """Decode `tokens`, omitting a trailing partial character that the completion will finish."""
+        """Decode `tokens`, omitting a trailing partial character that later tokens would finish."""
         beginnings = (tokens[: max(0, len(tokens) - cut)] for cut in range(MAX_CHARACTER_TOKENS))
         return max((self._decode(beginning).rstrip(_INCOMPLETE) for beginning in beginnings), key=len)
 

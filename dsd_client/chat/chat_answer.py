@@ -15,8 +15,8 @@ from dsd_client.chat.answer_reserve import answer_warnings
 from dsd_client.chat.chat_arguments import ChatMessage, Tool, read_messages, read_tools
 from dsd_client.chat.document_parts import has_documents, with_document_texts
 from dsd_client.chat.generator import TextGenerator
-from dsd_client.chat.output_parser import OutputPart, ReasoningDelta, reasoning_in, text_in
-from dsd_client.chat.request import PreparedChat, prepare_chat
+from dsd_client.chat.output_parser import OutputPart, ReasoningDelta
+from dsd_client.chat.request import prepare_chat
 from dsd_client.chat.tools.functions import PythonTool
 from dsd_client.chat.tools.parser import ToolCallFragment
 from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions, Schema, definition_of
@@ -194,16 +194,9 @@ async def chat(
         except OutOfCapacity as full:
             budget = reduced_capacity(full, budget, floor)
     last = _chunk(answer, reader.flush(), functions)
-    last = replace(last, answer=await asyncio.to_thread(_as_whole, last.answer, request, result))
     value = None if schema is None else _value(schema, last.answer, result)
     warnings += await asyncio.to_thread(answer_warnings, request.structure, result)
     yield replace(last, answer=replace(last.answer, value=value, result=result, warnings=warnings))
-
-
-def _as_whole(streamed: ChatAnswer, request: PreparedChat, result: Result) -> ChatAnswer:
-    """Return a finished answer whose text lacks the reasoning that a second closing tag has revealed."""
-    parts = request.reader().read_whole(result.tokens)
-    return replace(streamed, text=text_in(parts), thoughts=reasoning_in(parts))
 
 
 def _chunk(before: ChatAnswer, parts: Sequence[OutputPart], functions: Mapping[str, PythonTool]) -> ChatChunk:

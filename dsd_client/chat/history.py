@@ -207,7 +207,7 @@ class ChatHistory:
         return Detokenizer(tokenizer, without_images(self._tokens), marks=self.output_format.marks(tokenizer))
 
     def _shown(self, text: str, token_ids: list[int]) -> tuple[list[int], str]:
-        """Return the completion tokens that `text` covers, and their text. This drops the tokens of a stop string."""
+        """Return the completion tokens that `text` covers, and their text. A stop string or a partial character goes."""
         reader, shown, whole = self._detokenizer(), "", 0
         for count, token in enumerate(token_ids, start=1):
             certain = reader.push(token)
@@ -215,7 +215,8 @@ class ChatHistory:
                 return token_ids[:whole], shown
             if certain:
                 shown, whole = shown + certain, count
-        return token_ids, text
+        is_covered = text.startswith(shown + reader.flush())
+        return (token_ids, text) if is_covered else (token_ids[:whole], shown)
 
     @property
     def _has_template(self) -> bool:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any
 
+from dsd_client.chat.reasoning_effort import has_switch
 from dsd_client.detokenizer import special_ids
 from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING, INKLING_REASONING, ReasoningTags, detect_reasoning_tags
 from dsd_engine.chat.tool_formats import NAMESPACE, CallFormat
@@ -57,6 +58,8 @@ class OutputFormat:
     """Whether the prompt ends within a message of content, after which further messages may come."""
     is_json: bool = False
     """Whether a schema constrains the content, which may then spell any tag within its strings."""
+    has_switch: bool = field(default=False, compare=False)
+    """Whether the model has been trained to answer without reasoning."""
 
     @property
     def is_harmony(self) -> bool:
@@ -119,7 +122,9 @@ class OutputFormat:
 def detect_reasoning_format(tokenizer: Any) -> OutputFormat:
     """Return the format of a model's completions without tools."""
     thoughts = detect_reasoning_tags(tokenizer)
-    return OutputFormat(thoughts, text=thoughts.content if thoughts else "", token_ids=tag_ids(tokenizer))
+    if thoughts is None:
+        return OutputFormat(token_ids=tag_ids(tokenizer))
+    return OutputFormat(thoughts, text=thoughts.content, token_ids=tag_ids(tokenizer), has_switch=has_switch(tokenizer))
 
 
 @lru_cache(maxsize=32)

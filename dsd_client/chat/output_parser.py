@@ -38,12 +38,11 @@ class OutputParser:
     """An incremental parser of completions. `read` returns the parts that are unambiguous so far, and `flush` the rest."""
 
     def __init__(self, form: OutputFormat, tools: Mapping[str, Any] | None = None) -> None:
-        self.thinking_tokens = 0
+        self._thinking_tokens = 0
         self._thinking_characters = 0
-        self._form, self._tools = form, tools
+        self._form = form
         self._second_closing: SecondClosing | None = None
         """Filters the content once the reasoning has been closed by force."""
-        self._due_closings = 0
         self._has_reasoning = False
         self._parser: MessageParser | _TagParser
         if parser := MESSAGE_PARSERS.get(form.thoughts):
@@ -64,9 +63,19 @@ class OutputParser:
         return self._parser.is_thinking
 
     @property
+    def thinking_tokens(self) -> int:
+        """The number of reasoning tokens that `read` has seen."""
+        return self._thinking_tokens + (self._second_closing.reasoning_tokens if self._second_closing else 0)
+
+    @property
+    def undecided(self) -> str:
+        """The text after a forced closing tag that may yet turn out to be reasoning; see `SecondClosing`."""
+        return self._second_closing.undecided if self._second_closing else ""
+
+    @property
     def held(self) -> str:
-        """The text that was pushed and not yet returned."""
-        filtered = self._second_closing.held if self._second_closing else ""
+        """The text that was pushed and not yet returned, after any that is `undecided`."""
+        filtered = self._second_closing.partial_tag if self._second_closing else ""
         return unmarked(filtered + self._parser.held)
 
     @property
@@ -82,22 +91,15 @@ class OutputParser:
                 self._expect_second_closing()
             self.note(token.id)
             parts += self.push(token.text)
-            overruns = self._second_closing is not None and self._second_closing.dropped < self._due_closings
-            if self._parser.is_thinking or overruns:
-                self.thinking_tokens += 1
+            if self._parser.is_thinking:
+                self._thinking_tokens += 1
                 self._thinking_characters += len(token.text)
+            elif self._second_closing and self._may_reason_on:
+                parts += map(_unmarked, self._second_closing.count_token(self._thinking_tokens))
         return [*parts, *self.push(rest)]
 
-    def look_ahead(self, output: Sequence[Token]) -> None:
-        """Announce the finished output that is read next, so that what precedes a second closing tag counts as reasoning."""
-        if self._form.budget is not None or any(token.is_forced for token in output):
-            first_pass = OutputParser(self._form, self._tools)
-            first_pass.read(output)
-            self._due_closings = first_pass._second_closing.dropped if first_pass._second_closing else 0
-
     def read_whole(self, output: Sequence[Token]) -> list[OutputPart]:
-        """Parse a finished output, of which nothing has been streamed."""
-        self.look_ahead(output)
+        """Parse a finished output, of which nothing has been streamed. The result is that of a stream."""
         return [*self.read(output), *self.flush()]
 
     def note(self, token: int) -> None:
@@ -114,14 +116,20 @@ class OutputParser:
     @property
     def _has_spent_budget(self) -> bool:
         budget = self._form.budget
-        return budget is not None and budget.is_spent(self.thinking_tokens, self._thinking_characters)
+        return budget is not None and budget.is_spent(self._thinking_tokens, self._thinking_characters)
+
+    @property
+    def _may_reason_on(self) -> bool:
+        """Whether reasoning has been closed, and the model may ignore that. One with a switch knows an empty block."""
+        has_closed = isinstance(self._parser, _TagParser) and self._parser.had_reasoning
+        return has_closed and (self._has_reasoning or self._form.continues_reasoning or not self._form.has_switch)
 
     def _expect_second_closing(self) -> None:
         """Start to filter the content. A parser of messages reads a second closing tag as the end of a message anyway."""
         tags = self._form.thoughts
         if tags is not None and isinstance(self._parser, _TagParser) and not self._form.is_json:
             closing = list(filter(None, (tags.closes, tags.content)))
-            self._second_closing = SecondClosing(tags.opens.strip(), closing, self._due_closings)
+            self._second_closing = SecondClosing(tags.opens.strip(), closing)
 
     def _filtered(self, parts: Sequence[OutputPart]) -> list[OutputPart]:
         filtered = list[OutputPart]()
@@ -131,7 +139,11 @@ class OutputParser:
                 filtered.append(part)
             elif isinstance(part, str):
                 self._second_closing.has_reasoning |= self._has_reasoning
+                if not self._may_reason_on:
+                    filtered += self._second_closing.release()
                 filtered += self._second_closing.push(part)
+            elif isinstance(part, ReasoningDelta):
+                filtered.append(part)
             else:
                 filtered += [*self._second_closing.flush(), part]
         return list(map(_unmarked, filtered))
@@ -159,7 +171,7 @@ class _TagParser:
         """Whether reasoning may still follow, because the content has not started."""
         self._emitted_reasoning = form.continues_reasoning
         """Whether any text of the current reasoning block has been emitted."""
-        self._had_reasoning = False
+        self.had_reasoning = False
 
     @property
     def calls(self) -> int:
@@ -182,7 +194,7 @@ class _TagParser:
         rest, self._buffer = self._buffer, ""
         if self.is_thinking:
             return [ReasoningDelta(rest.rstrip("\n"))] if rest.strip("\n") else []
-        if self._may_reason and (self._had_reasoning or self._form.text) and self._is_cut_header(rest.lstrip("\n")):
+        if self._may_reason and (self.had_reasoning or self._form.text) and self._is_cut_header(rest.lstrip("\n")):
             return []
         parts: list[OutputPart] = []
         if self._calls:
@@ -217,7 +229,7 @@ class _TagParser:
         if prefix and not any(_may_become(tag, prefix) for tag in (self._form.thoughts.opens, *headers)):
             self._may_reason = False
             header = next(filter(prefix.startswith, headers), "")
-            if self._had_reasoning or header:
+            if self.had_reasoning or header:
                 self._buffer = prefix.removeprefix(header)
             if header and self._calls:
                 self._calls.start_content()
@@ -230,7 +242,7 @@ class _TagParser:
         content_opens = self._form.text if self._form.text_closes else ""
         reasoning, ends = self._buffer, list(filter(None, (closes, self._form.early_call_tag, content_opens)))
         if found := [at for end in ends if (at := reasoning.find(end)) >= 0]:
-            self.is_thinking, self._emitted_reasoning, self._had_reasoning = False, False, True
+            self.is_thinking, self._emitted_reasoning, self.had_reasoning = False, False, True
             self._buffer = reasoning[min(found) :].removeprefix(closes)
             return reasoning[: min(found)].rstrip("\n")
         certain = reasoning[: len(reasoning) - max(overlap(reasoning, end) for end in ends)].rstrip("\n")

@@ -486,13 +486,18 @@ class _Chat:
         try:
             with self._screen.answering() as show:
                 limit, settings = self._max_tokens(prompt), self.history.settings
-                for chunk in answers.ask(
-                    prompt, max_new_tokens=limit, stop=stop, marks=marks, structure=structure, settings=settings
-                ):
-                    parts = reader.read(chunk.tokens, chunk.rest)
-                    show(chunk, parts)
-                    self._current.extend(text_in(parts), reasoning_in(parts))
-                    peers = chunk.route
+                try:
+                    for chunk in answers.ask(
+                        prompt, max_new_tokens=limit, stop=stop, marks=marks, structure=structure, settings=settings
+                    ):
+                        parts = reader.read(chunk.tokens, chunk.rest)
+                        show(chunk, parts)
+                        self._current.extend(text_in(parts), reasoning_in(parts))
+                        peers = chunk.route
+                except (KeyboardInterrupt, DsdError):
+                    if held := reader.flush():  # It is saved with the answer, so it is shown too.
+                        show(Chunk((), peers), held)
+                    raise
                 show(Chunk((), peers), reader.flush())
         except KeyboardInterrupt:
             self._record(answers.result, form, len(peers))

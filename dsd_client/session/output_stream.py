@@ -255,8 +255,10 @@ class AnswerStream:
 
     def _flush(self, text: Detokenizer) -> Chunk | None:
         """Append held-back text to the last token and return it as a chunk without tokens, or None if there is none."""
-        rest = text.flush()
-        if not rest or not self._tokens:
+        if not self._tokens:
+            return None
+        rest = text.flush(is_cut=self._tokens[-1].id not in self._target.end_tokens)
+        if not rest:
             return None
         self._tokens[-1] = replace(self._tokens[-1], text=self._tokens[-1].text + rest)
         return Chunk((), self._conversation.route, rest)

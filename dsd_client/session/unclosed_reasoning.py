@@ -178,7 +178,7 @@ class ReasoningCloser:
     def _parse(self) -> None:
         parts = self._parser.read(self.output[self._parsed :])
         self._parsed = len(self.output)
-        self._has_answer |= bool(text_in(parts).strip() or self._parser.calls)
+        self._has_answer |= bool(text_in(parts).strip() or self._parser.undecided.strip() or self._parser.calls)
 
     def _is_break(self, *, needs_word: bool) -> bool:
         """Test whether the output ends outside any character and tag, and if `needs_word`, with a letter or a digit."""

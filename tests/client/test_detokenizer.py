@@ -9,6 +9,7 @@ from tokenizers import Tokenizer, decoders, models
 from transformers import PreTrainedTokenizerFast
 
 from dsd_client.detokenizer import MAX_WINDOW_TOKENS, Detokenizer
+from dsd_client.token_bytes import token_bytes
 from tests.conftest import build_tokenizer
 
 BYTE_LEVEL = build_tokenizer()
@@ -192,3 +193,14 @@ def test_each_token_costs_about_one_decode_call() -> None:
     assert "".join(pushed(Detokenizer(Counted("a", "b"), [0] * 1000), [1] * 120)) == "b" * 120
     assert len(calls) < 150
     assert max(calls) <= MAX_WINDOW_TOKENS
+
+
+@pytest.mark.parametrize("tokenizer", [BYTE_LEVEL, BYTE_FALLBACK], ids=["byte_level", "byte_fallback"])
+def test_a_cut_completion_ends_with_its_last_whole_character(tokenizer: PreTrainedTokenizerFast) -> None:
+    whole = "x天気がとても🐚🐚é"
+    tokens = tokenizer.encode(whole, add_special_tokens=False)
+    for count in range(len(tokens) + 1):
+        text = Detokenizer(tokenizer, [])
+        shown = "".join(map(text.push, tokens[:count])) + text.flush(is_cut=True)
+        written = b"".join(token_bytes(tokenizer, token) for token in tokens[:count])
+        assert (shown, text.flush(is_cut=True)) == (written.decode(errors="ignore"), "")

@@ -51,7 +51,6 @@ class ArrivingAnswer:
         self._reasoning: list[Piece] = []
         self._pending = deque[Piece]()
         """The tokens whose text has not arrived. That of tags such as </think> never does."""
-        self._final: Mapping[str, str] | None = None
         self._started_at = started_at
         self._tokens = 0
         self._first_chunk: tuple[float, int] | None = None
@@ -71,10 +70,7 @@ class ArrivingAnswer:
         return replace(self._state, content=content, reasoning=_output(self._reasoning[position.reasoning :]))
 
     def whole(self) -> Answer:
-        new = self.since(Position())
-        if self._final and len(self._final["reasoning"]) > len(new.reasoning.text):
-            new = _with_longer_reasoning(new, self._final["reasoning"], self._final["content"])
-        return self._earlier.extended(new)
+        return self._earlier.extended(self.since(Position()))
 
     def fail(self, error: Mapping[str, Any]) -> None:
         """End the answer with the `error` of a response."""
@@ -102,9 +98,6 @@ class ArrivingAnswer:
         self.progress = {}
         if "error" in chunk:
             self.fail(chunk["error"])
-            return
-        if "final" in chunk:
-            self._final = chunk["final"]
             return
         choice = chunk["choices"][0] if chunk["choices"] else {}
         delta, about = choice.get("delta", {}), chunk.get("dsd", {})
@@ -168,17 +161,6 @@ def with_all_origins(answer: Answer) -> Answer:
         return replace(output, origins=(*output.origins, ("", missing))) if missing > 0 else output
 
     return replace(answer, content=covered(answer.content), reasoning=covered(answer.reasoning))
-
-
-def _with_longer_reasoning(answer: Answer, reasoning: str, content: str) -> Answer:
-    """Return an answer of whose content only the end, `content`, has turned out to be no reasoning."""
-    origins, missing = deque[tuple[str, int]](), _utf16_length(content)
-    for origin, length in reversed(answer.content.origins):
-        if missing > 0:
-            origins.appendleft((origin, min(length, missing)))
-        missing -= length
-    moved = replace(answer, reasoning=replace(answer.reasoning, text=reasoning), content=Output(content, tuple(origins)))
-    return with_all_origins(moved)
 
 
 def _output(pieces: Sequence[Piece]) -> Output:

@@ -1,13 +1,12 @@
 """Runs the page's answers as streamed chat completions, through the same translation, admission and backlog as the API's."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Hashable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Hashable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from dsd_client.chat.output_parser import reasoning_in, text_in
 from dsd_client.chat_store.records import Chat
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.conversation_options import ChatKey
@@ -20,8 +19,7 @@ from dsd_client.gateway.http.sse import encode_event
 from dsd_client.gateway.models.switch_consent import consent_to_switch
 from dsd_client.gateway.openai.requests import ChatRequest
 from dsd_client.gateway.openai.routes import translate_chat
-from dsd_client.gateway.protocol.errors import Failure
-from dsd_client.gateway.protocol.events import CompletionEvent, Finished, ResponseWriter
+from dsd_client.gateway.protocol.events import ResponseWriter
 
 FIXED_FIELDS = {"stream": True, "truncation": "reasoning", "dsd": {"tokens": True}}
 """In a full context, the gateway leaves out old reasoning. Whether a turn goes too is for the user to decide."""
@@ -57,23 +55,19 @@ class Completions:
             yield encode_event(stream_failure(error).body)
 
     async def stream(self, body: Json) -> AsyncGenerator[bytes, None]:
-        """Yield the events of /v1/chat/completions for `body`, and then any `final` texts. An early error is raised."""
+        """Yield the events of /v1/chat/completions for `body`. An early error is raised."""
         with self.backlog.holding(_characters(body)):
             request = await asyncio.to_thread(ChatRequest.model_validate, body)
-            writers: list[_RecordingWriter] = []
 
             async def translate() -> tuple[GenerationRequest, ResponseWriter]:
                 with consent_to_switch(self.may_switch):
                     generation, writer = await translate_chat(self.gateway, request, self.caller)
                 generation.options["chat_key"] = self.chat_key
-                writers.append(_RecordingWriter(generation, writer))
-                return generation, writers[-1]
+                return generation, writer
 
             async with aclosing(stream_events(self.gateway, self.sender, translate)) as events:
                 async for event in events:
                     yield event
-            if writers and (final := await asyncio.to_thread(writers[-1].parse_whole)):
-                yield encode_event({"final": final})
 
     async def count_tokens(self, store: ChatStore, chat: Chat, first_turn: int) -> tuple[int, int]:
         """Return the tokens of the last prompt from `first_turn` on, without earlier reasoning, and the context length."""
@@ -84,39 +78,6 @@ class Completions:
             tokens = await self.gateway.tokenize(request.as_inference(), self.caller)
             async with self.gateway.reading(request.model) as model:
                 return len(tokens), await model.client.context_length()
-
-
-class _RecordingWriter:
-    """Passes everything on to the API's writer, and keeps the finished output."""
-
-    def __init__(self, generation: GenerationRequest, writer: ResponseWriter) -> None:
-        self._generation = generation
-        self._writer = writer
-        self._finished: Finished | None = None
-
-    def write(self, event: CompletionEvent) -> bytes:
-        if isinstance(event, Finished):
-            self._finished = event
-        return self._writer.write(event)
-
-    def whole(self, answers: Sequence[Finished]) -> Any:
-        return self._writer.whole(answers)
-
-    def end(self) -> bytes:
-        return self._writer.end()
-
-    def fail(self, failure: Failure) -> bytes:
-        return self._writer.fail(failure)
-
-    def parse_whole(self) -> dict[str, str] | None:
-        """Return the `reasoning` and `content` of a finished output that has any markup.
-
-        A stream cannot know that a model will go on reasoning after a forced closing tag, and takes that for content.
-        """
-        if self._finished is None or self._generation.output_format.is_plain:
-            return None
-        parts = self._generation.parser().read_whole(self._finished.result.tokens)
-        return {"reasoning": reasoning_in(parts), "content": text_in(parts)}
 
 
 def _characters(value: Any) -> int:

@@ -60,7 +60,6 @@ class OutputItemsWriter:
 
     def whole(self, answers: Sequence[Finished]) -> Json:
         [finished] = answers
-        self._reader.look_ahead(finished.result.tokens)
         self._read(finished.result.tokens)
         self._finish(finished)
         return self._body
@@ -118,11 +117,12 @@ class OutputItemsWriter:
         """Return the log-probabilities of the latest tokens, which make up `text`. Earlier ones were reasoning or tags."""
         if self._logprobs is None:
             return []
-        emitted = list[Token]()
+        start, characters = len(self._pending), 0
         # A token that left a character incomplete has no text, and belongs to the next.
-        while self._pending and (len("".join(token.text for token in emitted)) < len(text) or not self._pending[-1].text):
-            emitted.insert(0, self._pending.pop())
-        self._pending.clear()
+        while start and (characters < len(text) or not self._pending[start - 1].text):
+            start -= 1
+            characters += len(self._pending[start].text)
+        emitted, self._pending = self._pending[start:], []
         return self._logprobs.of(emitted)
 
     def _add_parts(self, parts: Sequence[OutputPart]) -> None:

@@ -4,8 +4,10 @@ from dataclasses import replace
 
 import pytest
 
+from dsd_client.chat.answer_reserve import answer_reserve
 from dsd_client.chat.output_format import OutputFormat, ReasoningBudget
 from dsd_client.chat.output_parser import OutputParser, reasoning_in, text_in
+from dsd_client.chat.second_closing import MIN_HELD_TOKENS
 from dsd_client.results import Token
 from dsd_core.speculation.events import Origin
 from dsd_engine.chat.reasoning_formats import REASONING_TAGS
@@ -26,19 +28,48 @@ def whole(tokens, form=OPEN):
     return reasoning_in(parts), text_in(parts)
 
 
-def test_what_precedes_the_second_tag_is_reasoning_in_a_finished_output():
+def streamed(tokens, form=OPEN):
+    """Return the reasoning and the content that a stream has delivered before its end."""
+    parser = OutputParser(form)
+    parts = [part for token in tokens for part in parser.read([token])]
+    return reasoning_in(parts), text_in(parts)
+
+
+def test_what_precedes_the_second_tag_is_reasoning():
     tokens, parser = output("It", " is Ida.\n</think>\n\nIda."), OutputParser(OPEN)
     parser.read_whole(tokens)
     assert whole(tokens) == ("It\nis Ida.", "Ida.")
     assert parser.thinking_tokens == len("It\n</think> is Ida.\n</think>") - 1
-    assert whole(output("", "a</think>b</think>\n\nIda. </thi")) == ("a\nb", "Ida. </thi")
+    assert whole(output("", "a</think>\n\nIda.</think> </thi")) == ("a", "Ida. </thi")
 
 
-@pytest.mark.parametrize(("rest", "content"), [(" so.\n</think>\n\nIda.", " so.\n\n\nIda."), ("\n</think>\n\nIda.", "Ida.")])
-def test_a_stream_never_has_the_second_tag(rest, content):
-    parser = OutputParser(OPEN)
-    parts = [part for token in output("It", rest) for part in parser.read([token])]
-    assert text_in([*parts, *parser.flush()]) == content
+@pytest.mark.parametrize(("rest", "reasoning"), [(" so.\n</think>\n\nIda.", "It\nso."), ("\n</think>\n\nIda.", "It")])
+def test_a_stream_delivers_neither_the_second_tag_nor_what_precedes_it_as_content(rest, reasoning):
+    assert streamed(output("It", rest)) == (reasoning, "Ida.")
+
+
+@pytest.mark.parametrize("thought", ["It", "x" * 3 * MIN_HELD_TOKENS], ids=["short", "long"])
+def test_a_stream_goes_on_once_no_second_tag_has_come_within_the_limit(thought):
+    limit = max(MIN_HELD_TOKENS, len(thought))
+    assert streamed(output(thought, "y" * (limit - 1))) == (thought, "")
+    assert whole(output(thought, "y" * (limit - 1))) == (thought, "y" * (limit - 1))
+    late = output(thought, "y" * (limit + 10) + "</think>z")
+    assert streamed(late) == whole(late) == (thought, "y" * (limit + 10) + "z")
+
+
+def test_the_hold_covers_all_of_the_reserve_and_its_margin():
+    margin = 32
+    for limit in range(1, 40_000, 7):
+        left = min(limit, answer_reserve(limit) + margin)
+        assert left <= max(MIN_HELD_TOKENS, limit - left)
+
+
+def test_nothing_is_held_back_if_the_model_has_not_reasoned_and_need_not():
+    assert streamed(output("", "Ida."), replace(OPEN, has_switch=True)) == ("", "Ida.")
+    assert streamed(output("It", "Ida."), replace(OPEN, has_switch=True)) == ("It", "")
+    switched_off = replace(OPEN, is_thinking=False, budget=ReasoningBudget(0, frozenset(), {}))
+    assert streamed(output("", "Ida.", closing=""), switched_off) == ("", "Ida.")
+    assert streamed(output("<think>", "Hm.</think>Ida.", is_forced=False), switched_off) == ("Hm.", "Ida.")
 
 
 def test_a_spent_budget_counts_as_a_forced_tag():

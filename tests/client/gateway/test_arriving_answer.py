@@ -56,14 +56,6 @@ def test_a_continued_answer_counts_its_beginning_as_output_and_pads_a_terminals_
     assert answer.whole().stats == {"new_tokens": 5, "prompt_tokens": 10}
 
 
-def test_what_the_finished_output_counts_as_reasoning_leaves_the_content():
-    answer = ArrivingAnswer(Answer(), 0)
-    answer.read(chunk({"reasoning_content": "It", "content": " is.Ida"}, ("bonus", "It is.I"), ("accepted", "da")), 1)
-    answer.read(encode_event({"final": {"reasoning": "It is.", "content": "Ida"}}), 2)
-    assert answer.whole().reasoning == Output("It is.", (("bonus", 2), ("", 4)))
-    assert answer.whole().content == Output("Ida", (("bonus", 1), ("accepted", 2)))
-
-
 def test_a_stall_lasts_through_keep_alives_until_the_answer_goes_on():
     answer = ArrivingAnswer(Answer(), 0)
     answer.read(encode_stall("laptop has left") + b": keep-alive\n\n", 1)

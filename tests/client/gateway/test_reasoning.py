@@ -238,31 +238,6 @@ async def test_old_reasoning_within_the_content_is_rendered_and_dropped_as_reaso
 
 
 @pytest.mark.faults("sessions")
-async def test_a_second_closing_tag_ends_the_reasoning_in_every_api(reasoner):
-    closes = reasoner.target.tokenizer.get_vocab()["</think>"]
-    reasoner.script[:] = [["12", closes, "34\n", closes, "\n\nIda."]] * 6
-    async with gateway_of(reasoner, reasoning=lambda: "2") as http:
-
-        async def ask(path, **body):
-            return (await http.post(path, json={"stream": False, **body})).json()
-
-        message = (await ask(CHAT, messages=HI))["choices"][0]["message"]
-        items = (await ask("/v1/responses", input="Hi", top_logprobs=1))["output"]
-        blocks = (await ask("/v1/messages", messages=HI, max_tokens=99, thinking={"type": "adaptive"}))["content"]
-        ollama = (await ask("/api/chat", messages=HI))["message"]
-        stream = await http.post(CHAT, json={"messages": HI, "stream": True})
-    sdk = await reasoner.chat(HI, template={"reasoning_budget": 2})
-    assert {
-        (message["reasoning_content"], message["content"]),
-        tuple(item["content"][0]["text"] for item in items),
-        (blocks[0]["thinking"], blocks[1]["text"]),
-        (ollama["thinking"], ollama["content"]),
-        (sdk.thoughts, sdk.text),
-    } == {("12\n34", "Ida.")}
-    assert "think>" not in stream.text
-
-
-@pytest.mark.faults("sessions")
 async def test_a_prewarm_fills_the_cache_and_has_no_warning_of_an_empty_answer(reasoner):
     body = {"input": "8" * 100, "max_output_tokens": 16}
     async with gateway_of(reasoner) as http:

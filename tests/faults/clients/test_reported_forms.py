@@ -268,7 +268,6 @@ async def test_reasoning_is_switched_off_and_bounded(gateway_of, name, monkeypat
             assert body["usage"]["completion_tokens_details"]["reasoning_tokens"] in at_budget(most, thought), fields
             assert body["choices"][0]["message"]["content"], fields
         thinking = {"type": "enabled", "budget_tokens": 5}
-        # In a whole response, a second closing tag of the random model would lengthen the reasoning.
         events = await gateway.events("/v1/messages", messages=ASKED["messages"], thinking=thinking, max_tokens=16, seed=0)
         assert [event["content_block"]["type"] for event in events if "content_block" in event] == ["thinking", "text"]
         thought = "".join(event.get("delta", {}).get("thinking", "") for event in events)

@@ -7,15 +7,20 @@ from markdown_it import MarkdownIt
 from markdown_it.token import Token
 from rich.markdown import Markdown
 
+from dsd_client.terminal.literal_text import FORMULA, literal_text
+from dsd_client.terminal.markdown_elements import ELEMENTS
+
 _FENCE = re.compile(r" {0,3}(```+|~~~+)")
-_PARSER = MarkdownIt("commonmark", {"html": False}).enable(["strikethrough", "table"])
+_PARSER = MarkdownIt("commonmark", {"html": False}).enable(["strikethrough", "table"]).use(literal_text)
 DELIMITER_ROW = re.compile(r"[\s>|:]*-[-\s|:]*")
 BAR = re.compile(r"(?<!\\)\|")
-FORMULA_OR_CODE = re.compile(r"`[^`]+`|\$\$.+?\$\$|\\\(.+?\\\)|\\\[.+?\\\]|(?<![\w$])\$(?=\S)[^$]*[^\s$]\$(?![\w$])")
+FORMULA_OR_CODE = re.compile(rf"`[^`]+`|{FORMULA.pattern}")
 
 
 class AnswerMarkdown(Markdown):
     """Markdown with HTML disabled, because models write text such as `vector<int>` and `<think>`."""
+
+    elements = ELEMENTS
 
     def __init__(self, text: str) -> None:
         super().__init__("")
@@ -82,7 +87,7 @@ def parse_keeping_cells(parser: MarkdownIt, text: str) -> list[Token]:
     """
     if "|" not in text:
         return parser.parse(text)
-    lines = text.split("\n")
+    lines = [FORMULA.sub(_with_norms_escaped, line) for line in text.split("\n")]
     for index, (header, delimiter) in enumerate(pairwise(lines)):
         if "|" in delimiter and DELIMITER_ROW.fullmatch(delimiter):
             lines[index] = _with_formulas_whole(header, len(_inner_bars(delimiter)) + 1)
@@ -93,6 +98,11 @@ def parse_keeping_cells(parser: MarkdownIt, text: str) -> list[Token]:
         columns = len(_inner_bars(lines[start + 1])) + 1
         escaped[start:end] = [_with_columns(row, columns) for row in lines[start:end]]
     return parser.parse("\n".join(escaped))
+
+
+def _with_norms_escaped(formula: re.Match[str]) -> str:
+    """In a table's formula, a pair of escaped bars is a norm, and a single one is Markdown's escape."""
+    return formula[0] if formula[0].count(r"\|") % 2 else formula[0].replace(r"\|", r"\\|")
 
 
 def _inner_bars(row: str) -> list[int]:

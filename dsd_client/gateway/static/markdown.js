@@ -6,6 +6,7 @@
 import { copyButton, create } from "./dom.js";
 import { formulaSyntax } from "./formula_syntax.js";
 import { applyStyles, typeset } from "./formulas.js";
+import { literalText } from "./literal_text.js";
 import { tableBars } from "./table_bars.js";
 import highlighter from "./vendor/highlight.min.js";
 import MarkdownIt from "./vendor/markdown-it.esm.min.mjs";
@@ -15,7 +16,7 @@ const MAX_HIGHLIGHTED_CHARACTERS = 20000; // a streaming block is highlighted ag
 const rules = { createHTML: (html) => html };
 const policy = globalThis.trustedTypes?.createPolicy("markdown", rules) ?? rules;
 
-const parser = new MarkdownIt({ html: false, linkify: true, breaks: true }).use(formulaSyntax).use(tableBars);
+const parser = new MarkdownIt({ html: false, linkify: true, breaks: true }).use(formulaSyntax).use(tableBars).use(literalText);
 const { escapeHtml } = parser.utils;
 parser.linkify.set({ fuzzyLink: false }); // "setup.py" is a file, not a host
 parser.validateLink = (url) => /^(https?:\/\/|mailto:)/i.test(url);

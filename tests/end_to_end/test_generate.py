@@ -37,7 +37,7 @@ def test_generate_writes_the_text_to_stdout_and_stats_to_stderr(
     prompt = target.tokenizer(PROMPT)["input_ids"]
     answer = target.greedy(prompt, 20).token_ids
     whole = target.tokenizer.decode(prompt + answer, skip_special_tokens=True)
-    assert (found.code, found.out) == (0, whole.removeprefix(PROMPT) + "\n")
+    assert (found.code, found.out) == (0, whole.removeprefix(PROMPT).rstrip("\N{REPLACEMENT CHARACTER}") + "\n")
     speeds = r"[\d.]+ tokens/s, TTFT \d+ ms, then [\d.]+ tokens/s"
     figures = rf"\[20 tokens in [\d.]+ s, {speeds}, \d+ frames(, \d+ of \d+ drafts accepted)?, seed \d+\]"
     assert re.fullmatch(figures, found.err.strip())

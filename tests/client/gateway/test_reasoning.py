@@ -161,7 +161,7 @@ async def test_an_end_token_within_the_reasoning_becomes_the_closing_tag_in_ever
         async with asked as (chunks, answers):
             streamed = [token async for chunk in chunks for token in chunk.tokens]
     assert [token.id for token in streamed] == list(answers.result.token_ids) == thought + closing + expected
-    assert text_in(OutputParser(form).read(streamed))
+    assert text_in(OutputParser(form).read_whole(streamed))
     assert (answers.result.stats.prompt_tokens, answers.result.stats.new_tokens) == (len(prompt), len(streamed))
 
 

@@ -16,13 +16,14 @@ from dsd_client.gateway.chats.routes import chat_routes
 from dsd_client.gateway.embeddings.admission import EmbeddingAdmission
 from dsd_client.gateway.embeddings.routes import embedding_routes
 from dsd_client.gateway.gateway import Gateway
+from dsd_client.gateway.http.accounts import account_caller
 from dsd_client.gateway.http.backlog import RequestBacklog
 from dsd_client.gateway.http.callers import Cors, Origins
 from dsd_client.gateway.http.edge import Edge, respond
 from dsd_client.gateway.http.endpoint import error_responses
 from dsd_client.gateway.http.keys import WRONG_KEY, Keys
 from dsd_client.gateway.http.large_bodies import LargeBodies
-from dsd_client.gateway.http.owner import OwnerKey, account_caller
+from dsd_client.gateway.http.owner import OwnerKey
 from dsd_client.gateway.llama_cpp.routes import llama_cpp_routes
 from dsd_client.gateway.llama_cpp.tokenization import tokenization_routes
 from dsd_client.gateway.monitoring.readiness import Readiness

@@ -83,6 +83,11 @@ def test_systemd_accepts_each_unit(tmp_path: Path, name: str) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.parametrize("name", ["dsd-node.service", "dsd-gateway.service"])
+def test_a_users_unit_asks_for_the_user_namespace_without_which_systemd_252_omits_its_sandbox(name: str) -> None:
+    assert {"ProtectSystem=strict", "PrivateUsers=yes"} <= set(UNITS[name].splitlines())
+
+
 def test_cudas_kernel_cache_lies_in_a_directory_that_the_sandbox_lets_the_node_write() -> None:
     [cache] = re.findall(r"^Environment=CUDA_CACHE_PATH=%C/(.*)$", UNIT, re.MULTILINE)
     assert cache in re.findall(r"^CacheDirectory=(.*)$", UNIT, re.MULTILINE)[0].split()

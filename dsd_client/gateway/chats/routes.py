@@ -17,6 +17,7 @@ from dsd_client.gateway.chats.people import OWNER, guest_of, person_of, renew_co
 from dsd_client.gateway.chats.person_chats import PersonChats
 from dsd_client.gateway.chats.watching import list_chats, watch_chat
 from dsd_client.gateway.gateway import Gateway
+from dsd_client.gateway.http.accounts import lasting_id
 from dsd_client.gateway.http.backlog import RequestBacklog
 from dsd_client.gateway.http.edge import while_connected
 from dsd_client.gateway.http.endpoint import EventStream, caller_of, sender_of
@@ -47,7 +48,7 @@ def chat_routes(gateway: Gateway, backlog: RequestBacklog) -> APIRouter:
 
     async def identify(request: Request) -> Visit:
         person = await person_of(request, gateway.config.owner_key)
-        completions = partial(Completions, gateway, backlog, person.caller(caller_of(request)), sender_of(request))
+        completions = partial(Completions, gateway, backlog, person.caller(lasting_id(caller_of(request))), sender_of(request))
         return Visit(gateway.chats.of(person), person == OWNER, completions)
 
     visitor = Depends(identify)

@@ -15,6 +15,7 @@ from starlette.types import Receive, Scope, Send
 from dsd_client.gateway.engine import generation
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.gateway import Gateway, stream_failure
+from dsd_client.gateway.http.accounts import lasting_id
 from dsd_client.gateway.http.edge import while_connected
 from dsd_client.gateway.http.sse import KEEP_ALIVE, encode_event, encode_stall
 from dsd_client.gateway.protocol.errors import Failure
@@ -48,7 +49,7 @@ def caller_of(request: Request) -> str:
 def sender_of(request: Request) -> Hashable:
     """Return the request's API key or, without keys, what tells a script from the chat page."""
     host = request.client and request.client.host
-    return getattr(request.state, "sender", None) or (caller_of(request), host, request.headers.get("user-agent"))
+    return getattr(request.state, "sender", None) or (lasting_id(caller_of(request)), host, request.headers.get("user-agent"))
 
 
 @dataclass(frozen=True, slots=True)

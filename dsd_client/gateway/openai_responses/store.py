@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any
 
+from dsd_client.gateway.http.accounts import UNKNOWN, lasting_id
 from dsd_client.gateway.openai_responses.items import Item, Reference, media_of, without_media
 from dsd_client.gateway.protocol.errors import NotRemembered
 
@@ -36,7 +37,11 @@ class StoredResponse:
 
 
 class ResponseStore:
-    """The stored responses of all callers. The oldest are evicted when a per-caller or global limit is exceeded."""
+    """The stored responses of all callers. The oldest are evicted when a per-caller or global limit is exceeded.
+
+    An unknown caller has another id on each connection, so all of them are stored together. One reaches only what it names by
+    an id that the gateway has drawn at random.
+    """
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
@@ -45,6 +50,7 @@ class ResponseStore:
         self._characters = 0
 
     def put(self, caller: str, body: dict[str, Any], items: Sequence[Item]) -> None:
+        caller = lasting_id(caller)
         items = _with_latest_media(items)
         characters = len(json.dumps(body)) + sum(len(json.dumps(item.model_dump())) for item in items)
         media = [url for item in items for url in media_of(item)]
@@ -64,6 +70,7 @@ class ResponseStore:
 
     def find(self, caller: str, response: str, param: str | None = None) -> StoredResponse:
         """Return the caller's stored response with this id, or raise NotRemembered for the request field `param`."""
+        caller = lasting_id(caller)
         self._drop_expired()
         if (caller, response) not in self._stored:
             raise NotRemembered("there is no such response here any more", param, "send the conversation itself")
@@ -72,13 +79,13 @@ class ResponseStore:
     def drop(self, caller: str, response: str) -> None:
         """Delete one of the caller's stored responses. Raises NotRemembered if it does not exist."""
         self.find(caller, response)
-        self._remove(caller, response)
+        self._remove(lasting_id(caller), response)
 
     def resolved(self, caller: str, items: Sequence[Item | Reference]) -> list[Item]:
         """Return `items` with each reference replaced by the stored item. Raises NotRemembered for an unknown id."""
         self._drop_expired()
         wanted = {item.id for item in items if isinstance(item, Reference)}
-        known = {item.id: item for _, one in self._entries(caller) for item in one.items if item.id in wanted} if wanted else {}
+        known = {item.id: item for item in self._items(caller) if item.id in wanted} if wanted else {}
         found: list[Item] = []
         for place, item in enumerate(items):
             if not isinstance(item, Reference):
@@ -89,8 +96,12 @@ class ResponseStore:
                 raise NotRemembered("there is no such item here any more", f"input.{place}.id", "send the item itself")
         return found
 
-    def _entries(self, caller: str) -> Iterator[tuple[tuple[str, str], StoredResponse]]:
-        return (((caller, name), one) for name, one in self._of_caller.get(caller, {}).items())
+    def _items(self, caller: str) -> Iterator[Item]:
+        """Yield the items that a caller may refer to. An app chooses the ids of its input, so those may be guessed."""
+        is_unknown = lasting_id(caller) == UNKNOWN
+        for response in self._of_caller.get(lasting_id(caller), {}).values():
+            drawn = {output["id"] for output in response.body["output"]} if is_unknown else None
+            yield from (item for item in response.items if drawn is None or item.id in drawn)
 
     def _remove(self, caller: str, response: str) -> None:
         if removed := self._stored.pop((caller, response), None):

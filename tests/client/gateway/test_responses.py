@@ -154,7 +154,7 @@ def test_the_response_store_evicts_by_count_size_and_age(monkeypatch: pytest.Mon
 
     def held(caller: str) -> list[str]:
         kept._drop_expired()
-        return [name for (of, name), _ in kept._entries(caller)]
+        return list(kept._of_caller.get(caller, {}))
 
     for name in "abcd":
         keep("mia", name)
@@ -180,7 +180,7 @@ def test_stored_images_have_limits_of_their_own_and_count_once_in_a_chain(monkey
         message, result = MessageItem(role="user", content=image), OutputItem(type="function_call_output", output=image)
         store.put("mia", {"id": name}, [*items, message if name in "ac" else result])
         items = store.find("mia", name).items
-    kept = {name: [url[0] for url in response.media] for (_, name), response in store._entries("mia")}
+    kept = {name: [url[0] for url in response.media] for name, response in store._of_caller["mia"].items()}
     assert kept == {"c": ["c"], "d": ["c", "d"]}
 
 

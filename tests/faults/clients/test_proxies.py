@@ -11,8 +11,9 @@ import pytest
 import pytest_asyncio
 
 from dsd_client.gateway.gateway import Gateway
-from dsd_client.gateway.http import edge
+from dsd_client.gateway.http import accounts, edge
 from dsd_client.gateway.http.edge import MAX_CHAT_BODY_BYTES
+from dsd_core.network.peer_account import Account
 from tests.client.gateway.browser import CHROMIUM, Browser
 from tests.client.gateway.chat_page import ask, screenshot
 from tests.client.gateway.conftest import client, served, served_gateway
@@ -126,11 +127,14 @@ async def test_a_conversation_of_the_released_page_opens_under_the_sub_path(brow
         assert turn[0] == "hello"
 
 
-async def test_a_gateway_without_a_key_is_open_to_everyone_behind_a_default_nginx(served_gateway, tmp_path):
+@pytest.mark.parametrize("account", [Account("33", "www-data", is_own=False), None], ids=["known account", "in a sandbox"])
+async def test_a_gateway_without_a_key_refuses_a_default_nginx(served_gateway, tmp_path, monkeypatch, account):
+    monkeypatch.setattr(accounts, "peer_account", lambda connection: account)  # The tests' nginx runs under their account.
     async with httpx.AsyncClient(base_url=served_gateway.url, headers={"Host": NAME}) as direct:
         assert (await direct.post("v1/chat/completions", json=CHAT)).status_code == 403
     async with plain_nginx(tmp_path, sub_path(served_gateway)) as proxy, proxy.client() as http:
-        assert (await http.post("v1/chat/completions", json=CHAT)).status_code == 200
+        response = await http.post("v1/chat/completions", json=CHAT)
+        assert (response.status_code, response.json()["error"]["message"]) == (403, accounts.BEHIND_PROXY)
 
 
 # -- the examples ----------------------------------------------------------------------------------------------------------

@@ -57,7 +57,7 @@ FOR_LAUNCHER = (
         Kind.MODEL, checks.reasoning, shown_default="the model's", is_live=True, is_reported=True,
     ),
     Option(
-        "--auto-switch", "on|off", "Switch to a stored model that a request names.",
+        "--auto-switch", "on|off", "Switch to a stored model that your app names.",
         Kind.LIMIT, checks.one_of("on", "off"), shown_default="on", is_live=True, is_backed_up=True, is_reported=True,
     ),
     Option(

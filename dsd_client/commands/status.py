@@ -61,7 +61,7 @@ async def status(
             Console().print(status_summary.failed_verdict(error), soft_wrap=True)
         elif as_json and name is None and (listed := swarm.roster.informants.without_stages) is not None:
             nothing = Survey([], error)
-            print(json.dumps(_as_json("", 0, nothing, (), listed.relays) | {"also": []}), flush=True)
+            print(json.dumps(_as_json("", 0, nothing, (), listed.relays) | {"also": [], "switched_by": None}), flush=True)
         raise
     finally:
         await swarm.close()
@@ -74,16 +74,18 @@ async def status(
     if isinstance(found.problem, NotCovered) and found.problem.code != Code.UNTRUSTED and lacks_machine:
         _advise_joining(found.problem, seeds, records)
     others = other_models(listing.records, listing.departed, shape)
+    switched_by = listing.order.switched_by if listing.order else ""
     if as_json:
         report = _as_json(name, shape.num_layers, found, drafters, records)
-        print(json.dumps(report | {"also": list(map(asdict, others))}), flush=True)
+        print(json.dumps(report | {"also": list(map(asdict, others)), "switched_by": switched_by or None}), flush=True)
     elif summary:
         found = replace(found, departed=[*found.departed, *lost_relays])  # A machine's last entry is the one shown.
-        Console().print(*status_summary.render(name, found, records, others), sep="\n", soft_wrap=True)
+        Console().print(*status_summary.render(name, found, records, others, switched_by), sep="\n", soft_wrap=True)
     else:
         lines = status_table.render_shortfall(name, shape.num_layers, found, MAX_TABLE_WIDTH)
         lines += status_table.render(name, shape.num_layers, found, drafters, MAX_TABLE_WIDTH)
         lines += status_summary.render_others(others)
+        lines += status_summary.render_switch(switched_by)
         lines += status_summary.render_set_aside(records)
         Console().print(*lines, sep="\n", soft_wrap=True)
     if found.problem is not None:

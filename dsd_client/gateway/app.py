@@ -24,6 +24,7 @@ from dsd_client.gateway.http.endpoint import error_responses
 from dsd_client.gateway.http.keys import WRONG_KEY, Keys
 from dsd_client.gateway.http.large_bodies import LargeBodies
 from dsd_client.gateway.http.owner import OwnerKey
+from dsd_client.gateway.http.owners_apps import OwnersApps
 from dsd_client.gateway.llama_cpp.routes import llama_cpp_routes
 from dsd_client.gateway.llama_cpp.tokenization import tokenization_routes
 from dsd_client.gateway.monitoring.readiness import Readiness
@@ -62,6 +63,8 @@ def create_app(gateway: Gateway, paired_key: str | None = None) -> FastAPI:
     keys, large_bodies = Keys([paired_key]) if paired_key else gateway.config.keys, Depends(LargeBodies(gateway))
     authentication = _key_required(keys) if keys else _account_identified(gateway.config.owner_key)
     authentication.append(_admitted(gateway))
+    if not paired_key:
+        authentication.append(Depends(OwnersApps(gateway.config.owner_key, gateway.config.api_key)))
     backlog = RequestBacklog(gateway.admission, gateway.remembered)
     apis = (openai_routes, responses_routes, anthropic_routes, ollama_routes, llama_cpp_routes, tokenization_routes)
     for routes in (*apis, embedding_routes, document_routes, partial(_monitoring_routes, is_owner=not paired_key)):

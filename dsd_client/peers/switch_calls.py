@@ -19,7 +19,7 @@ from dsd_core.network.rpc.stubs import switch_stub
 from dsd_core.network.status import errors_of
 from dsd_core.planning.switch.stored import StoredModel, stored_models
 from dsd_core.planning.switch.switch_leader import machine_name
-from dsd_core.wire.orders import model_to_wire, one_line
+from dsd_core.wire.orders import asker_line, model_to_wire, one_line
 from dsd_core.wire.stored_spans import stored_from_wire
 from dsd_core.wire.v1 import switch_pb2
 
@@ -49,14 +49,21 @@ async def take_inventory(swarm: Swarm, listing: SwarmListing) -> Inventory:
     models = stored_models(founders, (span for spans in others for span in spans))
     if not isinstance(answers[0], DsdError) and not answers[0].switches_on_request:
         return Inventory(models, "the founder does not let requests switch; run `dsd use` or `dsd up --auto-switch on` there")
+    if not isinstance(answers[0], DsdError) and answers[0].is_caller_invited:
+        return Inventory(models, "an invitation does not let requests switch the swarm; ask its founder to run `dsd use`")
     return Inventory(models, is_final=not any(isinstance(answer, DsdError) for answer in answers))
 
 
-async def report_demand(swarm: Swarm, listing: SwarmListing, models: Sequence[OrderedModel]) -> list[str]:
-    """Return for each model why the founder will not switch to it, or "". Raises DsdError if it cannot be told."""
+async def report_demand(
+    swarm: Swarm, listing: SwarmListing, models: Sequence[OrderedModel], askers: Sequence[str]
+) -> list[str]:
+    """Return for each model why the founder will not switch to it, or "". Raises DsdError if it cannot be told.
+
+    `askers` say who waits for each of the first models. The others are only in use.
+    """
     if (founder := _founder_in(listing)) is None:
         raise NoPeers(FOUNDER_IS_AWAY)
-    request = switch_pb2.ReportDemandRequest(models=map(model_to_wire, models))
+    request = switch_pb2.ReportDemandRequest(models=map(model_to_wire, models), askers=map(asker_line, askers))
     async with _calling(swarm, founder) as channel:
         with errors_of("the founder"):
             response = await switch_stub(channel).ReportDemand(request)

@@ -22,7 +22,9 @@ def failed_verdict(problem: DsdError) -> Text:
     return Text(strip_controls(f"not ready: {problem.cause}"), "bold red")
 
 
-def render(model: str, found: Survey, records: Sequence[PeerRecord], others: Sequence[OtherModel] = ()) -> list[Text]:
+def render(
+    model: str, found: Survey, records: Sequence[PeerRecord], others: Sequence[OtherModel] = (), switched_by: str = ""
+) -> list[Text]:
     """Return the summary's lines. `records` are those of the live members, including relays and paused machines."""
     if found.problem is None:
         pipeline = " -> ".join(peer.label for peer in found.peers if peer.in_route)
@@ -39,12 +41,17 @@ def render(model: str, found: Survey, records: Sequence[PeerRecord], others: Seq
     blocks = [Text(strip_controls(line)) for block in (table, notes) if block for line in ("", *block)]
     # A verdict that names those machines has said so already.
     unnamed = [record for record in records if f"{machine_name(record)} runs" not in verdict.plain]
-    return [verdict, *render_others(others), *render_set_aside(unnamed), *blocks]
+    return [verdict, *render_others(others), *render_switch(switched_by), *render_set_aside(unnamed), *blocks]
 
 
 def render_others(others: Sequence[OtherModel]) -> list[Text]:
     """Return a line for each further model of the swarm."""
     return [Text(strip_controls(f"also: {model.describe()}"), "yellow" if model.problem else "green") for model in others]
+
+
+def render_switch(switched_by: str) -> list[Text]:
+    """Return the line that says who has chosen the model, if the swarm has switched."""
+    return [Text(strip_controls(f"the last switch was asked for by {switched_by}"))] if switched_by else []
 
 
 def render_set_aside(records: Sequence[PeerRecord]) -> list[Text]:

@@ -42,6 +42,8 @@ class Order:
     proposed: OrderedModel | None = None
     is_stored_only: bool = False
     """Whether a request has asked for the wanted model. Nodes then load the layers that they have stored, or none."""
+    switched_by: str = ""
+    """Who has asked for the switch to `current`, for display; "" if the founder was started with that model."""
 
     @property
     def wanted(self) -> OrderedModel:

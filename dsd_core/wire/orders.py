@@ -15,6 +15,7 @@ from dsd_core.wire.v1 import peer_pb2
 
 # These limits keep a record with an order and an answer below the size that peers accept.
 MAX_NAME_BYTES = 128
+MAX_ASKER_BYTES = 48
 MAX_ERROR_BYTES = 300
 MAX_REACH_LAYERS = 128
 
@@ -27,6 +28,7 @@ def order_to_bytes(order: Order) -> bytes:
         current=model_to_wire(order.current),
         proposed=model_to_wire(order.proposed) if order.proposed else None,
         is_stored_only=order.is_stored_only,
+        switched_by=asker_line(order.switched_by),
     ).SerializeToString(deterministic=True)
 
 
@@ -36,7 +38,8 @@ def order_from_bytes(content: bytes) -> Order | None:
         said = peer_pb2.Order.FromString(content)
         proposed = model_from_wire(said.proposed) if said.HasField("proposed") else None
         current = model_from_wire(said.current)
-        return Order(peer_id_of(said.founder), said.proof, said.sequence, current, proposed, said.is_stored_only)
+        founder, switched_by = peer_id_of(said.founder), asker_line(said.switched_by)
+        return Order(founder, said.proof, said.sequence, current, proposed, said.is_stored_only, switched_by)
     return None
 
 
@@ -112,6 +115,11 @@ def model_from_wire(said: peer_pb2.OrderedModel) -> OrderedModel:
 def settings_from_wire(said: bytes) -> str:
     """Decode a model's settings. Invalid ones, or those of a later release, give "", with which no file has the stated hash."""
     return str(ModelSettings.parse(said.decode(errors="replace")).in_force()) if said else ""
+
+
+def asker_line(text: str) -> str:
+    """Return who has asked for a switch, as an order can hold it."""
+    return one_line(text, MAX_ASKER_BYTES)
 
 
 def one_line(text: str, max_bytes: int) -> str:

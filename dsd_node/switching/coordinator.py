@@ -28,7 +28,7 @@ from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.placement.shortfall_message import describe_shortfall
 from dsd_node.serving_history import ordered_model_of
 from dsd_node.sizing import SESSION_POSITIONS
-from dsd_node.switching.demand import SwitchService
+from dsd_node.switching.demand import Demand, SwitchService
 from dsd_node.switching.follower import STEP_ROUNDS, as_switch_error
 from dsd_node.switching.order_book import OrderBook
 from dsd_node.switching.requests import Report, Step, is_cancelled, read_report, write_report
@@ -38,6 +38,8 @@ log = logging.getLogger(__name__)
 POLL_ROUNDS = 0.5
 """The interval at which the request file is read, and the report is written."""
 MAX_NAMED_MACHINES = 8
+OWNERS_REQUEST = "the owner, on the founder"
+"""Who has asked for a switch of `dsd use`, or of the page's controls."""
 
 
 class Coordinator:
@@ -79,6 +81,8 @@ class Coordinator:
         self._names_model = current.config.model is not None
         self._fallback: Order
         """The order to return to if the present switch fails."""
+        self._asker = ""
+        """Who has asked for the present switch."""
         self._caveat = ""
         """Added to every report of the present switch."""
 
@@ -96,7 +100,7 @@ class Coordinator:
         if known and is_same_model(known.current, plan.source.shape):
             self._order(ordered_model_of(plan, known.current.weights_root))
         elif is_choice or not known:
-            self._order(ordered_model_of(plan, ""), is_choice=is_choice)
+            self._order(ordered_model_of(plan, ""), is_choice=is_choice, switched_by="")
         async with in_background(self._add_root(plan)):
             await (self._serve_requests(data_dir) if data_dir else asyncio.Event().wait())
 
@@ -130,7 +134,7 @@ class Coordinator:
             detail = "the node was restarted; run `dsd use` again"
             self._owners_report = replace(last, step=Step.FAILED, detail=detail, exit_code=1)
         async with in_background(self._write_reports(data_dir)):
-            wanted: Report | OrderedModel | None = None
+            wanted: Report | Demand | None = None
             while True:
                 wanted = wanted or await self._next_wanted(data_dir)
                 work = self._carry_out(wanted) if isinstance(wanted, Report) else self._meet_demand(wanted)
@@ -139,7 +143,7 @@ class Coordinator:
                     log.info("the switch to %s was cancelled", self._report.model)
                     self._publish(self._report.cancelled())
 
-    async def _next_wanted(self, data_dir: Path) -> Report | OrderedModel:
+    async def _next_wanted(self, data_dir: Path) -> Report | Demand:
         """Wait for the owner's request, or for the turn of a model that API requests wait for."""
         while True:
             request = await self._take_request(data_dir)
@@ -196,15 +200,16 @@ class Coordinator:
 
     # -- one switch ----------------------------------------------------------------------------------------------------
 
-    async def _meet_demand(self, model: OrderedModel) -> None:
-        log.info("switching to %s, which a request has named", model.name)
-        self._report = Report("", model.name)
+    async def _meet_demand(self, demand: Demand) -> None:
+        model = demand.model
+        log.info("switching to %s, which %s has named", model.name, demand.asker)
+        self._report, self._asker = Report("", model.name), demand.asker
         await self._switch_and_report(model.name, model)
         if self._report.step == Step.FAILED:
             self._demand.on_failed(model, self._report.detail)
 
     async def _carry_out(self, request: Report) -> None:
-        self._report, self._queued = request, None
+        self._report, self._queued, self._asker = request, None, OWNERS_REQUEST
         await self._switch_and_report(request.model, None)
 
     async def _switch_and_report(self, name: str, stored: OrderedModel | None) -> None:
@@ -252,7 +257,7 @@ class Coordinator:
             self._adopt_later_order()
             current, earlier = self._latest().current, self._fallback
             old = current if is_same_model(current, earlier.current) else earlier.current
-            self._order(old, is_stored_only=earlier.is_stored_only)
+            self._order(old, is_stored_only=earlier.is_stored_only, switched_by=earlier.switched_by)
             raise
         return plan
 
@@ -291,7 +296,7 @@ class Coordinator:
                 case Downloads(ready, machines, loaded, total):
                     self._say(Step.DOWNLOADING, f"{ready} of {machines} machines have their layers", loaded, total)
                 case Turn.ORDER:
-                    self._order(new, is_stored_only=self._latest().is_stored_only, is_choice=True)
+                    self._order(new, is_stored_only=self._latest().is_stored_only, is_choice=True, switched_by=self._asker)
                     ordered_at = self._rounds()
                     self._say(Step.LOADING, "finishing the running requests, and loading the layers")
                 case Turn.FINISH:
@@ -323,11 +328,17 @@ class Coordinator:
         *,
         is_stored_only: bool = False,
         is_choice: bool = False,
+        switched_by: str | None = None,
     ) -> None:
-        """Sign an order. Only a new choice of `current` supersedes the orders that this founder has not heard of."""
+        """Sign an order. Only a new choice of `current` supersedes the orders that this founder has not heard of.
+
+        Without `switched_by`, it repeats that of the last order.
+        """
         known = self._book.latest()
+        if switched_by is None:
+            switched_by = known.switched_by if known else ""
         sequence = next_sequence(known.sequence if known else 0, supersedes_unknown=is_choice)
-        self._own = Order(self._identity.peer_id, self._proof, sequence, current, proposed, is_stored_only)
+        self._own = Order(self._identity.peer_id, self._proof, sequence, current, proposed, is_stored_only, switched_by)
         self._book.add(sign_order(self._identity, self._own))
 
     def _latest(self) -> Order:

@@ -47,7 +47,8 @@ class Participation:
         self._identity = identity
         self._sharing = sharing
         self._proof = seeds.founder_proof if config.role is Role.TARGET else None
-        self._service = SwitchService(config.data_dir, config.round_seconds, is_founder=self._proof is not None)
+        access = membership.gossiper.access
+        self._service = SwitchService(config.data_dir, config.round_seconds, access, is_founder=self._proof is not None)
         self._resumes_order = self._proof is not None and not config.model and is_restored(config.data_dir, self._proof)
         """Whether this is a restored founder, whose saved model may be outdated, or a path on the lost machine."""
         is_free = config.model is None or self._proof is not None

@@ -39,5 +39,6 @@ def test_each_code_still_admits_its_holder(seeds, right):
     caller, server = Identity.ephemeral().peer_id, Identity.ephemeral().peer_id
     access = AccessControl(caller, seeds.secret, seeds.invitation)
     assert access.own_objection(right) == ""
+    metadata = dict(access.metadata_for(server))
     for servers in (SHARED, EAST):
-        AccessControl(server, servers.secret, servers.invitation).require_caller(caller, dict(access.metadata_for(server)), right)
+        AccessControl(server, servers.secret, servers.invitation).require_caller(caller, metadata, right)

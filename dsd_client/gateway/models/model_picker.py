@@ -1,20 +1,21 @@
-"""Lists the models that a private swarm has stored, and has its founder switch to one that a request names."""
+"""Lists the models that a private swarm has stored, and has its founder switch to one that the owner's request names."""
 
 import asyncio
 import math
+import socket
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from dsd_client.gateway.models.model_router import ABSENCE_SECONDS, MAX_WAITING, ModelRouter
 from dsd_client.gateway.models.served_model import ServedModel, advertised_name, is_name_of
-from dsd_client.gateway.models.switch_consent import has_consent
+from dsd_client.gateway.models.switch_consent import has_consent, owners_app
 from dsd_client.gateway.protocol.errors import NotReady
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_client.peers.switch_calls import FOUNDER_IS_AWAY, Inventory, report_demand, take_inventory
-from dsd_core.errors import DsdError, ModelNotFound, OutOfCapacity, PeerLost, Refused, TimedOut
+from dsd_core.errors import DsdError, ErrorText, ModelNotFound, OutOfCapacity, PeerLost, Refused, TimedOut
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
 from dsd_core.planning.switch.stored import StoredModel
@@ -30,13 +31,15 @@ ANSWER_SECONDS = 15.0
 """How long requests wait for a node that does not answer. Loading its layers may keep it busy for a while."""
 WAIT_SECONDS = 540.0
 """How long a request waits for its model's turn and for the switch. Most clients give up after 600."""
+ONLY_OWNER = ErrorText("only the owner may switch the swarm", "name a listed model, or none for the default")
 
 
 @dataclass(slots=True)
 class _Wait:
     """The requests that wait for one model."""
 
-    requests: int = 0
+    apps: list[str | None] = field(default_factory=list)
+    """The `owners_app` of each. Another's request waits only for a switch that is under way, and is no demand."""
     error: DsdError | None = None
 
 
@@ -64,7 +67,7 @@ class ModelPicker:
     # -- the list ----------------------------------------------------------------------------------------------------
 
     async def stored(self) -> dict[str, StoredModel]:
-        """Return the models that are not served, and that a request can switch to, by their names in the API."""
+        """Return the models that are not served, and that the running request can switch to, by their names in the API."""
         return self._offered(await self._fresh_inventory())
 
     def last_stored(self) -> dict[str, StoredModel]:
@@ -94,8 +97,8 @@ class ModelPicker:
         if router.listing.is_kept(stored.model):
             cause = f"{name!r} is kept loaded under another name, so no request switches to it"
             raise ModelNotFound(cause, "use the name that /v1/models lists")
-        if inventory.refusal:
-            raise ModelNotFound(f"{name!r} is stored but not served, and {inventory.refusal}")
+        if refusal := _refusal(inventory):
+            raise ModelNotFound(f"{name!r} is stored but not served, and {refusal}")
         if stored.missing_layers:
             missing = f"{stored.missing_layers} of its {stored.description.num_layers} layers"
             cause = f"{name!r} is only partly stored: the machines that are on lack {missing}"
@@ -115,7 +118,7 @@ class ModelPicker:
             is_default = default is not None and is_same_model(default.client.target.shape, model)
             return listing.is_ready(model) or is_default or is_second
 
-        named = {} if inventory.refusal else self._named(inventory)
+        named = {} if _refusal(inventory) else self._named(inventory)
         return {name: each for name, each in named.items() if not each.missing_layers and not is_served(each.model)}
 
     def _named(self, inventory: Inventory) -> dict[str, StoredModel]:
@@ -192,21 +195,24 @@ class ModelPicker:
 
     async def _switch_to(self, model: OrderedModel) -> ServedModel:
         name = advertised_name(model.name)
-        if sum(wait.requests for wait in self._waits.values()) >= MAX_WAITING:
+        if sum(len(wait.apps) for wait in self._waits.values()) >= MAX_WAITING:
             raise OutOfCapacity(f"{MAX_WAITING} requests wait for another model already", "try again later", retry_after=10.0)
         wait, give_up_at = self._waits.setdefault(model, _Wait()), time.monotonic() + WAIT_SECONDS
-        wait.requests += 1
+        app = owners_app.get()
+        wait.apps.append(app)
         try:
             while (served := self._ready(model)) is None:
                 if wait.error:
                     raise wait.error
+                if app is None and not self._is_ordered(model):
+                    raise ModelNotFound(f"{name!r} is no longer served, and {ONLY_OWNER}")
                 if time.monotonic() > give_up_at:
                     raise TimedOut(f"the swarm has not switched to {name!r} in {WAIT_SECONDS:.0f} s", "see `dsd status`")
                 await asyncio.sleep(POLL_SECONDS)
             return served
         finally:
-            wait.requests -= 1
-            if not wait.requests:
+            wait.apps.remove(app)
+            if not wait.apps:
                 del self._waits[model]
 
     def _ready(self, model: OrderedModel) -> ServedModel | None:
@@ -227,7 +233,7 @@ class ModelPicker:
         answered_at = time.monotonic()
         while True:
             await asyncio.sleep(REPORT_SECONDS)
-            waits = dict(self._waits)
+            waits = {model: wait for model, wait in self._waits.items() if any(wait.apps)}
             try:
                 await self._report(waits)
                 answered_at = time.monotonic()
@@ -250,10 +256,21 @@ class ModelPicker:
         # The last requests of a model that is being replaced must not ask for it again.
         in_use = [listing.order.current] if is_used and default and self._is_ordered(default.client.target.shape) else []
         if waits or in_use:
-            refusals = await report_demand(self._swarm, listing, [*waits, *in_use])
+            askers = [_asker(wait) for wait in waits.values()]
+            refusals = await report_demand(self._swarm, listing, [*waits, *in_use], askers)
             for (model, wait), refusal in zip(waits.items(), refusals, strict=False):
                 if refusal:
                     wait.error = Refused(f"the swarm cannot switch to {advertised_name(model.name)!r}: {refusal}")
+
+
+def _refusal(inventory: Inventory) -> str:
+    """Return why the running request cannot switch the swarm, or ""."""
+    return inventory.refusal if owners_app.get() else ONLY_OWNER
+
+
+def _asker(wait: _Wait) -> str:
+    """Name the app that has waited longest, and its gateway's machine."""
+    return f"{next(filter(None, wait.apps))} on {socket.gethostname().partition('.')[0]}"
 
 
 def _full_name(stored: StoredModel) -> str:

@@ -1,12 +1,14 @@
 """Whether the running request may switch the swarm to a stored model, which takes the present one away from everybody else.
 
-An app consents by naming the model. The page asks its user first.
+Only the owner's requests may. An app consents by naming the model, and the page asks its user first.
 """
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+owners_app = ContextVar[str | None]("owners_app", default=None)
+"""The name of the owner's app that has sent the running request, or None if that is somebody else's."""
 has_consent = ContextVar("has_consent", default=True)
 
 

@@ -83,6 +83,7 @@ class SwarmView(TypedDict):
     - `model`, `context_length` and `takes_images` describe that model. While the gateway waits, `model` may be "", and the
       length is 0.
     - `default_model` and `other_models` are served, and `stored_models` are only on the nodes' disks.
+      Those are listed only to the owner, whose requests switch to them. `switched_by` says who has asked for the last switch.
     - `also` has the other loaded models and all second models, each with its `name`, `machines`, `is_second`, `context_length`,
       and a `problem` unless it takes requests. `status --json` prints the same list.
     - `next_model` is being downloaded for a switch, and `next_download` is the progress over all machines.
@@ -102,6 +103,7 @@ class SwarmView(TypedDict):
     other_models: list[str]
     also: list[dict[str, Any]]
     stored_models: list[str]
+    switched_by: str | None
     next_model: str | None
     next_download: Download | None
     context_length: int
@@ -162,6 +164,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
         "other_models": list(router.others),
         "also": [asdict(replace(each, name=advertised_name(each.name))) for each in also],
         "stored_models": list(gateway.picker.last_stored()),
+        "switched_by": (order and order.switched_by) or None,
         "next_model": advertised_name(order.proposed.name) if order and order.proposed else None,
         "next_download": _next_download(router.listing),
         "context_length": context_length,

@@ -54,6 +54,8 @@ export function drawModels(latest, mayControl) {
   const otherTag = (name) => (seconds.includes(name) ? "second model" : swarm.stored_models.includes(name) && "stored");
   const tagOf = (name) => (name === swarm.default_model ? "default" : otherTag(name));
   update(byId("served-list"), served.map((name) => row(name, name, name === current, tagOf(name))));
+  byId("switched-by").hidden = !swarm.switched_by;
+  byId("switched-by").textContent = `The last switch was asked for by ${swarm.switched_by}.`;
   byId("stored-hint").hidden = swarm.stored_models.length === 0;
   drawProgress();
 }

@@ -18,7 +18,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network import private_file
 from dsd_core.network.access.founder import is_founder_of
-from dsd_core.network.access.invitation import Anchor, Grant, Invitation, grant_in
+from dsd_core.network.access.invitation import FOUNDER_NAME, Anchor, Grant, Invitation, grant_in
 from dsd_core.network.access.revocations import (
     MAX_INVITATIONS,
     MAX_SIGNED_BYTES,
@@ -98,6 +98,11 @@ class AccessControl:
             raise Refused(FORGED, code=Code.FORGED_INVITATION)
         if objection := self._objection(grant, right):
             raise Refused(objection)
+
+    def is_invited(self, caller: PeerId, metadata: Mapping[str, str | bytes]) -> bool:
+        """Return whether an admitted caller shows another invitation than that of the founder's own programs."""
+        grant = self.grant_of(caller, metadata.get(CREDENTIAL_KEY))
+        return grant is not None and grant.name != FOUNDER_NAME
 
     def admits_node(self, record: PeerRecord) -> bool:
         """Return whether the peer of a record may serve. One without a credential is taken to hold the shared code."""

@@ -152,6 +152,7 @@ class PeerRecord(google.protobuf.message.Message):
     IS_SPEED_ESTIMATED_FIELD_NUMBER: builtins.int
     NAT_REPORT_FIELD_NUMBER: builtins.int
     CREDENTIAL_FIELD_NUMBER: builtins.int
+    CODE_SIGNATURE_FIELD_NUMBER: builtins.int
     DRAFT_LAYERS_FIELD_NUMBER: builtins.int
     SECOND_MODEL_FIELD_NUMBER: builtins.int
     VOUCHER_FIELD_NUMBER: builtins.int
@@ -246,6 +247,8 @@ class PeerRecord(google.protobuf.message.Message):
     """A serialised NatReport."""
     credential: builtins.bytes
     """Shows under whose invitation the peer runs. See dsd_core/network/access/invitation.py."""
+    code_signature: builtins.bytes
+    """Without an invitation, shows that the peer has the swarm's secret. See dsd_core/network/access/swarm_secret.py."""
     draft_layers: builtins.float
     """A step of the draft model of the peer's own gateway, in multiples of `layer_micros`; 0 without one, and on a GPU."""
     second_model: builtins.bytes
@@ -332,6 +335,7 @@ class PeerRecord(google.protobuf.message.Message):
         is_speed_estimated: builtins.bool = ...,
         nat_report: builtins.bytes = ...,
         credential: builtins.bytes = ...,
+        code_signature: builtins.bytes = ...,
         draft_layers: builtins.float = ...,
         second_model: builtins.bytes = ...,
         voucher: builtins.bytes = ...,
@@ -339,7 +343,7 @@ class PeerRecord(google.protobuf.message.Message):
         link_problem: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["capacity", b"capacity", "holding", b"holding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "computed_tokens", b"computed_tokens", "credential", b"credential", "draft_layers", b"draft_layers", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_estimated", b"is_speed_estimated", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "link_problem", b"link_problem", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "release", b"release", "resources", b"resources", "role", b"role", "round_trip_micros", b"round_trip_micros", "second_model", b"second_model", "sent_bytes", b"sent_bytes", "sequence", b"sequence", "served_requests", b"served_requests", "served_seconds", b"served_seconds", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "voucher", b"voucher", "weights_root", b"weights_root"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "code_signature", b"code_signature", "computed_tokens", b"computed_tokens", "credential", b"credential", "draft_layers", b"draft_layers", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_estimated", b"is_speed_estimated", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "link_problem", b"link_problem", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "release", b"release", "resources", b"resources", "role", b"role", "round_trip_micros", b"round_trip_micros", "second_model", b"second_model", "sent_bytes", b"sent_bytes", "sequence", b"sequence", "served_requests", b"served_requests", "served_seconds", b"served_seconds", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "voucher", b"voucher", "weights_root", b"weights_root"]) -> None: ...
 
 global___PeerRecord = PeerRecord
 
@@ -643,6 +647,7 @@ class Order(google.protobuf.message.Message):
     CURRENT_FIELD_NUMBER: builtins.int
     PROPOSED_FIELD_NUMBER: builtins.int
     IS_STORED_ONLY_FIELD_NUMBER: builtins.int
+    SWITCHED_BY_FIELD_NUMBER: builtins.int
     founder: builtins.bytes
     """The founder's public key, 32 bytes."""
     proof: builtins.bytes
@@ -653,6 +658,8 @@ class Order(google.protobuf.message.Message):
     """A request has asked for the model, so nodes load only the layers that they have stored. The founder sends this only if
     all following nodes know it.
     """
+    switched_by: builtins.str
+    """Who has asked for the switch to the current model; empty if the founder was started with it. For display only."""
     @property
     def current(self) -> global___OrderedModel: ...
     @property
@@ -668,9 +675,10 @@ class Order(google.protobuf.message.Message):
         current: global___OrderedModel | None = ...,
         proposed: global___OrderedModel | None = ...,
         is_stored_only: builtins.bool = ...,
+        switched_by: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["current", b"current", "proposed", b"proposed"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["current", b"current", "founder", b"founder", "is_stored_only", b"is_stored_only", "proof", b"proof", "proposed", b"proposed", "sequence", b"sequence"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["current", b"current", "founder", b"founder", "is_stored_only", b"is_stored_only", "proof", b"proof", "proposed", b"proposed", "sequence", b"sequence", "switched_by", b"switched_by"]) -> None: ...
 
 global___Order = Order
 
@@ -1180,17 +1188,21 @@ class ExchangeRevocationsRequest(google.protobuf.message.Message):
 
     SEQUENCE_FIELD_NUMBER: builtins.int
     REVOCATIONS_FIELD_NUMBER: builtins.int
+    MEMBER_PROOF_FIELD_NUMBER: builtins.int
     sequence: builtins.int
     """The sequence number of the caller's list; 0 if it has none."""
     revocations: builtins.bytes
     """That list as the founder signed it, unless the caller only asks. See dsd_core/network/access/revocations.py."""
+    member_proof: builtins.bytes
+    """The caller's credential or code signature, if it is a node that has been a member. A restored founder waits for those."""
     def __init__(
         self,
         *,
         sequence: builtins.int = ...,
         revocations: builtins.bytes = ...,
+        member_proof: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["revocations", b"revocations", "sequence", b"sequence"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["member_proof", b"member_proof", "revocations", b"revocations", "sequence", b"sequence"]) -> None: ...
 
 global___ExchangeRevocationsRequest = ExchangeRevocationsRequest
 
@@ -1200,16 +1212,20 @@ class ExchangeRevocationsResponse(google.protobuf.message.Message):
 
     SEQUENCE_FIELD_NUMBER: builtins.int
     REVOCATIONS_FIELD_NUMBER: builtins.int
+    MEMBER_PROOF_FIELD_NUMBER: builtins.int
     sequence: builtins.int
     revocations: builtins.bytes
     """Absent unless it is later than the caller's."""
+    member_proof: builtins.bytes
+    """As in the request."""
     def __init__(
         self,
         *,
         sequence: builtins.int = ...,
         revocations: builtins.bytes = ...,
+        member_proof: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["revocations", b"revocations", "sequence", b"sequence"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["member_proof", b"member_proof", "revocations", b"revocations", "sequence", b"sequence"]) -> None: ...
 
 global___ExchangeRevocationsResponse = ExchangeRevocationsResponse
 

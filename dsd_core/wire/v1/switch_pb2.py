@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from dsd_core.wire.v1 import peer_pb2 as dsd__core_dot_wire_dot_v1_dot_peer__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x64sd_core/wire/v1/switch.proto\x12\x06\x64sd.v1\x1a\x1b\x64sd_core/wire/v1/peer.proto\"\x13\n\x11ListStoredRequest\"T\n\x12ListStoredResponse\x12!\n\x05spans\x18\x01 \x03(\x0b\x32\x12.dsd.v1.StoredSpan\x12\x1b\n\x13switches_on_request\x18\x02 \x01(\x08\"\xf3\x01\n\nStoredSpan\x12#\n\x05model\x18\x01 \x01(\x0b\x32\x14.dsd.v1.OrderedModel\x12\x13\n\x0b\x66irst_layer\x18\x02 \x01(\r\x12\x11\n\tend_layer\x18\x03 \x01(\r\x12\x12\n\nnum_layers\x18\x04 \x01(\r\x12\x16\n\x0e\x63ontext_tokens\x18\x05 \x01(\r\x12\x15\n\rmax_positions\x18\x06 \x01(\r\x12\x13\n\x0bmodel_bytes\x18\x07 \x01(\x04\x12\x14\n\x0c\x61rchitecture\x18\x08 \x01(\t\x12\x14\n\x0cquantisation\x18\t \x01(\t\x12\x14\n\x0cunix_seconds\x18\n \x01(\x04\";\n\x13ReportDemandRequest\x12$\n\x06models\x18\x01 \x03(\x0b\x32\x14.dsd.v1.OrderedModel\"(\n\x14ReportDemandResponse\x12\x10\n\x08refusals\x18\x01 \x03(\t2\x9f\x01\n\rSwitchService\x12\x43\n\nListStored\x12\x19.dsd.v1.ListStoredRequest\x1a\x1a.dsd.v1.ListStoredResponse\x12I\n\x0cReportDemand\x12\x1b.dsd.v1.ReportDemandRequest\x1a\x1c.dsd.v1.ReportDemandResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x64sd_core/wire/v1/switch.proto\x12\x06\x64sd.v1\x1a\x1b\x64sd_core/wire/v1/peer.proto\"\x13\n\x11ListStoredRequest\"o\n\x12ListStoredResponse\x12!\n\x05spans\x18\x01 \x03(\x0b\x32\x12.dsd.v1.StoredSpan\x12\x1b\n\x13switches_on_request\x18\x02 \x01(\x08\x12\x19\n\x11is_caller_invited\x18\x03 \x01(\x08\"\xf3\x01\n\nStoredSpan\x12#\n\x05model\x18\x01 \x01(\x0b\x32\x14.dsd.v1.OrderedModel\x12\x13\n\x0b\x66irst_layer\x18\x02 \x01(\r\x12\x11\n\tend_layer\x18\x03 \x01(\r\x12\x12\n\nnum_layers\x18\x04 \x01(\r\x12\x16\n\x0e\x63ontext_tokens\x18\x05 \x01(\r\x12\x15\n\rmax_positions\x18\x06 \x01(\r\x12\x13\n\x0bmodel_bytes\x18\x07 \x01(\x04\x12\x14\n\x0c\x61rchitecture\x18\x08 \x01(\t\x12\x14\n\x0cquantisation\x18\t \x01(\t\x12\x14\n\x0cunix_seconds\x18\n \x01(\x04\"K\n\x13ReportDemandRequest\x12$\n\x06models\x18\x01 \x03(\x0b\x32\x14.dsd.v1.OrderedModel\x12\x0e\n\x06\x61skers\x18\x02 \x03(\t\"(\n\x14ReportDemandResponse\x12\x10\n\x08refusals\x18\x01 \x03(\t2\x9f\x01\n\rSwitchService\x12\x43\n\nListStored\x12\x19.dsd.v1.ListStoredRequest\x1a\x1a.dsd.v1.ListStoredResponse\x12I\n\x0cReportDemand\x12\x1b.dsd.v1.ReportDemandRequest\x1a\x1c.dsd.v1.ReportDemandResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,13 +35,13 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTSTOREDREQUEST']._serialized_start=70
   _globals['_LISTSTOREDREQUEST']._serialized_end=89
   _globals['_LISTSTOREDRESPONSE']._serialized_start=91
-  _globals['_LISTSTOREDRESPONSE']._serialized_end=175
-  _globals['_STOREDSPAN']._serialized_start=178
-  _globals['_STOREDSPAN']._serialized_end=421
-  _globals['_REPORTDEMANDREQUEST']._serialized_start=423
-  _globals['_REPORTDEMANDREQUEST']._serialized_end=482
-  _globals['_REPORTDEMANDRESPONSE']._serialized_start=484
-  _globals['_REPORTDEMANDRESPONSE']._serialized_end=524
-  _globals['_SWITCHSERVICE']._serialized_start=527
-  _globals['_SWITCHSERVICE']._serialized_end=686
+  _globals['_LISTSTOREDRESPONSE']._serialized_end=202
+  _globals['_STOREDSPAN']._serialized_start=205
+  _globals['_STOREDSPAN']._serialized_end=448
+  _globals['_REPORTDEMANDREQUEST']._serialized_start=450
+  _globals['_REPORTDEMANDREQUEST']._serialized_end=525
+  _globals['_REPORTDEMANDRESPONSE']._serialized_start=527
+  _globals['_REPORTDEMANDRESPONSE']._serialized_end=567
+  _globals['_SWITCHSERVICE']._serialized_start=570
+  _globals['_SWITCHSERVICE']._serialized_end=729
 # @@protoc_insertion_point(module_scope)

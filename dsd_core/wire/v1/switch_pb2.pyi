@@ -29,8 +29,11 @@ class ListStoredResponse(google.protobuf.message.Message):
 
     SPANS_FIELD_NUMBER: builtins.int
     SWITCHES_ON_REQUEST_FIELD_NUMBER: builtins.int
+    IS_CALLER_INVITED_FIELD_NUMBER: builtins.int
     switches_on_request: builtins.bool
     """This node is the founder, and switches when a request names a stored model."""
+    is_caller_invited: builtins.bool
+    """The caller has another person's invitation, so the founder refuses its demand."""
     @property
     def spans(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___StoredSpan]:
         """The latest first."""
@@ -40,8 +43,9 @@ class ListStoredResponse(google.protobuf.message.Message):
         *,
         spans: collections.abc.Iterable[global___StoredSpan] | None = ...,
         switches_on_request: builtins.bool = ...,
+        is_caller_invited: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["spans", b"spans", "switches_on_request", b"switches_on_request"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["is_caller_invited", b"is_caller_invited", "spans", b"spans", "switches_on_request", b"switches_on_request"]) -> None: ...
 
 global___ListStoredResponse = ListStoredResponse
 
@@ -101,16 +105,22 @@ class ReportDemandRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     MODELS_FIELD_NUMBER: builtins.int
+    ASKERS_FIELD_NUMBER: builtins.int
     @property
     def models(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[dsd_core.wire.v1.peer_pb2.OrderedModel]:
         """Only the hashes count: the founder resolves a model by its own name for it."""
+
+    @property
+    def askers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """For each of the first models, the app that waits for it and its machine. For display only."""
 
     def __init__(
         self,
         *,
         models: collections.abc.Iterable[dsd_core.wire.v1.peer_pb2.OrderedModel] | None = ...,
+        askers: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["models", b"models"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["askers", b"askers", "models", b"models"]) -> None: ...
 
 global___ReportDemandRequest = ReportDemandRequest
 

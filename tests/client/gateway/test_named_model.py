@@ -8,6 +8,7 @@ import pytest
 from dsd_client.gateway.models import model_picker
 from dsd_client.gateway.models.model_picker import ModelPicker
 from dsd_client.gateway.models.model_router import ModelRouter
+from dsd_client.gateway.models.switch_consent import owners_app
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_client.peers.switch_calls import FOUNDER_IS_AWAY, Inventory
 from dsd_core.errors import ModelNotFound
@@ -36,6 +37,7 @@ async def test_the_name_of_a_replaced_model_is_refused_while_no_name_and_an_alia
     gateway.router = router = ModelRouter(["app"], {"drafter": "fetched:"}, lambda _: None)
     picker = ModelPicker(router)
     picker.connect(object())
+    owners_app.set("curl")
     monkeypatch.setattr(model_picker, "take_inventory", lambda swarm, listing: asyncio.sleep(0, inventory))
     await gateway.open(SwarmListing((node(BIG),), ORDER))
     assert (await picker.get("big")).name == "big"

@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import socket
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
 
@@ -15,6 +16,7 @@ from dsd_client.gateway.server import serve
 from dsd_core.errors import OutOfCapacity, UsageError
 from dsd_core.network.http_server import HttpServer, listen
 from dsd_core.system.tasks import in_background
+from dsd_core.wire.orders import asker_line
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.span import LlamaSpan
 from dsd_engine.weights.gguf.format import read_header
@@ -123,31 +125,44 @@ async def test_a_stream_that_is_queued_when_the_swarm_switches_gets_its_model_ba
         assert swarm.loads("desktop")[-2:] == [OTHER, SMALL]
 
 
-async def test_the_page_switches_only_after_asking_and_a_paired_app_by_naming_the_model(started):
-    async def page_answer(url, **options):
-        async with visitor(url, **key) as page:
+async def test_only_the_owners_page_and_apps_switch_and_the_swarm_says_who_has(started):
+    async def page_error(url, headers, **options):
+        async with visitor(url, **headers) as page:
             chat = await page.send("Hello", options={"model": OTHER, "max_tokens": 2, **options})
-            return (await page.ended(chat))["turns"][-1]
+            return (await page.ended(chat))["turns"][-1]["error"]
 
-    key = {"Authorization": "Bearer paired"}
+    async def view(client, **headers):
+        return (await client.get("/v1/dsd/swarm", headers=headers)).json()
+
+    paired_key, owners_key = {"Authorization": "Bearer paired"}, {"X-DSD-Owner-Key": "owner"}
+    machine = socket.gethostname().partition(".")[0]
     async with started(OTHER, others=()) as swarm:
         assert (await swarm.use(SMALL)).step == Step.DONE
         with listen("127.0.0.1", 0) as paired:
             phones_url = f"http://127.0.0.1:{paired.getsockname()[1]}"
             async with (
-                gateway_of(swarm, paired) as http,
-                httpx.AsyncClient(base_url=phones_url, headers=key, timeout=90, trust_env=False) as phone,
+                gateway_of(swarm, paired, owner_key=lambda: "owner") as http,
+                httpx.AsyncClient(base_url=phones_url, headers=paired_key, timeout=90, trust_env=False) as phone,
             ):
                 url = str(http.base_url).rstrip("/")
                 await until_listed(http, {SMALL: "loaded", OTHER: "unloaded"})
-                await until_listed(phone, {SMALL: "loaded", OTHER: "unloaded"})
-                views = [(await each.get("/v1/dsd/swarm")).json() for each in (http, phone)]
-                assert [(view["stored_models"], view["is_paired"]) for view in views] == [([OTHER], False), ([OTHER], True)]
-                for each in url, phones_url:
-                    assert "confirm a switch" in str((await page_answer(each))["error"])
+                await until_listed(phone, {SMALL: "loaded"})
+                views = [await view(http), await view(phone), await view(http, **{"Sec-Fetch-Site": "same-origin"})]
+                assert [each["stored_models"] for each in views] == [[OTHER], [], []]
+                assert views[0]["switched_by"] == "the owner, on the founder"
+                for each, key in (url, {}), (phones_url, paired_key):
+                    assert "only the owner may switch" in str(await page_error(each, key, may_switch=True))
+                for path in APIS:
+                    status, error = await answering(phone, OTHER, path)
+                    assert (status, "only the owner may switch" in str(error)) == (404, True)
+                assert "confirm a switch" in str(await page_error(url, owners_key))
                 assert (await answering(phone, SMALL), swarm.loads("desktop")) == (SMALL, [OTHER, SMALL])
-                assert not (await page_answer(phones_url, may_switch=True))["error"]
-                assert await answering(phone, SMALL) == SMALL
+
+                assert not await page_error(url, owners_key, may_switch=True)
+                assert (await view(http))["switched_by"] == asker_line(f"the page on {machine}")
+                http.headers["User-Agent"] = "Editor/1.0 (Linux)"
+                assert await answering(http, SMALL) == SMALL
+                assert (await view(http))["switched_by"] == asker_line(f"Editor/1.0 on {machine}")
                 assert swarm.loads("desktop") == [OTHER, SMALL, OTHER, SMALL]
 
 

@@ -73,6 +73,8 @@ class Code(StrEnum):
     ONLY_DRAFTS = auto()
     PRIVATE_SWARM = auto()
     FORGED_INVITATION = auto()
+    RESTORED_FOUNDER = auto()
+    """The peer is a restored founder that still waits for its members' revocations."""
     UNTRUSTED = auto()
     DOWNSTREAM = auto()
     """A stage reports the failure of a later one, which the message names."""

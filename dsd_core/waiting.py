@@ -27,6 +27,7 @@ class Reason(StrEnum):
     UPGRADE = "upgrade"
     COPIED_KEY = "copied_key"
     STALE_TOKEN = "stale_token"
+    RESTORED = "restored"
     ANNOUNCE = "announce"
     FIREWALL = "firewall"
     LOCAL_NETWORK = "local_network"
@@ -40,6 +41,7 @@ _PROBLEMS: dict[str, str] = {
     Reason.OTHER_MODEL: "its peers serve another model or quantisation; start all nodes with the same --model",
     Reason.COPIED_KEY: "two nodes use this key; give each a --data-dir of its own",
     Reason.STALE_TOKEN: "its join token is out of date, so it is alone; restart it with a new one",
+    Reason.RESTORED: "it was restored, and admits nobody yet; start another member, or run `dsd admit` there",
     Reason.ANNOUNCE: "its --announce address may no longer lead to it; run `dsd doctor` there",
     Reason.FIREWALL: "it cannot connect to a machine on its LAN, whose firewall may block DSD's port",
     Reason.LOCAL_NETWORK: (

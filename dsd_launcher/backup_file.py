@@ -67,7 +67,8 @@ class Backup:
             store_template(self.chat_template)
         if self.order:
             private_file.create(node_dir / order_book.FILE, f"{self.order.hex()}\n".encode())
-        Ledger(node_dir, self.identity, self.proof, self.code.secret).add_from_backup(self.invitations, self.revocations)
+        ledger = Ledger(node_dir, self.identity, self.proof, self.code.secret)
+        ledger.add_from_backup(self.invitations, self.revocations, (peer for _, peer in self.token.seeds))
         if LastSwarm(node_dir).read() is None:
             LastSwarm(node_dir).keep(self.token, self.model)
 

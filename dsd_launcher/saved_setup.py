@@ -198,6 +198,6 @@ def _joined(saved: Setup | None, join: Sequence[str]) -> Setup:
     setup = Setup(tuple(join))
     if seeds.code and not seeds.invitation:
         setup = Setup((seeds.code.encode(), *(str(address) for address, _ in seeds.peers)))
-    if saved and saved.is_same_swarm(setup) and seeds.secret:
-        return replace(setup, model=saved.model, is_founder=saved.is_founder)
+    if saved and saved.is_same_swarm(setup) and (seeds.secret or (seeds.anchor and seeds.may_serve)):
+        return replace(setup, model=saved.model, is_founder=saved.is_founder and bool(seeds.secret))
     return setup

@@ -105,12 +105,12 @@ class Node:
 
     def __init__(self, config: NodeConfig, seeds: Seeds, ends: Transport, metrics: Metrics, status: NodeStatus) -> None:
         self._config = config
-        self._name = published_name(config.name, is_private=seeds.secret is not None)
+        self._name = published_name(config.name, is_private=seeds.anchor is not None)
         self._status = status
         self._pauses = Pauses(config, status)
         self._transport = ends
         self._metrics = metrics
-        self._quotas = Quotas(Limits(peer_share=config.peer_share, is_private=seeds.secret is not None))
+        self._quotas = Quotas(Limits(peer_share=config.peer_share, is_private=seeds.anchor is not None))
         banned = BannedPeers(config.data_dir)
         self._admission = Admission(ends, self._quotas, banned, metrics)
         awaited = DRAFT_SERVICE if config.role is Role.DRAFTER else STAGE_SERVICE

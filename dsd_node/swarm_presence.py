@@ -97,7 +97,7 @@ class SwarmPresence(Presence):
         metrics: Metrics,
         is_busy: Callable[[], bool],
     ) -> None:
-        config = config.for_swarm(is_private=seeds.secret is not None)
+        config = config.for_swarm(is_private=seeds.anchor is not None)
         super().__init__(config, transport, status)
         self._transport = transport
         self._seeds = seeds
@@ -109,13 +109,13 @@ class SwarmPresence(Presence):
         self._membership = membership = SwarmMembership(transport, seeds, config.data_dir, config.round_seconds)
         self._choice = LayerChoice(transport.peer_id, membership.gossiper, config.round_seconds)
         status.records, status.departed = self.records, lambda: membership.gossiper.departed
-        self._report = MachineReport(config, status, membership.gossiper, is_private=seeds.secret is not None, metrics=metrics)
+        self._report = MachineReport(config, status, membership.gossiper, is_private=seeds.anchor is not None, metrics=metrics)
         self._voucher = vouch_for(transport.peer_id, Identity.load_or_create(config.beside)) if config.beside else b""
         self._traffic = TrafficReport(config, transport, membership.gossiper, self._choice)
         self._choice.survey = self._traffic.wait_for_survey
         admission.on_session = self._traffic.on_session
         self.sharing = WeightSharing(config, transport, seeds, self.records, is_busy)
-        self._switching = Participation(config, seeds, transport.identity, membership, self.sharing) if seeds.secret else None
+        self._switching = Participation(config, seeds, transport.identity, membership, self.sharing) if seeds.anchor else None
         self._activations: ActivationsChoice | None = None
         self._serving_record: Callable[[], OwnRecord] | None = None
         self._kept_record: Callable[[], OwnRecord]
@@ -209,7 +209,7 @@ class SwarmPresence(Presence):
         config, membership, rounds = self._config, self._membership, self._discovery_rounds()
         (name, asked), (earlier_name, earlier) = split_name(config.model or ""), split_name(membership.earlier_model)
         is_restart = config.layers is not None and name != "" and announced_name(name) == earlier_name
-        if is_restart and not (self._seeds.secret or pinnable(name)):  # Only a running seed can have newer settings.
+        if is_restart and not (self._seeds.anchor or pinnable(name)):  # Only a running seed can have newer settings.
             await first_of(membership.wait_for_gossip(rounds), membership.until_a_seed_fails())
             rounds = 0.0
         model, records = await choose_model(config, membership, self._choice, self._status, rounds)
@@ -224,7 +224,7 @@ class SwarmPresence(Presence):
         is_configured = config.model is not None and config.layers is not None
         if is_configured and not pinnable(split_name(config.model or "")[0]):
             # Only the model's settings depend on other peers, and a private swarm's founder vouches for the weights.
-            is_vouched = self._seeds.secret and not self._seeds.founder_proof and membership.has_seeds
+            is_vouched = self._seeds.anchor and not self._seeds.founder_proof and membership.has_seeds
             return LAN_ROUNDS if is_vouched or (config.join and not self._seeds.founder_proof) else 0.0
         if membership.has_code and (config.model or membership.model):
             return LAN_ROUNDS  # It may be the founder, or restart at the same time as its peers, which then have no record.
@@ -248,7 +248,7 @@ class SwarmPresence(Presence):
         else:
             is_alone = not plan.members(records)
             plan = await asyncio.to_thread(self._measured, plan, is_alone=is_alone)
-            if plan.last_layers is None and is_alone and self._seeds.secret:
+            if plan.last_layers is None and is_alone and self._seeds.anchor:
                 self._traffic.use.presume_user()
             layers = await self._choice.settle(plan, claim)
             await asyncio.to_thread(warn_of_shortfall_before_download, plan, layers, self.records())
@@ -268,7 +268,7 @@ class SwarmPresence(Presence):
         # Alone and with nothing to download, a node has timed its real layers before any peer needs to know its speed.
         speed = None if is_alone and plan.runtime.is_at_hand(plan.all_layers) else measure_speed(plan)
         last = read_last_layers(self._config.data_dir, plan.source.shape.files_hash)
-        return replace(plan, speed=speed, last_layers=last, banned=self._banned, is_public=not self._seeds.secret)
+        return replace(plan, speed=speed, last_layers=last, banned=self._banned, is_public=not self._seeds.anchor)
 
     # -- serve and move ------------------------------------------------------------------------------------------------
 
@@ -343,7 +343,7 @@ class SwarmPresence(Presence):
 
     async def hand_over(self, plan: ServingPlan, seconds: float, *, is_pause: bool = False) -> None:
         if self._config.role is Role.TARGET and seconds > 0:
-            await hand_over(self._choice, plan, seconds, may_be_awaited=bool(self._seeds.secret) and not is_pause)
+            await hand_over(self._choice, plan, seconds, may_be_awaited=bool(self._seeds.anchor) and not is_pause)
 
     async def leave(self) -> None:
         self._choice.advertise(next_span=None, is_ready=False)

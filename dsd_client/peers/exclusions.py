@@ -97,7 +97,9 @@ class Exclusions:
     def _is_admitted(self, peer: PeerId) -> bool:
         record = self._record_of(peer)
         # A saved seed that nobody lists may be a revoked node, whose record the members have dropped.
-        return self._access.admits_node(record) if record else not self._access.revocations.sequence
+        if record is None or (record.is_set_aside and not record.credential):  # Such a record is not verified.
+            return not self._access.revocations.sequence
+        return self._access.admits_node(record)
 
     def _is_trusted(self, peer: PeerId) -> bool:
         if self._trusted is None:

@@ -242,6 +242,8 @@ class PeerRecord:
     nat: NatReport = field(default_factory=NatReport)
     credential: bytes = field(default=b"", repr=False)
     """Shows under whose invitation the peer runs. `network.access.control.AccessControl` verifies it."""
+    code_signature: bytes = field(default=b"", repr=False)
+    """Shows instead that the peer has its private swarm's shared code."""
     release: str = ""
     """The release of DSD that the peer names; "" if its record had no space for it."""
     unused_holding: Holding = NO_HOLDING

@@ -41,7 +41,7 @@ class Seeds:
     founder_proof: bytes | None = field(default=None, repr=False)
     """The proof that this node created the swarm, if it did."""
     invitation: Invitation | None = None
-    """The invitation that was given. One that is only for using comes without `secret`."""
+    """The invitation that was given. It comes without `secret`, except for one of version 1 to serve."""
 
     @classmethod
     def parse(cls, join: Sequence[str]) -> "Seeds":
@@ -70,7 +70,7 @@ class Seeds:
                 addresses.append(Address.parse_host(text.strip()))
         if len(invitations) > 1:
             raise UsageError("these are different invitations", "pass only the latest one that you were given")
-        if invitations and len({swarm for swarm, _ in swarms}) == 1:  # One that is only for using lacks the secret.
+        if invitations and len({swarm for swarm, _ in swarms}) == 1:  # An invitation lacks the secret.
             swarms = {max(swarms, key=lambda each: each[1] is not None)}
         if len(swarms) > 1:
             raise UsageError(f"the join {'codes and ' if code else ''}tokens are of different swarms", "pass those of one")
@@ -96,13 +96,14 @@ class Seeds:
         """Whether a client searches the LAN if no seed answers: only for a private swarm, and unless it was given a host."""
         hosts = [address for address, peer in self.peers if peer is None]
         is_remote = any(not address.is_loopback for address, _ in self.peers)
-        return bool(self.secret and not hosts and (self.code or is_remote))
+        verifies_members = self.secret or (self.invitation and self.invitation.grant.code_key)
+        return bool(verifies_members and not hosts and (self.code or is_remote))
 
     def merged_with(self, last: "Seeds") -> "Seeds":
         """Merge in the saved seeds if they belong to the same swarm: that of a code or invitation, or with a common peer."""
         addresses, known = dict(last.peers), {peer for _, peer in last.peers}
         has_common = any(peer in known if peer else address in addresses for address, peer in self.peers)
-        if not (self.code or self.invitation or has_common) or (self.swarm, self.secret) != (last.swarm, last.secret):
+        if not (self.code or self.invitation or has_common) or (self.swarm, self.anchor) != (last.swarm, last.anchor):
             return self
         return replace(last, peers=tuple(dict.fromkeys([*last.peers, *self.peers])), code=self.code, invitation=self.invitation)
 

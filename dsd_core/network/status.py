@@ -37,7 +37,8 @@ _STATUSES: dict[type[DsdError], grpc.StatusCode] = {
 LOADING = "this node is still loading its layers"
 """The cause in a refusal with `Code.LOADING`."""
 
-_PEER_CODES = (Code.WAKING, Code.LOADING, Code.ONLY_RELAYS, Code.ONLY_DRAFTS, Code.PRIVATE_SWARM, Code.FORGED_INVITATION)
+_ACCESS_CODES = (Code.PRIVATE_SWARM, Code.FORGED_INVITATION, Code.RESTORED_FOUNDER)
+_PEER_CODES = (Code.WAKING, Code.LOADING, Code.ONLY_RELAYS, Code.ONLY_DRAFTS, *_ACCESS_CODES)
 """The codes that are believed from a peer. The others state what this process has found out itself."""
 _UNREACHED = re.compile(r"the (?:stage|peer) at (\S+) (?:cannot be reached|went away)")
 

@@ -83,7 +83,7 @@ _REACHABILITY_FROM_WIRE = {number: reachability for reachability, number in _REA
 def record_to_wire(record: PeerRecord) -> peer_pb2.PeerRecord:
     message = _required_fields(record)
     by_importance = (
-        peer_pb2.PeerRecord(credential=record.credential),
+        peer_pb2.PeerRecord(credential=record.credential, code_signature=record.code_signature),
         peer_pb2.PeerRecord(voucher=record.machine.voucher, second_model=_second_model(record.machine.second_model).encode()),
         _sharing_fields(record.sharing),
         _placement_fields(record.placement),
@@ -270,6 +270,7 @@ def _envelope(said: peer_pb2.PeerRecord) -> PeerRecord:
         relay_round_trip=said.relay_round_trip_micros / 1e6,
         machine=MachineInfo(name=_name(said.name), voucher=_voucher(said)),
         credential=said.credential,
+        code_signature=said.code_signature,
         release=clean_release(said.release.decode(errors="replace")),
     )
 

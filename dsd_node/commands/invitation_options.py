@@ -1,4 +1,4 @@
-"""The command lines of `invite`, `invitations` and `revoke`, which `dsd` and `dsd-node` share."""
+"""The command lines of `invite`, `invitations`, `revoke` and `admit`, which `dsd` and `dsd-node` share."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -21,7 +21,7 @@ def invitation_commands(
     open_invitations: Callable[[Path | None], "Invitations"],
     launchers_node_dir: Callable[[Path | None], Path | None] = lambda _: None,
 ) -> list[click.Command]:
-    """Return the three commands. The two functions get the value of the program's --data-dir.
+    """Return the four commands. The two functions get the value of the program's --data-dir.
 
     `launchers_node_dir` returns the directory of the owner's key, which every machine of `dsd up` has, founder or not.
     """
@@ -68,4 +68,13 @@ def invitation_commands(
         else:
             open_invitations(data_dir).revoke(names, shared_code=shared, owner_key=owner_key)
 
-    return [invite, invitations, revoke]
+    @click.command()
+    @data_dir_option
+    def admit(data_dir: Path | None) -> None:
+        """Let a restored founder admit people, although no member has told it the latest revocations.
+
+        People who were revoked after the backup get in again, until a member connects or you revoke them anew.
+        """
+        open_invitations(data_dir).admit()
+
+    return [invite, invitations, revoke, admit]

@@ -1,10 +1,10 @@
-"""`invite`, `invitations` and `revoke`. They use the founder's data directory, and work whether or not its node runs."""
+"""`invite`, `invitations`, `revoke` and `admit`. They use the founder's data directory, even while its node is off."""
 
 import asyncio
 import json
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -19,11 +19,13 @@ from dsd_core.local_state.home_files import HomeFiles
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.membership.relays import sole_relay
+from dsd_core.network.access.control import AWAITS_MEMBERS
 from dsd_core.network.access.exchange import exchange_revocations
 from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.invitation import FOUNDER_NAME, Grant, checked_name, folded_name
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.access.owner_key import replace_owner_key
+from dsd_core.network.access.revocations import Revocations
 from dsd_core.network.joining.first_contact import one_address_each
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.joining.last_swarm import LastSwarm
@@ -122,8 +124,8 @@ class Invitations:
         invitation = self._ledger.invite(name, may_serve=may_serve)
         peers = sorted(addresses_by_peer(self._seeds.peers), key=lambda each: not any(map(_is_public, each[0])))
         seeds = tuple((address, peer) for addresses, peer in peers[:MAX_SEED_PEERS] if peer for address in addresses)
-        code = JoinToken(seeds, self._seeds.swarm, self._seeds.secret if may_serve else None, invitation).encode()
-        notes = []
+        code = JoinToken(seeds, self._seeds.swarm, None, invitation).encode()
+        notes = [f"it does not work here yet: {AWAITS_MEMBERS}"] if self._access.roll_call.is_waiting else []
         own = next((address for address, peer in seeds if peer == self._transport.peer_id), None)
         if doubt := saved_doubt(self._node_dir):
             notes.append(f"this code may not work: {doubt}")
@@ -185,12 +187,19 @@ class Invitations:
             lines.append("no other machine is connected now, so each learns of it when it meets this one")
         if (sole := sole_relay(records)) and not self._access.admits_node(sole[0]):
             lines.append("that was the only relay, so the homes are cut off; invite another with --relay, and resend all codes")
-        servers = unlisted | {grant.name for grant in grants if grant.may_serve}
-        if servers.intersection(map(checked_name, names)) and not self._access.revocations.is_code_retired:
-            lines.append(
-                "an invitation to serve contains the swarm's shared secret, which admits until you retire the shared code"
-            )
+        if not self._access.revocations.is_code_retired:
+            shown = (self._access.grant_of(record.peer, record.credential) for record in records)
+            lines += _notes_on_secret([*grants, *filter(None, shown)], unlisted, self._access.revocations)
         return lines
+
+    def admit(self) -> None:
+        """End a restored founder's wait for its members."""
+        if not self._access.roll_call.is_waiting:
+            click.echo("this founder does not wait for its members, so nothing has changed")
+            return
+        self._access.roll_call.end()
+        click.echo("admitted: all whom this founder has not revoked; members tell it of later revocations when they connect")
+        _note("if you have revoked somebody since the backup, run `dsd revoke NAME` again")
 
     async def _exchange_with_seeds(self) -> bool:
         """Exchange the revocations with the saved peers, and return whether a node now has the founder's latest."""
@@ -248,6 +257,8 @@ class Invitations:
             click.echo("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
         if self._ledger.is_restored:
             _note("people who were invited after the backup are listed only while they run a node; `revoke` takes any name")
+        if self._access.roll_call.is_waiting:
+            _note(AWAITS_MEMBERS)
 
     def _grants(self, records: Sequence[PeerRecord]) -> dict[Grant, int | None]:
         """Return when each invitation was given, or None for one that only a running node shows, as after a restore."""
@@ -269,6 +280,20 @@ class Invitations:
         lists = await asyncio.gather(*(listed_at(*seed) for seed in await self._reachable_seeds()))
         records = {record.peer: record for listed in lists for record in listed}
         return [record for record in records.values() if self._access.admits_node(record)]
+
+
+def _notes_on_secret(grants: Sequence[Grant], unlisted: Collection[str], revocations: Revocations) -> list[str]:
+    """Name the people whose invitation came with the shared secret. Those of `unlisted` are unknown, and so may have."""
+    holders = [grant for grant in grants if grant.came_with_secret and grant.name != FOUNDER_NAME]
+    revoked = {grant.name for grant in holders if grant in revocations}
+    valid = {grant.name for grant in holders} - revoked
+    way_back = "the shared secret, with which they can return until you run `dsd revoke --shared`"
+    notes = [
+        (revoked, f"the revoked invitation of {{}} holds {way_back}"),
+        (unlisted, f"if {{}} was invited to serve by DSD 0.13.0 or earlier, that invitation holds {way_back}"),
+        (valid, "the invitation of {} still holds the shared secret, so revoking it will need `dsd revoke --shared` too"),
+    ]
+    return [note.format(", ".join(sorted(names))) for names, note in notes if names]
 
 
 def machine_label(record: PeerRecord) -> str:

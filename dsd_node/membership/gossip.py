@@ -41,6 +41,7 @@ from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.record import Holding, MachineInfo, PeerRecord, SharingInfo, SignedRecord, State
 from dsd_core.membership.releases import describe_member
 from dsd_core.membership.renewals import is_worth_publishing
+from dsd_core.network.access.control import AWAITS_MEMBERS
 from dsd_core.network.access.exchange import exchange_revocations
 from dsd_core.network.access.signed_record import require_signature, sign
 from dsd_core.network.links.paths import paths_of
@@ -171,6 +172,7 @@ class Gossiper:
         """Repeat the founder's signed order in this node's record."""
         if order != self._order:
             self._order = order
+            self.access.has_been_member = True  # Only a member has an order, also a saved one.
             self._republish()
 
     def answer_order(self, switch: SwitchInfo) -> None:
@@ -313,6 +315,7 @@ class Gossiper:
             if self.access.is_private and not self.has_met.is_set():
                 self._start(self._learn_departures(exchange))
             self.has_met.set()
+            self.access.has_been_member = True
 
     async def _learn_departures(self, exchange: Exchange) -> None:
         """Ask a member who has left before this node started. Its machine's gateway has to wait for them too."""
@@ -381,6 +384,7 @@ class Gossiper:
             adapters=self.links.adapters,
             nat=self.links.nat,
             credential=self.access.credential,
+            code_signature=self.access.code_signature,
             release=RELEASE,
         )
 
@@ -410,6 +414,10 @@ class Gossiper:
         """Exchange gossip over the shortest path, and measure its round-trip time. Raises DsdError."""
         deadline = _now() + self._call_seconds
         shared = await self._channel(peer, addresses, self._call_seconds)
+        if self.access.roll_call.is_waiting:
+            await self._exchange_revocations(shared, peer)
+        if self.access.roll_call.is_waiting:  # The answer's records might be those of revoked nodes.
+            raise Refused(AWAITS_MEMBERS)
         if shared.address not in await self._transport.links.preferred(peer):
             return await self._call_on(shared, peer, gossip, self._call_seconds)
         # A pulled cable must not make its peer a suspect, and a second attempt must not delay the suspicion of a dead peer.
@@ -440,9 +448,9 @@ class Gossiper:
             self._reached.add(peer, shared.address, self._advertised(peer))
         return response_from_wire(answer)
 
-    async def _exchange_revocations(self, shared: SharedChannel) -> None:
+    async def _exchange_revocations(self, shared: SharedChannel, peer: PeerId | None = None) -> None:
         with suppress(DsdError), shared as channel:  # A later round tries again.
-            await exchange_revocations(channel, self.access)
+            await exchange_revocations(channel, self.access, peer=peer)
             self.access.is_list_confirmed = True
         self.expel_revoked()
 
@@ -462,7 +470,7 @@ class Gossiper:
     def _check_signatures(self, records: Iterable[SignedRecord]) -> None:
         for signed in records:
             require_signature(signed)
-            self.access.grant_of(signed.record.peer, signed.record.credential)  # The event loop finds the result cached.
+            self.access.admits_node(signed.record)  # The event loop finds the signatures' results cached.
 
     def _is_new(self, signed: SignedRecord) -> bool:
         try:

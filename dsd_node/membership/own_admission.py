@@ -1,13 +1,18 @@
-"""Ends a node whose invitation does not let it serve, or no longer does."""
+"""Ends a node whose invitation does not let it serve, or no longer does, and reports a restored founder's wait."""
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 
 from dsd_core.errors import UsageError
-from dsd_core.network.access.control import AccessControl, Right
+from dsd_core.network.access.control import AWAITS_MEMBERS, AccessControl, Right
 from dsd_core.system.tasks import in_background
+from dsd_core.waiting import Reason
 from dsd_node.node_status import NodeStatus
+
+QUIET_ROUNDS = 10
+"""The gossip rounds for which that wait is no problem: a running member answers sooner."""
 
 
 @asynccontextmanager
@@ -20,10 +25,16 @@ async def while_admitted(access: AccessControl, status: NodeStatus, round_second
             raise UsageError(objection)
 
     async def watch() -> None:
-        while True:
+        for rounds in itertools.count():
             await asyncio.sleep(round_seconds)
             access.load()  # `dsd revoke` writes the file of the founder's node.
             require_admitted()
+            if access.roll_call.is_waiting:
+                access.roll_call.load()  # `dsd admit` removes its file.
+            if access.roll_call.is_waiting and rounds >= QUIET_ROUNDS and not status.problem:
+                status.report_problem(Reason.RESTORED, AWAITS_MEMBERS)
+            elif not access.roll_call.is_waiting and status.problem == Reason.RESTORED:
+                status.clear_problem()
 
     require_admitted()
     async with in_background(watch()) if access.is_private else nullcontext():

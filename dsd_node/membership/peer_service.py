@@ -13,6 +13,7 @@ from dsd_core.membership.events import Sender
 from dsd_core.membership.ids import HANDLE_BYTES, Handle, PeerId, peer_id_of
 from dsd_core.membership.membership import MAX_RECORDS
 from dsd_core.membership.record import Role, SignedRecord
+from dsd_core.network.access.control import CREDENTIAL_KEY
 from dsd_core.network.access.exchange import answer_exchange
 from dsd_core.network.access.swarm_secret import PROOF_KEY
 from dsd_core.network.relaying.origins import origin_of
@@ -52,7 +53,7 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
     async def ExchangeRevocations(
         self, request: peer_pb2.ExchangeRevocationsRequest, context: Context
     ) -> peer_pb2.ExchangeRevocationsResponse:
-        response = await answer_exchange(request, self._gossiper.access)
+        response = await answer_exchange(request, caller(context), self._gossiper.access)
         self._gossiper.expel_revoked()
         return response
 
@@ -101,6 +102,8 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
         response = peer_pb2.DialBackResponse(host=host, unix_millis=int(time.time() * 1000))
         if proof := self._gossiper.membership_proof:  # A caller that was given only a join code and a host checks it.
             context.set_trailing_metadata(((PROOF_KEY, proof),))
+        elif credential := self._gossiper.access.credential:
+            context.set_trailing_metadata(((CREDENTIAL_KEY, credential),))
         if request.port:
             response.reason = await self._dial_back.reaches(caller(context), Address(host, request.port))
             response.reached = not response.reason

@@ -92,7 +92,7 @@ class UsefulnessWatch:
                 self._status.clear_problem()
 
     def _clear_problem(self) -> None:
-        if self._status.problem not in (Reason.FIREWALL, Reason.LOCAL_NETWORK, Reason.ANNOUNCE):
+        if self._status.problem not in (Reason.FIREWALL, Reason.LOCAL_NETWORK, Reason.ANNOUNCE, Reason.RESTORED):
             self._status.clear_problem()
 
     # -- seeds ---------------------------------------------------------------------------------------------------------

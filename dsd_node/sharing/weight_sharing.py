@@ -54,7 +54,7 @@ class WeightSharing:
         async def list_records() -> Sequence[PeerRecord]:
             return records()
 
-        is_wanted = seeds.secret is not None if config.share_weights is None else config.share_weights
+        is_wanted = seeds.anchor is not None if config.share_weights is None else config.share_weights
         self._is_on = is_wanted and config.role is Role.TARGET
         self._data_dir, self._seeds, self._joins = config.data_dir, seeds, bool(config.join)
         self._records, self._is_busy = records, is_busy
@@ -72,7 +72,7 @@ class WeightSharing:
         self._service = WeightService(self._offers, transport, config.upload_megabits, is_busy)
 
         def founder() -> PeerId | None:
-            order = latest_order(records(), seeds.secret)
+            order = latest_order(records(), seeds.anchor)
             return order.founder if order and order.founder != transport.peer_id else None
 
         def may_download() -> bool:
@@ -123,7 +123,7 @@ class WeightSharing:
             model = self._from_peers(name, served_as(name, held), error)
         order, own = latest_order(records, self._seeds.anchor), served_before(self._data_dir)
         of_swarm = by_precedence(ordered_model(order.current) if order else None, held)
-        leads = self._seeds.founder_proof or not (self._seeds.secret or self._joins)
+        leads = self._seeds.founder_proof or not (self._seeds.anchor or self._joins)
         known = [*own, *of_swarm] if leads else [*of_swarm, *own]
         model = self._models.fetch_template(with_settings(model, asked, known))
         return self._adopt(self._copy.checked(model, may_replace=False))

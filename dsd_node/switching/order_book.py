@@ -9,6 +9,7 @@ from dsd_core.errors import StorageFull, UsageError
 from dsd_core.membership.orders import Order
 from dsd_core.network import private_file
 from dsd_core.network.access.founder import verified_order
+from dsd_core.network.access.invitation import Anchor
 from dsd_node.membership.gossip import Gossiper
 
 log = logging.getLogger(__name__)
@@ -28,9 +29,9 @@ def read_order(data_dir: Path | None) -> bytes:
 class OrderBook:
     """Learns orders from the peer records, and passes the latest on. Keep `run` going while the node is a member."""
 
-    def __init__(self, gossiper: Gossiper, secret: bytes, data_dir: Path | None) -> None:
+    def __init__(self, gossiper: Gossiper, anchor: Anchor, data_dir: Path | None) -> None:
         self._gossiper = gossiper
-        self._secret = secret
+        self._anchor = anchor
         self._path = data_dir / FILE if data_dir else None
         self._latest: Order | None = None
         self._signed = b""
@@ -46,7 +47,7 @@ class OrderBook:
 
     def add(self, signed: bytes) -> None:
         """Accept an order if the founder signed it, and it is later than the known one."""
-        order = verified_order(signed, self._secret)
+        order = verified_order(signed, self._anchor)
         if order is not None and (self._latest is None or order.sequence > self._latest.sequence):
             self._latest, self._signed = order, signed
             self._gossiper.pass_on(signed)

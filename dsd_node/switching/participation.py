@@ -7,6 +7,7 @@ from typing import Any
 from dsd_core.membership.orders import Order, OrderedModel
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.network.access.founder import is_restored, next_sequence, sign_order
+from dsd_core.network.access.invitation import Anchor
 from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
 from dsd_core.wire.v1 import switch_pb2_grpc
@@ -38,9 +39,9 @@ class Participation:
     def __init__(
         self, config: NodeConfig, seeds: Seeds, identity: Identity, membership: SwarmMembership, sharing: WeightSharing
     ) -> None:
-        assert seeds.secret, "only a private swarm has a founder"
-        self._book = OrderBook(membership.gossiper, seeds.secret, config.data_dir)
-        self._secret = seeds.secret
+        assert seeds.anchor, "only a private swarm has a founder"
+        self._book = OrderBook(membership.gossiper, seeds.anchor, config.data_dir)
+        self._anchor = seeds.anchor
         self.follower: Follower | None = None
         self._config = config
         self._membership = membership
@@ -112,7 +113,7 @@ class Participation:
         if self._follows:
 
             def newer() -> str | None:
-                return newer_root(current.plan.source, choice.known_records, self._secret)
+                return newer_root(current.plan.source, choice.known_records, self._anchor)
 
             self._sharing.is_outdated = lambda: newer() is not None
             self.follower = Follower(choice, self._membership.gossiper, self._book, current, loader, plan_later, newer)
@@ -120,7 +121,7 @@ class Participation:
         return jobs
 
 
-def newer_root(model: Model, records: Sequence[PeerRecord], secret: bytes) -> str | None:
+def newer_root(model: Model, records: Sequence[PeerRecord], anchor: Anchor) -> str | None:
     """Return the root that has replaced that of `model`, "" while the founder hashes its file, or None if it is current.
 
     An edit that the fingerprint does not sample leaves a model's identity as it was, so no switch is ordered. Only the root
@@ -129,7 +130,7 @@ def newer_root(model: Model, records: Sequence[PeerRecord], secret: bytes) -> st
     file = peer_file_of(model)
     if file is None or file.listed.origin:  # The list of a hub model grows, but its weights stay.
         return None
-    info = vouched_for(model.shape, records, secret, None)
+    info = vouched_for(model.shape, records, anchor, None)
     if not info.root:
         return "" if info.is_hashing else None
     return None if info.root == file.model.root else info.root

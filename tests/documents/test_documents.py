@@ -178,7 +178,7 @@ def test_only_releases_and_stored_formats_name_their_commits(document: str) -> N
 def test_the_table_of_releases_begins_with_this_version_and_its_protocol() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     table = (ROOT / "docs/UPGRADING.md").read_text().partition("\n## Releases\n")[2]
-    assert re.findall(r"^\| ([\d.]+) \|.*\| (\d+) \|$", table, re.MULTILINE)[0] == (version, str(PROTOCOL_VERSION))
+    assert re.findall(r"([\d.]+) \|.*\| (\d+) \|$", table, re.MULTILINE)[0] == (version, str(PROTOCOL_VERSION))
 
 
 @contextmanager

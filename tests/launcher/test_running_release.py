@@ -17,7 +17,7 @@ __all__ = ["home"]
 RUNNING = State("serving", listen="127.0.0.1:1")
 COMMANDS = (
     "up", "status", "chat", "bench", "remember", "use NAME", "models", "pause", "resume", "pair", "logs", "doctor",
-    "launch claude", "invite NAME", "invitations", "revoke NAME", "service install",
+    "launch claude", "invite NAME", "invitations", "revoke NAME", "admit", "service install",
 )  # fmt: skip
 
 

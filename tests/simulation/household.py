@@ -126,7 +126,7 @@ class Household:
         token = JoinToken(tuple((each.address, each.peer_id) for each in self.machines if each.name != name), seeds.swarm)
         if self.is_private:
             invitation = (await self.ledger()).invite(name, may_serve=may_serve)
-            token = replace(token, secret=seeds.secret if may_serve else None, invitation=invitation)
+            token = replace(token, invitation=invitation)
         return token.encode()
 
     def note_fault(self) -> None:

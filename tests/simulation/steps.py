@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from dsd_client.client import Client
 from dsd_core.errors import DsdError
-from dsd_core.network.access.control import saved_revocations
+from dsd_core.network.access.control import AccessControl
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_node import control
 from testbed.simulation.machine import Computer, Machine
@@ -423,7 +423,9 @@ def _all_know_each_other(home: Household) -> bool:
     """Return whether all have saved the same revocations and the present addresses. The simulation has no DNS or mDNS."""
     saved = {each: LastSwarm(each.data_dir).seeds(()) for each in home.machines}
     addresses = {(each.address, each.peer_id) for each in home.machines}
-    revocations = {saved_revocations(each.data_dir, seeds.secret) for each, seeds in saved.items()}
+    revocations = {
+        AccessControl(each.peer_id, seeds.secret, seeds.invitation, each.data_dir).revocations for each, seeds in saved.items()
+    }
     return len(revocations) == 1 and all(addresses <= set(seeds.peers) for seeds in saved.values())
 
 

@@ -14,7 +14,7 @@ from dsd_core.errors import DsdError
 from dsd_core.local_state.home_files import Phase, Setup, State
 from dsd_core.membership.record import Reachability
 from dsd_core.network.identity import Identity
-from dsd_core.network.seeds import Seeds
+from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.release import RELEASE
 from dsd_launcher.clients import _show_machine
 from dsd_launcher.doctor.diagnosis import diagnose
@@ -353,7 +353,7 @@ async def test_the_report_has_no_secret_and_no_public_address(club, world):
     facts = await club.facts(club.north)
     facts.state.detail += f", but {club.codes['east']} at [2001:db8::7]:4100"  # An error may quote anything.
     report = render_report(club.setup_of(club.north), facts, diagnose(facts))
-    secrets = [code[-20:] for code in club.codes.values()] + [Seeds.parse([club.codes["east"]]).secret.hex()]
+    secrets = [code[-20:] for code in club.codes.values()] + [LastSwarm(club.north.data_dir).read().secret.hex()]
     assert [each for each in (*secrets, "open-sesame", PUBLIC.host, "2001:db8") if each in report] == []
     assert [each for each in ("south: DSD", "--announce=public-host-", "--api-key=(set)") if each not in report] == []
 

@@ -127,9 +127,72 @@ async def test_a_founder_without_other_nodes_learns_later_revocations_from_a_gue
     await world.until_calm()
     await bob_asks()
     await restore_alone(world, backup)
+    with pytest.raises(Refused, match="run `dsd admit` on the founder"):
+        await bob_asks()
+    Invitations(north.data_dir).admit()
+    await asyncio.sleep(2)
     await bob_asks()
     await assert_refused(world, ann, "ann")
     assert north.served
+
+
+@pytest.mark.parametrize("is_in_backup", [True, False])
+@simulated
+async def test_a_revoked_node_that_is_the_first_to_answer_stays_out(world, is_in_backup):
+    north, east, backup = await club(world)
+    south = await member(world, "south")
+    backup = Backup.of_node(north.data_dir).encode() if is_in_backup else backup
+    south.kill()
+    await revoke(world, "south")
+    await world.until_calm()
+    await restore_alone(world, backup)
+    south.start()
+    await asyncio.sleep(90)
+    with pytest.raises(Refused, match="admits nobody"):
+        await world.records(at=north)
+    assert [event["reason"] for event in north.events if event["event"] == "problem"][-1] == "restored"
+    world.network.heal()
+    await world.until(lambda: south.error, 120)
+    assert "revoked the invitation of south" in str(south.error)
+    assert await switch(world, SECOND) == Step.DONE
+    await until_all_serve(world, SECOND, north, east)
+    assert [event["reason"] for event in north.events if event["event"] == "problem"][-1] == ""
+
+
+@simulated
+async def test_a_new_machine_with_the_shared_code_waits_until_the_owner_admits_it(world):
+    north = world.add("north")
+    north.start(FIRST, sizing=SIZING)
+    await world.until_served()
+    token = await world.join_token()
+    await world.until_calm()
+    north.restore(Backup.of_node(north.data_dir).encode())
+    north.start()
+    await world.until(lambda: north.served)
+    west = world.add("west")
+    west.start(join=[token], sizing=SIZING)
+    await asyncio.sleep(90)
+    assert not west.served
+    assert "run `dsd admit` on the founder" in f"{west.error} {west.events}"
+    Invitations(north.data_dir).admit()
+    await asyncio.sleep(2)
+    west.kill()
+    west.start(join=[token])
+    await world.until(lambda: west.served)
+
+
+@simulated
+async def test_an_invitation_has_no_secret_and_its_node_serves_holders_of_the_shared_code_without_the_founder(world):
+    north, east, _ = await club(world)
+    assert LastSwarm(east.data_dir).read().secret is Seeds.parse([invite(world, "east")]).secret is None
+    code = Backup.of_node(north.data_dir).code.encode()
+    north.kill()
+    west = world.add("west")
+    west.start(join=[f"{code}@{east.address}"], sizing=SIZING)
+    await world.until(lambda: west.served)
+    async with world.client(join=[f"{code}@{east.address}"], trust=[east.peer_id]) as client:
+        assert list((await client.generate([1], max_new_tokens=1)).token_ids) == FIRST.answer([1], 1)
+    assert len(await revoke(world, "east")) == 1, "no note speaks of the secret"
 
 
 @simulated

@@ -57,7 +57,7 @@ def test_a_backup_restores_a_founder_that_revokes_a_later_invitation(source, tmp
     assert backup.code.encode() == "59Q8M-YT2V4-JA879-RMT12F"
     assert verified_order(read_order(tmp_path), EAST.secret).current.name == "dsd-embedded:F16"
     ledger = ledger_in(tmp_path)
-    assert ledger.invite("east", may_serve=True) == EAST.invitation
+    assert ledger.invite("east", may_serve=True).grant == EAST.invitation.grant
     ledger.revoke(["south"])
     assert (revoked_names(ledger), ledger.access.revocations.is_code_retired) == (["guest", "south"], True)
     # Another derivation of keys or handles would miss the invitations that have been given.

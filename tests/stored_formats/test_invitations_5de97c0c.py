@@ -3,6 +3,7 @@
 East and south were invited to serve, and west to use the swarm. South was revoked, and then the backup was made.
 """
 
+import asyncio
 import json
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
 from dsd_launcher.backup import read_backup
+from dsd_node.commands.invitations import Invitations
 from dsd_node.switching.order_book import read_order
 
 pytestmark = pytest.mark.quick
@@ -42,3 +44,15 @@ def test_each_code_still_admits_its_holder(seeds, right):
     metadata = dict(access.metadata_for(server))
     for servers in (SHARED, EAST):
         AccessControl(server, servers.secret, servers.invitation).require_caller(caller, metadata, right)
+
+
+async def test_revoke_names_the_invitations_that_hold_the_shared_secret_until_that_is_retired(ledger, tmp_path, monkeypatch):
+    monkeypatch.setattr(Invitations, "_reachable_seeds", lambda self: asyncio.sleep(0, []))
+    invitations = Invitations(tmp_path)
+    invitations.issue("new", may_serve=True)
+    assert (await invitations.withdraw(["new", "west"], shared_code=False))[1:] == [
+        "the revoked invitation of south holds the shared secret, with which they can return until you run "
+        "`dsd revoke --shared`",
+        "the invitation of east still holds the shared secret, so revoking it will need `dsd revoke --shared` too",
+    ]
+    assert (await invitations.withdraw(["east"], shared_code=True))[1:] == []

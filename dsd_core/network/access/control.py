@@ -4,7 +4,8 @@
     a credential              unless its invitation is revoked      if the invitation says so
     only the shared secret    until the founder retires the code    yes
 
-An invitation to serve comes with the shared secret, without which a node could not verify those who have only that.
+A node's record shows the same, so that a member cannot leave a second node behind when it is revoked. A restored founder admits
+only its own programs until members have told it the revocations (`roll_call.py`).
 """
 
 import logging
@@ -26,7 +27,19 @@ from dsd_core.network.access.revocations import (
     sign_revocations,
     verified_revocations,
 )
-from dsd_core.network.access.swarm_secret import PROOF_KEY, Metadata, proof, require_proof, swarm_id
+from dsd_core.network.access.roll_call import SUFFIX, RollCall
+from dsd_core.network.access.swarm_secret import (
+    PROOF_KEY,
+    SIGNATURE_KEY,
+    Metadata,
+    code_key,
+    code_signature,
+    is_code_signature,
+    not_a_member,
+    proof,
+    require_proof,
+    swarm_id,
+)
 from dsd_core.network.identity import Identity
 
 log = logging.getLogger(__name__)
@@ -37,6 +50,11 @@ DIRECTORY = "revocations"
 
 FORGED = ErrorText("this invitation is not from the founder of this swarm", "ask the founder for one")
 RETIRED = ErrorText("the founder has retired this swarm's shared code", "ask the founder for an invitation")
+AWAITS_MEMBERS = ErrorText(
+    "the restored founder admits nobody until members have told it the revocations since its backup",
+    "start another machine of the swarm",
+    "run `dsd admit` on the founder",
+)
 
 
 class Right(Enum):
@@ -59,6 +77,11 @@ class AccessControl:
         self._grant = invitation.grant if invitation else None
         self._anchor: Anchor | None = secret or (self._grant.founder if self._grant else None)
         self.credential = invitation.credential_for(peer) if invitation else b""
+        self.code_signature = code_signature(secret, peer) if secret and not invitation else b""
+        self._code_key = code_key(secret).peer_id if secret else self._grant.code_key if self._grant else None
+        self.has_been_member = False
+        """Whether this peer is a node that has taken part in the swarm, and so has heard of its revocations."""
+        self.roll_call = RollCall()
         self.revocations = Revocations()
         self.signed_revocations = b""
         self.is_list_confirmed = False
@@ -72,6 +95,7 @@ class AccessControl:
     def of_founder(cls, founder: Identity, founders_proof: bytes, secret: bytes, data_dir: Path | None) -> "AccessControl":
         access = cls(founder.peer_id, secret, Invitation.of_founder(founder, founders_proof), data_dir)
         access._founders_key = founder
+        access.roll_call = RollCall(access._path and access._path.with_suffix(SUFFIX))
         return access
 
     @property
@@ -82,40 +106,57 @@ class AccessControl:
     def is_private(self) -> bool:
         return self._anchor is not None
 
+    @property
+    def own_proof(self) -> bytes:
+        """What any member can verify of this peer: its credential, or else its code signature."""
+        return self.credential or self.code_signature
+
     def metadata_for(self, server: PeerId) -> Metadata:
         """Return what to send with each call to `server`."""
         shared = ((PROOF_KEY, proof(self.secret, self._peer, server)),) if self.secret else ()
-        return (*shared, (CREDENTIAL_KEY, self.credential)) if self.credential else shared
+        own = ((CREDENTIAL_KEY if self.credential else SIGNATURE_KEY, self.own_proof),) if self.own_proof else ()
+        return (*shared, *own)
 
     # -- checks --------------------------------------------------------------------------------------------------------
 
     def require_caller(self, caller: PeerId, metadata: Mapping[str, str | bytes], right: Right) -> None:
         """Raise Refused unless the metadata of a call in a private swarm gives its caller this right."""
         grant = None
-        if CREDENTIAL_KEY not in metadata and self.secret:
+        if CREDENTIAL_KEY in metadata:
+            if (grant := self.grant_of(caller, metadata[CREDENTIAL_KEY])) is None:
+                raise Refused(FORGED, code=Code.FORGED_INVITATION)
+        elif self.secret:
             require_proof(self.secret, caller, self._peer, metadata.get(PROOF_KEY))
-        elif (grant := self.grant_of(caller, metadata.get(CREDENTIAL_KEY))) is None:
-            raise Refused(FORGED, code=Code.FORGED_INVITATION)
+        elif not self._has_code(caller, metadata.get(SIGNATURE_KEY)):
+            raise not_a_member()
         if objection := self._objection(grant, right):
             raise Refused(objection)
+        if self.roll_call.is_waiting and right is not Right.LEARN and not _is_founders(grant):
+            raise Refused(AWAITS_MEMBERS, code=Code.RESTORED_FOUNDER)
 
     def is_invited(self, caller: PeerId, metadata: Mapping[str, str | bytes]) -> bool:
         """Return whether an admitted caller shows another invitation than that of the founder's own programs."""
         grant = self.grant_of(caller, metadata.get(CREDENTIAL_KEY))
-        return grant is not None and grant.name != FOUNDER_NAME
+        return grant is not None and not _is_founders(grant)
 
     def admits_node(self, record: PeerRecord) -> bool:
-        """Return whether the peer of a record may serve. One without a credential is taken to hold the shared code."""
+        """Return whether the peer of a record may serve."""
         if not self.is_private:
             return True
-        grant = self.grant_of(record.peer, record.credential)
-        return (grant is not None or not record.credential) and not self._objection(grant, Right.SERVE)
+        # A guest of version 1 cannot verify a code signature. Another release may show none, and gets no requests.
+        if not record.credential and (self._code_key is None or record.is_set_aside):
+            return not self._objection(None, Right.SERVE)
+        return self.may_serve(record.peer, record.credential or record.code_signature)
+
+    def may_serve(self, peer: PeerId, shown: object) -> bool:
+        """Return whether `shown` is the `own_proof` of a peer that may run a node in this private swarm."""
+        grant = self.grant_of(peer, shown)
+        return (grant is not None or self._has_code(peer, shown)) and not self._objection(grant, Right.SERVE)
 
     def own_objection(self, right: Right) -> str:
         """Return why this peer lacks a right, as one line, or "" if it has it."""
         grant = self._grant
-        # Every real invitation to serve has the secret, by which its founder can be verified.
-        if grant and (grant.may_serve or self.secret) and not (self.secret and is_founder_of(self.secret, grant.founder)):
+        if grant and (not is_founder_of(self.secret, grant.founder) if self.secret else grant.came_with_secret):
             return FORGED
         return self._objection(grant, right)
 
@@ -123,6 +164,10 @@ class AccessControl:
         """Return the grant of a credential that is valid for `peer` in this swarm, even if it is revoked."""
         grant = grant_in(credential, peer) if credential and isinstance(credential, bytes) else None
         return grant if grant and is_founder_of(self._anchor, grant.founder) else None
+
+    def _has_code(self, peer: PeerId, signature: object) -> bool:
+        key = self._code_key
+        return key is not None and isinstance(signature, bytes) and is_code_signature(key, peer, signature)
 
     def _objection(self, grant: Grant | None, right: Right) -> str:
         if right is Right.LEARN:
@@ -158,6 +203,20 @@ class AccessControl:
         self.revocations, self.signed_revocations = latest, signed
         return True
 
+    def ends_wait(self, peer: PeerId, member_proof: bytes) -> bool:
+        """Note that a peer has told this restored founder its revocations, and return whether that ends the wait."""
+        grant = self.grant_of(peer, member_proof)
+        is_member = self.may_serve(peer, member_proof) and not _is_founders(grant)
+        return is_member and self.roll_call.is_enough_with(peer, grant.name if grant else None)
+
+    def try_to_end_wait(self) -> None:
+        """The list is saved first, or a restart would admit those whom it revokes."""
+        try:
+            self.save()
+            self.roll_call.end()
+        except (StorageFull, UsageError) as error:  # The member's next call tries again.
+            log.warning("%s", error)
+
     def load(self) -> None:
         """Accept the saved list, which another process may have written. A damaged one is ignored: peers repeat it."""
         with suppress(UsageError, ValueError):
@@ -175,6 +234,10 @@ class AccessControl:
             self.save()
         except (StorageFull, UsageError) as error:
             log.warning("%s", error)
+
+
+def _is_founders(grant: Grant | None) -> bool:
+    return grant is not None and grant.name == FOUNDER_NAME
 
 
 def saved_revocations(data_dir: Path, secret: bytes | None) -> Revocations:

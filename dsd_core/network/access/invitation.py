@@ -1,11 +1,15 @@
 """Invitations: the founder's permission for one person to use a private swarm, or also to serve it.
 
-    grant      = version (1 byte)  founder's key (32)  founder's proof (16)  invitation's key (32)  may serve (1)  name
+    grant      = version (1 byte)  founder's key (32)  founder's proof (16)  invitation's key (32)  may serve (1)
+                 the swarm's code key (32; not in version 1)  name
     invitation = the invitation's private key (32)     the founder's signature (64)  grant
     credential = that key's signature of a peer id (64)  the founder's signature (64)  grant
 
 The invitation is secret. With it each machine of that person makes a credential for its own key. A credential is public, since
 it is useless without that key, and any member can verify it while the founder is off.
+
+The code key verifies the holders of the shared code (swarm_secret.py). For that, a version 1 invitation to serve came with the
+secret itself.
 """
 
 import hashlib
@@ -21,7 +25,7 @@ from dsd_core.membership.ids import PeerId, peer_id_of, public_bytes_of
 from dsd_core.network.identity import Identity, verify
 from dsd_core.system.pasted_text import without_invisible
 
-VERSION = 1
+VERSION = 2
 FOUNDER_NAME = "founder"
 """The name in the invitation that the founder gives to itself."""
 MAX_NAME_CHARACTERS, MAX_NAME_BYTES = 32, 64
@@ -54,6 +58,13 @@ class Grant:
     """The invitation's public key, by which it is revoked."""
     may_serve: bool
     name: str
+    code_key: PeerId | None = field(default=None, compare=False)
+    """None in version 1. An invitation stays the same one when it is signed again with this key."""
+
+    @property
+    def came_with_secret(self) -> bool:
+        """Whether its holder was also given the swarm's shared secret, which no revocation of it takes back."""
+        return self.may_serve and self.code_key is None
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,26 +76,37 @@ class Invitation:
     _signed_grant: bytes = field(repr=False)
 
     @classmethod
-    def issue(cls, founder: Identity, proof: bytes, name: str, *, may_serve: bool, generation: int = 0) -> "Invitation":
+    def issue(
+        cls, founder: Identity, proof: bytes, name: str, *, may_serve: bool, generation: int = 0, code_key: PeerId | None = None
+    ) -> "Invitation":
         """Return a person's invitation. Each revocation begins a new `generation`. Raises UsageError for an invalid name.
 
         Its key is derived from the founder's, so a restored founder can revoke an invitation that its backup lacks.
         """
         name = checked_name(name)
         seed = founder.sign(_KEY_DOMAIN, proof + struct.pack(">I?", generation, may_serve) + name.encode())
-        return cls._signed(founder, proof, hashlib.sha256(seed).digest(), name, may_serve)
+        return cls._signed(founder, proof, hashlib.sha256(seed).digest(), name, may_serve, code_key)
 
     @classmethod
     def of_founder(cls, founder: Identity, proof: bytes) -> "Invitation":
         """Return the invitation of the founder's own node and clients. It is always the same, so it is never stored."""
         private_key = hashlib.sha256(founder.sign(_OWN_KEY_DOMAIN, proof)).digest()
-        return cls._signed(founder, proof, private_key, FOUNDER_NAME, True)
+        return cls._signed(founder, proof, private_key, FOUNDER_NAME, True, None)
+
+    def with_code_key(self, founder: Identity, code_key: PeerId) -> "Invitation":
+        """Return the same invitation in the present version. One revocation covers both."""
+        grant = self.grant
+        return self._signed(founder, grant.founder.proof, self._private_key, grant.name, grant.may_serve, code_key)
 
     @classmethod
-    def _signed(cls, founder: Identity, proof: bytes, private_key: bytes, name: str, may_serve: bool) -> "Invitation":
+    def _signed(
+        cls, founder: Identity, proof: bytes, private_key: bytes, name: str, may_serve: bool, code_key: PeerId | None
+    ) -> "Invitation":
         key = Identity.from_private_bytes(private_key).peer_id
-        content = _GRANT.pack(VERSION, public_bytes_of(founder.peer_id), proof, public_bytes_of(key), may_serve) + name.encode()
-        grant = Grant(Founder(founder.peer_id, proof), key, may_serve, name)
+        version, code_bytes = (VERSION, public_bytes_of(code_key)) if code_key else (1, b"")
+        header = _GRANT.pack(version, public_bytes_of(founder.peer_id), proof, public_bytes_of(key), may_serve)
+        content = header + code_bytes + name.encode()
+        grant = Grant(Founder(founder.peer_id, proof), key, may_serve, name, code_key)
         return cls(grant, private_key, founder.sign(_GRANT_DOMAIN, content) + content)
 
     @classmethod
@@ -136,8 +158,9 @@ def _verified_grant(signed: bytes) -> Grant | None:
     signature, content = signed[:SIGNATURE_BYTES], signed[SIGNATURE_BYTES:]
     try:
         version, founder, proof, key, may_serve = _GRANT.unpack_from(content)
-        name = checked_name(content[_GRANT.size :].decode())
-        grant = Grant(Founder(peer_id_of(founder), proof), peer_id_of(key), may_serve, name)
+        rest = content[_GRANT.size :]
+        code_key, name = (None, rest) if version == 1 else (peer_id_of(rest[:_KEY_BYTES]), rest[_KEY_BYTES:])
+        grant = Grant(Founder(peer_id_of(founder), proof), peer_id_of(key), may_serve, checked_name(name.decode()), code_key)
     except (struct.error, UnicodeDecodeError, UsageError):
         return None
-    return grant if version == VERSION and verify(grant.founder.peer, _GRANT_DOMAIN, content, signature) else None
+    return grant if version in (1, VERSION) and verify(grant.founder.peer, _GRANT_DOMAIN, content, signature) else None

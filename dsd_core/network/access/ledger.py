@@ -2,20 +2,20 @@
 
 import json
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from dsd_core.errors import UsageError
-from dsd_core.membership.ids import Handle, handle_of
+from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.network import private_file
 from dsd_core.network.access.control import AccessControl
 from dsd_core.network.access.founder import is_restored, next_sequence
 from dsd_core.network.access.invitation import FOUNDER_NAME, Grant, Invitation, checked_name
 from dsd_core.network.access.revocations import MAX_INVITATIONS, Revocations, exemption_handle, name_handle, sign_revocations
-from dsd_core.network.access.swarm_secret import swarm_id
+from dsd_core.network.access.swarm_secret import code_key, swarm_id
 from dsd_core.network.identity import Identity
 from dsd_core.network.private_json import write_json
 from dsd_core.system.file_lock import lock_file
@@ -48,6 +48,7 @@ class Ledger:
     def __init__(self, data_dir: Path, founder: Identity, proof: bytes, secret: bytes) -> None:
         self._founder = founder
         self._proof = proof
+        self._code_key = code_key(secret).peer_id
         self._path = data_dir / DIRECTORY / f"{swarm_id(secret).hex()}.json"
         self.access = AccessControl.of_founder(founder, proof, secret, data_dir)
         self.is_restored = is_restored(data_dir, proof)
@@ -76,11 +77,12 @@ class Ledger:
             if given and given[-1].grant.may_serve and not may_serve:
                 raise UsageError(f"{name} is invited to serve", "invite them to serve again to see it", "revoke it first")
             if given and given[-1].grant.may_serve == may_serve:
-                return given[-1]
+                # The entry stays as it is, since it tells whether this person was ever given the shared secret.
+                return given[-1].with_code_key(self._founder, self._code_key)
             if len(entries) >= MAX_INVITATIONS:
                 raise UsageError(f"a swarm has at most {MAX_INVITATIONS} invitations, revoked ones included", "start a new one")
             generation = self._generation(name, self.access.revocations.invitations)
-            invitation = Invitation.issue(self._founder, self._proof, name, may_serve=may_serve, generation=generation)
+            invitation = self._issue(name, may_serve, generation)
             self._write([*entries, Entry(invitation, int(time.time()))])
             return invitation
 
@@ -109,8 +111,10 @@ class Ledger:
             self.access.learn(sign_revocations(self._founder, self._proof, after))
             self.access.save()
 
-    def add_from_backup(self, entries: Sequence[Entry], signed_revocations: bytes) -> None:
+    def add_from_backup(self, entries: Sequence[Entry], signed_revocations: bytes, peers: Iterable[PeerId]) -> None:
+        """Add what a backup knew, and admit nobody until members have said what was revoked since. `peers` are its nodes."""
         with self._locked():
+            self.access.roll_call.begin(peer for peer in peers if peer != self._founder.peer_id)
             self._write(list(dict.fromkeys([*entries, *self.entries()])))
             if self.access.learn(signed_revocations):
                 self.access.save()
@@ -131,10 +135,11 @@ class Ledger:
         return generation
 
     def _grants(self, name: str, generation: int) -> list[Grant]:
-        return [
-            Invitation.issue(self._founder, self._proof, name, may_serve=may_serve, generation=generation).grant
-            for may_serve in (False, True)
-        ]
+        return [self._issue(name, may_serve, generation).grant for may_serve in (False, True)]
+
+    def _issue(self, name: str, may_serve: bool, generation: int) -> Invitation:
+        founder, proof = self._founder, self._proof
+        return Invitation.issue(founder, proof, name, may_serve=may_serve, generation=generation, code_key=self._code_key)
 
     def _valid(self, entries: Sequence[Entry], name: str) -> list[Invitation]:
         invitations = (entry.invitation for entry in entries)

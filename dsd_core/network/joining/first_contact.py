@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dsd_core.address import Address
 from dsd_core.errors import Code, DsdError, Refused
 from dsd_core.membership.ids import PeerId
+from dsd_core.network.access.control import CREDENTIAL_KEY
 from dsd_core.network.access.swarm_secret import PROOF_KEY, is_member
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.links.paths import Paths, race
@@ -22,7 +23,8 @@ CALL_SECONDS = 5.0
 async def meet(transport: Transport, address: Address, code: JoinCode | None) -> PeerId:
     """Return the peer id at a bare address. Raises DsdError if the peer is unreachable or untrusted.
 
-    With a join code the host must prove that it has the code too. Without one, its key is trusted on first use.
+    With a join code the host must prove that it has the code too, or an invitation to serve.
+    Without one, its key is trusted on first use.
     """
     if code is None:
         return await transport.meet(address)
@@ -33,10 +35,10 @@ async def meet(transport: Transport, address: Address, code: JoinCode | None) ->
             with errors_of(f"the node at {address}"):
                 call = peer_stub(channel).DialBack(peer_pb2.DialBackRequest(), timeout=CALL_SECONDS)  # Nothing is dialled.
                 await call
-                shown = dict(await call.trailing_metadata()).get(PROOF_KEY)
+                shown = dict(await call.trailing_metadata())
     except DsdError as error:
         raise stranger if error.code == Code.PRIVATE_SWARM else unreachable(error) from None
-    if not is_member(code.secret, peer, shown):
+    if not (is_member(code.secret, peer, shown.get(PROOF_KEY)) or transport.access.may_serve(peer, shown.get(CREDENTIAL_KEY))):
         raise stranger
     return peer
 

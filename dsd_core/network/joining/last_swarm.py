@@ -20,7 +20,8 @@ SWARMS_FOLDER = "swarms"
 def swarm_file_stem(seeds: Seeds) -> str:
     """Return a private swarm's name in SWARMS_FOLDER. A token or an invitation, which admits less, never replaces a code."""
     admission = seeds.swarm, seeds.anchor, seeds.code is None, seeds.invitation is None
-    return hashlib.sha256(repr(admission).encode()).hexdigest()[:12]
+    serves_without_secret = "serves" if seeds.may_serve and not seeds.secret else ""  # A guest's has the same anchor.
+    return hashlib.sha256(f"{admission!r}{serves_without_secret}".encode()).hexdigest()[:12]
 
 
 class LastSwarm:

@@ -1,7 +1,8 @@
 """Announces and finds a private swarm's nodes on the LAN by multicast DNS (mDNS), over IPv4 and IPv6.
 
 A TXT record has the node's peer id, its swarm id and its addresses. Anybody on the LAN can copy a swarm id, so nodes add
-their membership proof. The addresses remain hints: whoever answers there must have the peer's key.
+their membership proof, and for invited peers, which lack the secret to verify that, their credential or code signature. The
+addresses remain hints: whoever answers there must have the peer's key.
 """
 
 import asyncio
@@ -17,6 +18,8 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 from dsd_core.address import Address
 from dsd_core.errors import UsageError
 from dsd_core.membership.ids import PeerId, parse_peer_id
+from dsd_core.network.access.control import AccessControl
+from dsd_core.network.access.invitation import SIGNATURE_BYTES
 from dsd_core.network.access.swarm_secret import is_member, membership_proof
 from dsd_core.network.links.interfaces import local_adapters, local_hosts
 from dsd_core.network.seeds import Seeds
@@ -28,6 +31,8 @@ logging.getLogger("zeroconf").setLevel(logging.ERROR)
 
 SERVICE = "_dsd._tcp.local."
 PEER, SWARM, PROOF, ADDRESSES = b"peer", b"swarm", b"proof", b"addresses"
+SIGNATURES, GRANT = b"signatures", b"grant"
+"""The two parts of a credential, which is too long for one TXT entry. A code signature has only the first."""
 MAX_ADDRESSES = 5
 """The number of IP addresses with ports that always fit the 255 bytes of a TXT entry."""
 MAX_INTERFACES = 16
@@ -66,6 +71,8 @@ def announcement(peer: PeerId, addresses: Sequence[Address], seeds: Seeds) -> As
     }
     if seeds.secret:
         properties[PROOF] = membership_proof(seeds.secret, peer).encode()
+    if own_proof := AccessControl(peer, seeds.secret, seeds.invitation).own_proof:
+        properties |= {SIGNATURES: own_proof[: 2 * SIGNATURE_BYTES], GRANT: own_proof[2 * SIGNATURE_BYTES :]}
     name = f"{peer[:16]}-{secrets.token_hex(4)}"
     first = addresses[0]  # A service resolves only with an address record.
     return AsyncServiceInfo(
@@ -89,7 +96,9 @@ def member_in(info: AsyncServiceInfo, seeds: Seeds) -> tuple[PeerId, tuple[Addre
         return None
     if not (addresses and is_diallable) or said.get(SWARM, "") != (seeds.swarm or b"").hex():
         return None
-    if not (seeds.secret and is_member(seeds.secret, peer, said.get(PROOF))):
+    has_secret = seeds.secret and is_member(seeds.secret, peer, said.get(PROOF))
+    shown = (info.properties.get(SIGNATURES) or b"") + (info.properties.get(GRANT) or b"")
+    if not (has_secret or AccessControl(peer, seeds.secret, seeds.invitation).may_serve(peer, shown)):
         return None
     return peer, addresses[:MAX_ADDRESSES]
 

@@ -7,7 +7,7 @@ from zeroconf.asyncio import AsyncServiceInfo
 from dsd_core.address import Address
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode
-from dsd_core.network.joining.mdns import MAX_ADDRESSES, PEER, PROOF, SERVICE, announcement, member_in
+from dsd_core.network.joining.mdns import MAX_ADDRESSES, PEER, PROOF, SERVICE, SIGNATURES, announcement, member_in
 from dsd_core.network.seeds import Seeds
 
 CODE = JoinCode.generate()
@@ -36,7 +36,7 @@ def test_a_copied_swarm_id_or_proof_admits_nobody():
     copied = dict(announcement(ALICE, ADDRESSES, OURS).properties)
     assert member_in(announced(copied), OURS)
     assert member_in(announced(copied | {PEER: BOB.encode()}), OURS) is None
-    assert member_in(announced({key: value for key, value in copied.items() if key != PROOF}), OURS) is None
+    assert member_in(announced({key: value for key, value in copied.items() if key not in (PROOF, SIGNATURES)}), OURS) is None
 
 
 def test_the_longest_addresses_fit():
@@ -47,7 +47,7 @@ def test_the_longest_addresses_fit():
 def test_a_damaged_record_is_ignored_or_has_diallable_addresses():
     draw, properties = random.Random(0), dict(announcement(ALICE, ADDRESSES, OURS).properties)
     for _ in range(500):
-        key = draw.choice(sorted(properties))
+        key = draw.choice(sorted(key for key, value in properties.items() if value))
         value = bytearray(properties[key])
         value[draw.randrange(len(value))] = draw.randrange(256)
         if member := member_in(announced(properties | {key: bytes(value[: draw.choice([0, 9, 255, 255])])}), OURS):

@@ -13,7 +13,7 @@ from dsd_core.network.access.founder import create_swarm
 from dsd_core.network.access.invitation import Invitation, checked_name, grant_in
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.access.revocations import Revocations, sign_revocations, verified_revocations
-from dsd_core.network.access.swarm_secret import swarm_id
+from dsd_core.network.access.swarm_secret import code_signature, swarm_id
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
@@ -87,10 +87,11 @@ def test_a_revocation_excludes_one_invitation_even_with_the_shared_secret(server
 
 def test_the_shared_code_admits_until_it_is_retired(server):
     assert refusal(server, Right.SERVE, CODE.secret) == ""
-    assert server.admits_node(record_of(CALLER))
+    record = record_of(CALLER, code_signature=code_signature(CODE.secret, CALLER.peer_id))
+    assert server.admits_node(record)
     assert server.learn(revoking(shared=True))
     assert refusal(server, Right.USE, CODE.secret).startswith("the founder has retired this swarm's shared code; ")
-    assert not server.admits_node(record_of(CALLER))
+    assert not server.admits_node(record)
     assert refusal(server, Right.SERVE, CODE.secret, HOST) == ""
 
 

@@ -4,10 +4,12 @@ import pytest
 
 from dsd_core.membership.ids import handle_of
 from dsd_core.network import private_file
-from dsd_core.network.access.control import AccessControl
+from dsd_core.network.access.control import AccessControl, Right
 from dsd_core.network.access.founder import RESTORED_FILE
+from dsd_core.network.access.invitation import Invitation
 from dsd_core.network.access.ledger import Ledger
-from tests.core.network.trust.test_invitations import CODE, FOUNDER, GUEST, HOST, PROOF, SERVER, revoking
+from dsd_core.network.identity import Identity
+from tests.core.network.trust.test_invitations import CODE, FOUNDER, GUEST, HOST, PROOF, SERVER, refusal, revoking
 
 
 @pytest.fixture
@@ -56,3 +58,38 @@ def test_the_founder_merges_a_list_once_whatever_its_number(lost, sequence):
     lost.access.learn(revoking(HOST, sequence=5))
     assert [lost.access.learn(revoking(GUEST, sequence=sequence)) for _ in range(2)] == [True, False]
     assert lost.access.signed_revocations == revoking(HOST, GUEST, sequence=max(5, sequence) + 1)
+
+
+def test_a_restored_founder_admits_only_its_own_programs_until_its_wait_has_ended(restored, tmp_path):
+    restored.add_from_backup([], b"", [])
+    after_restart = AccessControl.of_founder(FOUNDER, PROOF, CODE.secret, tmp_path / "restored")
+    assert "run `dsd admit`" in refusal(after_restart, Right.USE, invitation=GUEST)
+    assert refusal(after_restart, Right.LEARN, invitation=GUEST) == ""
+    assert refusal(after_restart, Right.SERVE, invitation=Invitation.of_founder(FOUNDER, PROOF)) == ""
+    restored.access.roll_call.end()
+    after_restart.roll_call.load()
+    assert refusal(after_restart, Right.USE, invitation=GUEST) == ""
+
+
+@pytest.mark.parametrize(
+    ("answers", "has_news", "ends"),
+    [
+        (["shared"], False, True),
+        (["ann"], False, False),
+        (["ann"], True, True),
+        (["ann", "ann's other"], False, False),
+        (["ann", "cy"], False, True),
+        (["ann", "guest"], False, False),
+        (["revoked"], True, False),
+        (["founder's second"], True, False),
+    ],
+)
+def test_one_invited_persons_word_ends_the_wait_only_with_news_while_other_peers_are_silent(restored, answers, has_news, ends):
+    ann, cy = (restored.invite(name, may_serve=True) for name in ("ann", "cy"))
+    invitations = {"shared": None, "ann": ann, "ann's other": ann, "cy": cy, "guest": GUEST, "revoked": HOST}
+    invitations["founder's second"] = Invitation.of_founder(FOUNDER, PROOF)
+    peers = {name: Identity.ephemeral().peer_id for name in invitations}
+    restored.add_from_backup([], revoking(HOST), [peers["ann"], peers["cy"]])
+    restored.access.roll_call.has_news = has_news
+    proofs = {name: AccessControl(peers[name], CODE.secret, invitations[name]).own_proof for name in answers}
+    assert [restored.access.ends_wait(peers[name], proof) for name, proof in proofs.items()][-1] == ends

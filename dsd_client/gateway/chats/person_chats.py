@@ -5,7 +5,6 @@ import logging
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -248,7 +247,8 @@ class PageChats:
             self._temporary = TemporaryDirectory(prefix="dsd-chats-")
             self._data_dir = Path(self._temporary.name)
         store = ChatStore(self._data_dir, person.secret)
-        store.keys.on_deleted = partial(asyncio.get_running_loop().call_soon_threadsafe, self._on_deleted)
+        loop = asyncio.get_running_loop()
+        store.keys.on_deleted = lambda name: loop.call_soon_threadsafe(self._on_deleted, name)
         return self._people.setdefault(person, PersonChats(store, self._tasks))
 
     async def open(self) -> None:

@@ -1,5 +1,5 @@
 # Targets: demo, quick, test, check, bench, changed, faults, faults-GROUP, night, slice, release, durations, versions, proto,
-# llama, clean. Each installs what it needs.
+# llama, gpu, clean. Each installs what it needs.
 
 PYTHON ?= python3
 BIN := .venv/bin
@@ -10,7 +10,7 @@ PROTOC := .venv-protoc/.installed
 # Always cache bytecode: the tests start about 150 processes.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo quick test check types style lint proto proto-check llama bench changed faults night slice release durations versions clean
+.PHONY: demo quick test check types style lint proto proto-check llama bench gpu changed faults night slice release durations versions clean
 
 demo: $(INSTALLED)
 	@$(BIN)/dsd-client demo
@@ -47,6 +47,10 @@ llama: $(INSTALLED)
 
 bench: $(INSTALLED)
 	$(BIN)/python -m benchmarks
+
+# Proves a CUDA machine (docs/GPUS.md). On Linux, the pinned torch is a CUDA build. ONLY="machine pytorch_speed" selects steps.
+gpu: $(INSTALLED)
+	@$(BIN)/python -m benchmarks gpu $(ONLY) $(if $(FOLDER),--folder '$(FOLDER)')
 
 GROUPS := core simulation grammars sessions commands failover load audits gguf cuda depth nat differential clients agents web openapi releases benchmarks install windows home weights images week
 FAULTS := $(addprefix faults-,$(GROUPS))

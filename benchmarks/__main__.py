@@ -24,6 +24,7 @@ MODULES = {
     "expert_cache": "benchmarks.serving.expert_cache",
     "features": "benchmarks.features.command",
     "fit_ranking": "benchmarks.drafts.fit_ranking",
+    "gpu": "benchmarks.gpu.command",
     "kv_error": "benchmarks.acceptance.kv_error",
     "margins": "benchmarks.acceptance.margins",
     "memory": "benchmarks.serving.memory",
@@ -42,6 +43,7 @@ MODULES = {
 NEED_INPUT_FILES = ("real_models", "two_machines", "record", "fit_ranking")
 NEED_TOOLS = (
     "devices", "embeddings", "rotated_error", "what_fits", "timeline", "batch", "chart", "expert_cache", "kv_error", "features",
+    "gpu",
 )  # fmt: skip
 
 

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -44,22 +44,31 @@ _ports = count(5000)
 @dataclass(frozen=True, slots=True)
 class Machine:
     namespace: str
+    """It is "" for this machine's own network."""
     ip: str
     cores: Sequence[int]
     folder: Path
     """It holds the machine's data and logs."""
+    variables: Mapping[str, str] = field(default_factory=dict)
+    """The environment variables of all its programs."""
+
+    @property
+    def launcher(self) -> list[str]:
+        """The command that runs the rest of a command line in this machine's network, and on its cores."""
+        network = ["ip", "netns", "exec", self.namespace] if self.namespace else []
+        return [*network, "taskset", "--cpu-list", ",".join(map(str, self.cores)), *ENDS_WITH_PARENT]
 
     @asynccontextmanager
     async def run(
         self, name: str, *command: object, variables: Mapping[str, str] = {}, stop: int = KILL
     ) -> AsyncIterator[Program]:
         """Run a command on this machine during the block."""
-        pinned = "ip", "netns", "exec", self.namespace, "taskset", "--cpu-list", ",".join(map(str, self.cores))
         environment = {**os.environ, "XDG_DATA_HOME": str(self.folder), "HF_HUB_OFFLINE": "1", "DSD_NO_PORT_MAPPING": "1"}
+        environment |= {**self.variables, **variables}
         log_file = self.folder / f"{name}.log"
         with log_file.open("ab") as log:
-            whole = *pinned, *ENDS_WITH_PARENT, *map(str, command)
-            starting = spawn_async(*whole, stop=stop, stdout=subprocess.PIPE, stderr=log, env=environment | dict(variables))
+            whole = *self.launcher, *map(str, command)
+            starting = spawn_async(*whole, stop=stop, stdout=subprocess.PIPE, stderr=log, env=environment)
             async with starting as running:
                 yield Program(running, log_file)
 
@@ -107,9 +116,9 @@ async def dsd_up(
         joiner = await stack.enter_async_context(pair[1].run("up", *command, join, variables=second, stop=signal.SIGTERM))
         gateway = Server(pair[0].namespace, GATEWAY_PORT)
         copies = 2 if len(set(spans)) == 1 else 1
-        await _wait_for("split of the model", [founder, joiner], gateway, SWARM_PATH, partial(_is_split, copies=copies))
+        await wait_for("split of the model", [founder, joiner], gateway, SWARM_PATH, partial(_is_split, copies=copies))
         if has_drafter:
-            await _wait_for("draft model", [founder, joiner], gateway, SWARM_PATH, has_draft_model)
+            await wait_for("draft model", [founder, joiner], gateway, SWARM_PATH, has_draft_model)
         yield gateway
 
 
@@ -141,7 +150,7 @@ async def plain_gateway(machine: Machine) -> AsyncIterator[Server]:
     port = next(_ports)
     options = "--drafter=none", "--speculation=off", f"--port={port}"
     async with machine.run("plain", sys.executable, "-m", "dsd_client", "serve", *options) as gateway:
-        await _wait_for("gateway", [gateway], server := Server(machine.namespace, port), "/ready")
+        await wait_for("gateway", [gateway], server := Server(machine.namespace, port), "/ready")
         yield server
 
 
@@ -214,11 +223,11 @@ async def llama_server(
             options += ["--rpc", ",".join(f"{host.ip}:{rpc_port}" for host in hosts)]
         command = programs / "llama-server", *options, *NO_SAVED_PROMPTS, *rival.split_options(), *rival.draft_options(drafter)
         started.append(await stack.enter_async_context(pair[0].run("llama-server", *command, variables=HUGE_PAGES)))
-        await _wait_for("llama-server", started, server := Server(pair[0].namespace, port), "/health")
+        await wait_for("llama-server", started, server := Server(pair[0].namespace, port), "/health")
         yield server
 
 
-async def _wait_for(
+async def wait_for(
     what: str, programs: Sequence[Program], server: Server, path: str, is_ready: Callable[[Any], bool] = bool
 ) -> None:
     """Wait until the answer to a GET of `path` is as wanted. Raises DsdError as soon as one of the `programs` ends."""

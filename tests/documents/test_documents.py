@@ -150,7 +150,7 @@ def test_the_volunteers_command_in_the_readme_is_one_that_the_tests_of_a_public_
 
 def test_the_readmes_targets_of_make_exist() -> None:
     targets = re.findall(r"`make (\w+)`", (ROOT / "README.md").read_text())
-    assert targets == ["test", "demo"]
+    assert targets == ["test", "demo", "gpu"]
     subprocess.run(["make", "--dry-run", *targets], cwd=ROOT, check=True, capture_output=True)
 
 

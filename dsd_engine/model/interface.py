@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from dsd_core.model_settings import ModelSettings
 from dsd_core.planning.memory.model_parts import ModelParts, ModelSize
-from dsd_core.speculation.frames import Frame
+from dsd_core.speculation.frames import Frame, Verdict
 from dsd_core.speculation.images import PlacedImages
 from dsd_core.speculation.stage_tree import Placement
 from dsd_core.wire.hidden import DType, HiddenStates
@@ -240,13 +240,25 @@ def samples_of(rows: TreeRows, output: Output) -> Sequence[Any]:
     """Return the last span's verdicts or shortlists for `rows.sampling`. Raises a DsdError that concerns only this session."""
     if output.samples is not None:
         return output.samples
+    assert output.scores is not None, "the last span returns logits"
+    return sample_rows(rows, output.scores.__getitem__)
+
+
+def sample_rows(rows: TreeRows, logits_of: Callable[[int], NDArray[np.float32]]) -> Sequence[Any]:
+    """Follow `rows.sampling`. `logits_of(n)` returns the logits [vocab_size] of the n-th asked row, if they are needed."""
     request = rows.sampling
     assert request is not None, "the rows ask for samples"
-    assert output.scores is not None, "the last span returns logits"
-    samples = []
-    for index, logits, history in zip(rows.asked, output.scores, request.histories, strict=True):
-        row, position = int(rows.ids[index]), int(rows.positions[index]) + 1
-        samples.append(request.sampler.sample(row, logits, position, history, request.mask_after(history)))
+    samples, choices = [], dict[int, int | None]()
+    for number, (index, history) in enumerate(zip(rows.asked, request.histories, strict=True)):
+        row, token = rows.ids.item(index), rows.tokens.item(index)
+        may_skip = request.skips_refuted and rows.keep is not None and row > rows.keep
+        if may_skip and choices.get(rows.parents.item(index), token) != token:
+            choices[row] = None
+            continue
+        position = rows.positions.item(index) + 1
+        samples.append(request.sampler.sample(row, logits_of(number), position, history, request.mask_after(history)))
+        if isinstance(samples[-1], Verdict):
+            choices[row] = samples[-1].choice
     return samples
 
 

@@ -6,7 +6,7 @@ the model is still on PyTorch's meta device, so that their weights are neither a
 
 import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cache
@@ -18,9 +18,10 @@ from torch import nn
 
 from dsd_core.errors import InvalidWeights, OutOfCapacity, UnsupportedModel
 from dsd_engine.model.host_memory import available_bytes, trim_heap
-from dsd_engine.pytorch import attention, experts, fast_paths
+from dsd_engine.pytorch import experts, fast_paths
+from dsd_engine.pytorch.batch import Attention, Batch, LatentBatch, SpanInput, asked_rows, register_attention
 from dsd_engine.pytorch.checkpoint import Checkpoint, Progress, WeightReader
-from dsd_engine.pytorch.families import family_of
+from dsd_engine.pytorch.families import family_of, kv_layer
 from dsd_engine.pytorch.fast_paths import SelectedRowsMlp
 from dsd_engine.pytorch.linear import PLAIN, Layouts, WeightLayout
 from dsd_engine.pytorch.stored_model import StoredModel
@@ -39,13 +40,44 @@ class Decoder:
     """The transformers base model, with an `OtherLayer` for each layer outside the span."""
     forward: Callable[..., Any]
     """The base model's forward pass, from token ids or hidden states to hidden states."""
-    cache_name: str
-    """Name of the `forward` argument that takes the KV cache."""
+    cache_name: str | None
+    """Name of the `forward` argument that takes the KV cache. Only layers with latent attention are given one."""
     head: WeightLayout | None
     """The LM head, which maps hidden states to logits; None except in the last span."""
     last_mlp: SelectedRowsMlp | None
     """The final layer's MLP, which can skip rows that need no logits; None except in the last span."""
     weight_bytes: int
+    kv_layers: dict[int, int]
+    """For each layer of the span, the place of its keys and values in a session's KV cache."""
+    dtype: torch.dtype
+    device: torch.device
+
+    @property
+    def takes_tokens(self) -> bool:
+        return 0 in self.kv_layers
+
+    def batch(self, sessions: Sequence[SpanInput]) -> Batch:
+        kind = Batch if self.cache_name is None else LatentBatch
+        return kind(sessions, self.kv_layers, self.dtype, self.device)
+
+    def eager(self, batch: Batch) -> torch.Tensor:
+        """Return the hidden states [rows, hidden_size] of a batch, launching each operator from Python."""
+        inputs, positions = batch.inputs()
+        return self.run(inputs.to(self.device), positions.to(self.device), batch, asked_rows(batch.sessions))
+
+    def run(
+        self, inputs: torch.Tensor, positions: torch.Tensor, attention: Attention, asked: Sequence[int] | None = None
+    ) -> torch.Tensor:
+        """Return the hidden states [rows, hidden_size] for `Batch.inputs` on the device. The last span needs only `asked`."""
+        if self.last_mlp is not None:
+            self.last_mlp.ask(asked, of=positions.shape[1])
+        arguments: dict[str, object] = {"input_ids" if self.takes_tokens else "inputs_embeds": inputs}
+        if self.cache_name is not None:
+            arguments[self.cache_name] = attention
+        # Without `use_cache=False`, transformers would create a cache of its own.
+        output = self.forward(**arguments, position_ids=positions, use_cache=False, span_input=inputs, attention=attention)
+        hidden: torch.Tensor = output.last_hidden_state[0]
+        return hidden
 
 
 class OtherLayer(nn.Module):
@@ -100,8 +132,10 @@ def load_decoder(
         base.get_input_embeddings().weight = nn.Parameter(laid_out.weight, requires_grad=False)
     last_mlp = _replace_last_mlp(base) if has_head and not family_of(source.config).mlp_returns_scores else None
     trim_heap()
-    forward = fast_paths.apply_fast_paths(base)
-    return Decoder(base, forward, cache_name(forward), laid_out, last_mlp, weight_bytes)
+    forward = fast_paths.apply_fast_paths(base, dtype, device)
+    cache = cache_name(forward) if family_of(source.config).has_latent_attention else None
+    kv_layers = {layer: kv_layer(source.config, layer) - layers.start for layer in layers}
+    return Decoder(base, forward, cache, laid_out, last_mlp, weight_bytes, kv_layers, dtype, device)
 
 
 def cache_name(forward: Callable[..., Any]) -> str:
@@ -110,6 +144,10 @@ def cache_name(forward: Callable[..., Any]) -> str:
     transformers 5.24 renamed it. Unknown arguments are silently ignored, so the old name cannot serve as a fallback.
     """
     return "cache" if "cache" in signature(forward).parameters else "past_key_values"
+
+
+def experts_implementation(device: torch.device) -> str | None:
+    return None if device.type == "cpu" else experts.register()
 
 
 def _load_base(
@@ -146,8 +184,8 @@ def _load_base(
             state_dict=checkpoint.state_dict(layers, reader),
             dtype=dtype,
             # Naming both overrides config.json, which could name a repository with kernels to download and run.
-            attn_implementation=attention.register(),
-            experts_implementation=None if device.type == "cpu" else experts.register(),
+            attn_implementation=register_attention(),
+            experts_implementation=experts_implementation(device),
             use_kernels=False,  # Newer releases would download kernels from the hub by default.
             ignore_mismatched_sizes=True,
             output_loading_info=True,

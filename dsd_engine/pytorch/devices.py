@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from dsd_core.errors import OutOfCapacity, PeerLost, UsageError
-from dsd_engine.pytorch.attention import MAX_FOLDED_ROWS, TreeMask, tree_attention
+from dsd_engine.pytorch.attention import MAX_FOLDED_ROWS, MIN_SPLIT_SLOTS, TreeMask, attend, fold, unfold
 from dsd_engine.pytorch.checkpoint import Checkpoint
 from dsd_engine.pytorch.device_errors import device_errors
 from dsd_engine.pytorch.families import family_of
@@ -30,8 +30,9 @@ DTYPE_NAMES = {
 }
 
 CHECKED_HEAD_DIMS = (64, 128, 256)
-CHECKED_PASSES = ((1, 40), (4, 40), (1, 1100), (4, 1100), (MAX_FOLDED_ROWS // 4 + 8, 300))
-"""The rows and used KV slots of each pass. Metal changes its attention kernel at 8 query rows and at 1,024 slots."""
+CHECKED_PASSES = ((1, 40), (4, 40), (1, 1100), (4, MIN_SPLIT_SLOTS + 3), (MAX_FOLDED_ROWS // 4 + 8, 300))
+"""The rows and used KV slots of each pass. Metal changes its attention kernel at 8 query rows and at 1,024 slots, and
+CUDA splits long attention."""
 MAX_ERROR = 0.1
 """The largest relative error of a row that counts as rounding. That of bfloat16 is about 0.01, and a wrong kernel's about 1."""
 
@@ -73,7 +74,19 @@ def choose_device(device: str) -> torch.device:
             raise UsageError(f"there is no device {device!r} here", "use cpu, cuda, mps or auto") from error
     if chosen.type == "cuda":  # cuDNN plans its attention anew for every shape, and each pass has another.
         torch.backends.cuda.enable_cudnn_sdp(False)
+    if chosen.type != "cpu":
+        _use_only_precompiled_kernels()
     return CPU if chosen.type == "cpu" else chosen
+
+
+def _use_only_precompiled_kernels() -> None:
+    """Stop PyTorch 2.13 and later from sending operators to Triton and its kin, which fail without a C compiler.
+
+    Unlike TORCH_DISABLE_NATIVE_JIT, this also works in a program that has imported PyTorch before DSD.
+    """
+    if native := getattr(torch.backends, "python_native", None):
+        for language in native.all_dsls:
+            getattr(native, language).enabled = False
 
 
 def choose_dtype(dtype: str, device: torch.device, source: StoredModel, swarm_dtype: str = "") -> torch.dtype:
@@ -129,5 +142,5 @@ def _attention_layer(head_dim: int, rows: int, used: int, device: torch.device, 
     slots = positions[::-1].copy()  # Freed branches leave the slots out of order.
     key, value = cache.writer(slots, used).update(key, value, 0)
     mask = TreeMask(np.arange(used) <= positions[:, None], positions, np.arange(used), dtype, device)
-    output, _ = tree_attention(torch.nn.Identity(), query, key, value, None, tree_mask=mask)
+    output = unfold(attend(fold(query, 2), key, value, mask), rows)
     return output.reshape(rows, -1).float().cpu()

@@ -114,12 +114,20 @@ def is_splittable(config: Any) -> bool:
     return not (getattr(config, "hidden_size_per_layer_input", 0) or getattr(config, "num_kv_shared_layers", 0))
 
 
+def kv_layer(config: Any, layer: int) -> int:
+    """Return the layer whose KV cache `layer` attends to. A small Gemma 4's last layers share that of an earlier one."""
+    own = config.num_hidden_layers - getattr(config, "num_kv_shared_layers", 0)
+    if layer < own:
+        return layer
+    return max(earlier for earlier in range(own) if config.layer_types[earlier] == config.layer_types[layer])
+
+
 def kv_shape(config: Any, layer: int) -> tuple[int, int, int]:
     """Return what a layer caches for one token: the number of heads, and the width of a head's key and of its value."""
     family = family_of(config)
     if family.has_latent_attention:
         return 1, int(config.kv_lora_rank), int(config.qk_rope_head_dim)
-    if layer >= config.num_hidden_layers - getattr(config, "num_kv_shared_layers", 0):
+    if kv_layer(config, layer) != layer:
         return 0, 0, 0
     own = config.per_layer_config[layer]
     head_dim = int(getattr(own, "head_dim", None) or own.hidden_size // own.num_attention_heads)

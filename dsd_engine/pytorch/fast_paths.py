@@ -16,13 +16,12 @@ import torch
 from torch import nn
 
 
-def apply_fast_paths(base: Any) -> Callable[..., Any]:
+def apply_fast_paths(base: Any, dtype: torch.dtype, device: torch.device) -> Callable[..., Any]:
     """Apply the fast paths to a loaded base model in place, and return its forward function."""
-    is_fp32 = all(parameter.dtype == torch.float32 for parameter in base.parameters())  # A 16-bit model may have fp32 norms.
-    for module in list(base.modules()) if is_fp32 else ():
+    for module in list(base.modules()):
         for name, part in list(module.named_children()):
             if type(part).__name__.endswith("RMSNorm"):
-                setattr(module, name, fast_norm(part))
+                setattr(module, name, _faster_norm(part, dtype, device))
     for module in base.modules():
         if module is not base:
             module.__class__ = _called_directly(type(module))  # type: ignore[arg-type]  # classes are hashable
@@ -61,14 +60,39 @@ class FastNorm(nn.Module):
         return rows / torch.hypot(lengths, self._floor) * self._scaled
 
 
-def fast_norm(norm: nn.Module) -> nn.Module:
-    """Return a `FastNorm` if it matches `norm` on large, small and zero test rows, otherwise `norm` itself."""
+FUSED_NORM_ROUNDINGS = 2
+"""The units in the last place by which a fused norm may differ. It rounds once, where most originals round twice."""
+
+
+class FusedNorm(nn.Module):
+    """RMSNorm as one operator instead of eight, which computes in float32 whatever the dtype."""
+
+    def __init__(self, norm: Any, epsilon: float) -> None:
+        super().__init__()
+        self.weight = norm.weight
+        self._epsilon = epsilon
+
+    def forward(self, rows: torch.Tensor) -> torch.Tensor:
+        return torch.rms_norm(rows, self.weight.shape, self.weight, self._epsilon)
+
+
+def has_fused_norm(device: torch.device) -> bool:
+    """Return whether `rms_norm` is one kernel there. Elsewhere it runs the same operators as the original."""
+    return device.type == "cuda" and torch.__version__ >= "2.9"
+
+
+def _faster_norm(norm: nn.Module, dtype: torch.dtype, device: torch.device) -> nn.Module:
+    """Return the device's faster norm if it matches `norm` on large, small and zero test rows, otherwise `norm` itself."""
     weight, epsilon = getattr(norm, "weight", None), _epsilon(norm)
-    if not isinstance(weight, torch.Tensor) or weight.dtype != torch.float32 or epsilon is None:
+    if not isinstance(weight, torch.Tensor) or weight.dtype != dtype or epsilon is None:  # A 16-bit model may have fp32 norms.
         return norm
-    rows, fast = _trial_rows(weight), FastNorm(norm, epsilon)
+    if not has_fused_norm(device) and dtype != torch.float32:
+        return norm
+    faster = FusedNorm(norm, epsilon) if has_fused_norm(device) else FastNorm(norm, epsilon)
+    rows, limits = _trial_rows(weight).to(dtype), torch.finfo(dtype)
+    tolerance = max(NORM_TOLERANCE, FUSED_NORM_ROUNDINGS * limits.eps)
     with torch.no_grad():
-        return fast if torch.allclose(fast(rows), norm(rows), rtol=NORM_TOLERANCE, atol=0.0) else norm
+        return faster if torch.allclose(faster(rows), norm(rows), rtol=tolerance, atol=limits.tiny) else norm
 
 
 def _trial_rows(weight: torch.Tensor) -> torch.Tensor:

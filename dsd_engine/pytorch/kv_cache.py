@@ -9,7 +9,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
-from typing import Any
 
 import numpy as np
 import torch
@@ -62,6 +61,11 @@ class KvStore:
         _require(layout.nbytes(slots), slots, device)
         self._layers = [(keys.zero_(), values.zero_()) for keys, values in _allocate(layout, slots, device)]
         self.tree = TreeSlots(slots)
+
+    @staticmethod
+    def of(kv_cache: object) -> "KvStore":
+        assert isinstance(kv_cache, KvStore), "the KV cache must belong to this backend"
+        return kv_cache
 
     @property
     def nbytes(self) -> int:
@@ -160,13 +164,13 @@ class KvStore:
         if not self._layers:
             raise ValueError("the session's KV cache is closed; open a new session")
 
-    def writer(self, slots: NDArray[np.int64], used: int, first_layer: int = 0) -> "SlotWriter":
-        """Return the cache object for one forward pass, which writes to `slots` and reads the first `used` slots.
+    def writer(self, slots: NDArray[np.int64], used: int) -> "SlotWriter":
+        """Return the view for one forward pass, which writes to `slots` and reads the first `used` slots.
 
         Raises ValueError if the KV cache is closed.
         """
         self._require_open()
-        return SlotWriter(self._layers, slots, used, first_layer)
+        return SlotWriter(self._layers, slots, used)
 
     def erase(self, slots: NDArray[np.int64]) -> None:
         """Zero the given KV slots. A NaN or infinity would corrupt other rows even with an attention weight of 0."""
@@ -207,26 +211,22 @@ def _allocate(layout: KvLayout, slots: int, device: torch.device) -> Iterator[La
 
 
 class SlotWriter:
-    """The cache object passed to the model for one forward pass. It extends the KV cache and returns all used slots.
+    """A session's KV cache during one forward pass, which extends it and reads all used slots."""
 
-    It has the one method of transformers' Cache that an attention layer calls.
-    """
-
-    def __init__(self, layers: list[Layer], slots: NDArray[np.int64], used: int, first_layer: int) -> None:
+    def __init__(self, layers: list[Layer], slots: NDArray[np.int64], used: int) -> None:
         self._layers = layers
-        self._first_layer = first_layer
         self._used = used
         self._first = int(slots[0])
         self._count = len(slots)
         is_run = self._count == 1 or bool((np.diff(slots) == 1).all())
         self._index = None if is_run else torch.tensor(slots, device=layers[0][0].device)
 
-    def update(self, keys: torch.Tensor, values: torch.Tensor, layer: int, **_: Any) -> tuple[torch.Tensor, torch.Tensor]:
+    def update(self, keys: torch.Tensor, values: torch.Tensor, layer: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Store a layer's new keys and values [1, heads, rows, width], and return views [1, heads, used, width].
 
-        `layer` counts from the model's first. transformers 5.24 and later also pass arguments for other cache types.
+        `layer` counts from the span's first.
         """
-        stored_keys, stored_values = self._layers[layer - self._first_layer]
+        stored_keys, stored_values = self._layers[layer]
         self._store(stored_keys, keys)
         self._store(stored_values, values)
         return stored_keys.narrow(2, 0, self._used), stored_values.narrow(2, 0, self._used)

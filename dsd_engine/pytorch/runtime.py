@@ -11,7 +11,7 @@ from dsd_engine.model.host_memory import usable_bytes
 from dsd_engine.model.interface import Progress
 from dsd_engine.model.memory_options import MemoryOptions
 from dsd_engine.model_advice import needs_llama_cpp
-from dsd_engine.pytorch import devices, tensors
+from dsd_engine.pytorch import devices, graph_plan, tensors
 from dsd_engine.pytorch.checkpoint import Checkpoint
 from dsd_engine.pytorch.decoder import load_decoder
 from dsd_engine.pytorch.device_errors import device_errors
@@ -70,7 +70,14 @@ class TorchRuntime:
         return self.parts().size(positions, sessions)
 
     def parts(self) -> ModelParts:
-        return model_parts(self.source, self.torch_dtype)
+        parts = model_parts(self.source, self.torch_dtype)
+        if not graph_plan.has_graphs(self.torch_device):
+            return parts
+        return graph_plan.with_graphs(parts, self.source.config, self.torch_dtype)
+
+    @property
+    def graph_status(self) -> str:
+        return graph_plan.describe(self.source.config, self.torch_dtype, self.torch_device)
 
     def usable_bytes(self) -> int | None:
         return usable_bytes(self.torch_device)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.errors import OutOfCapacity
 from dsd_core.speculation.compact_tree import CompactTree
 from dsd_core.speculation.ids import ROOT
 from dsd_core.speculation.prefix import as_array
@@ -84,7 +85,9 @@ class TreeSlots(CompactTree[_Token]):
         return self._slots_to(rows[-1] if rows else ROOT, len(rows))
 
     def take(self, rows: NDArray[np.int64], parents: NDArray[np.int64], positions: NDArray[np.int64]) -> SlotAllocation:
-        """Allocate KV slots for new tree tokens, given parents first. The caller must ensure that enough slots are free."""
+        """Allocate KV slots for new tree tokens, given parents first. Raises OutOfCapacity if too few are free."""
+        if len(rows) > self._in_use.count(0):
+            raise OutOfCapacity(f"{len(rows)} more rows exceed the session's {self.capacity} slots", "reserve more")
         length, branch = self.split_path(int(parents.min()) if parents.size else ROOT)
         if length == len(self.trunk_ids):
             for token in branch:
@@ -93,7 +96,6 @@ class TreeSlots(CompactTree[_Token]):
         tokens, slot = list[_Token](), -1
         for row, parent in zip(rows.tolist(), parents.tolist(), strict=True):
             slot = self._in_use.find(0, slot + 1)
-            assert slot >= 0, "the tree admits no more tokens than there are slots"
             self._in_use[slot] = 1
             self.objects[row] = _Token(row, parent, slot)
             tokens.append(self.objects[row])

@@ -3,14 +3,16 @@
 A span is transformers' model without its other layers (see decoder.py), so its inputs and outputs equal the full model's hidden
 states at the same layers. A token's row depends only on its ancestors. A tree can therefore be split into frames in any way,
 and any pipeline of spans gives the full model's logits.
+
+One pass serves all sessions of a batch (`batch.py`). On CUDA, a pass of few rows replays a graph (`cuda_graphs.py`).
 """
 
 import logging
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, cached_property
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -20,12 +22,13 @@ from dsd_core.errors import InvalidSpan, OutOfCapacity, PeerLost, PromptTooLong,
 from dsd_core.wire.hidden import DType
 from dsd_engine.model.cpu_cores import default_threads, fixed_threads
 from dsd_engine.model.host_memory import available_bytes
-from dsd_engine.model.interface import Output, SessionKvCache, TreeRows
+from dsd_engine.model.interface import Output, SessionKvCache, TreeRows, sample_rows
 from dsd_engine.model.thread_tuner import PassThreads, pass_shape
 from dsd_engine.pytorch import tensors
 from dsd_engine.pytorch.archive import TorchArchive
-from dsd_engine.pytorch.attention import TreeMask
+from dsd_engine.pytorch.batch import SpanInput, asked_rows
 from dsd_engine.pytorch.checkpoint import Progress
+from dsd_engine.pytorch.cuda_graphs import DecodeGraphs
 from dsd_engine.pytorch.decoder import Decoder, load_decoder
 from dsd_engine.pytorch.device_errors import device_errors, is_out_of_memory
 from dsd_engine.pytorch.devices import DTYPE_NAMES, choose, choose_device, choose_dtype
@@ -37,53 +40,12 @@ __all__ = ["DTYPE_NAMES", "KvStore", "Progress", "Span", "SpanInput", "choose_de
 
 log = logging.getLogger(__name__)
 
+Result = TypeVar("Result")
+
 MIN_BYTES_PER_CORE = 8 << 20
 """Minimum bytes of weights per CPU thread. With less, synchronisation costs more than it saves: on some kernels, waking a
 second thread makes a frame take 13.5 ms instead of 3 ms.
 """
-
-
-@dataclass(frozen=True, slots=True)
-class SpanInput:
-    """One session's input to a span, with one row per tree token. Ancestors must be in the same input or an earlier one."""
-
-    kv: KvStore
-    slots: NDArray[np.int64]
-    """The distinct KV slot of each row, shape [rows]. Consecutive ascending slots are fastest."""
-    positions: NDArray[np.int64]
-    """Depth of each row in the token tree, which is its RoPE position; shape [rows]."""
-    visible: NDArray[np.bool_]
-    """Mask [rows, used] of the KV slots that each row attends to, including its own. `used` is the highest used slot + 1."""
-    slot_positions: NDArray[np.int64]
-    """Position of the token in each KV slot, shape [used]. Entries of free slots are arbitrary."""
-    tokens: NDArray[np.int64] | None
-    """Input token ids, shape [rows]; None except for the first span."""
-    hidden: torch.Tensor | None
-    """Input hidden states [rows, hidden_size], in any dtype and on any device; None for the first span."""
-    asked: Sequence[int] | None = None
-    """Indices of the rows that need logits, or None for all. In the last span, the output of other rows is undefined."""
-
-    @classmethod
-    def of(cls, rows: TreeRows) -> "SpanInput":
-        """Build a span's input: release the KV slots of freed tree tokens, then allocate slots for the new rows."""
-        kv = _store(rows.kv_cache)
-        kv.tree.free(rows.freed)
-        taken = kv.tree.take(rows.ids, rows.parents, rows.positions)
-        tokens, hidden = (rows.tokens, None) if rows.hidden is None else (None, tensors.unpack(rows.hidden))
-        return cls(kv, taken.slots, rows.positions, taken.visible, taken.slot_positions, tokens, hidden, rows.asked)
-
-    def part(self, start: int, stop: int) -> "SpanInput":
-        """Return some consecutive rows. Parents come first, so consecutive parts give the same output as the whole."""
-        rows = slice(start, stop)
-        return replace(
-            self,
-            slots=self.slots[rows],
-            positions=self.positions[rows],
-            visible=self.visible[rows],
-            tokens=None if self.tokens is None else self.tokens[rows],
-            hidden=None if self.hidden is None else self.hidden[rows],
-            asked=None if self.asked is None else [row - start for row in self.asked if start <= row < stop],
-        )
 
 
 class Span:
@@ -109,6 +71,7 @@ class Span:
         self._decoder = decoder
         self._kv_layout = kv_layout(source, layers, dtype)
         self._fixed_positions = fixed_positions(source.config)
+        self.graphs = DecodeGraphs(decoder, source.config, self._kv_layout)
         if device.type == "cpu" and fixed_threads() is None:
             self._pass_threads = PassThreads(_max_threads(), adapts=True)
 
@@ -148,6 +111,10 @@ class Span:
     def compute_dtype(self) -> DType:
         return tensors.wire_dtype(self.dtype)
 
+    @property
+    def graph_status(self) -> str:
+        return self.graphs.describe()
+
     def kv_bytes(self, slots: int) -> int:
         """Return the size in bytes of a KV cache for `slots` tree tokens."""
         return self._kv_layout.nbytes(slots)
@@ -164,15 +131,15 @@ class Span:
     def grow(self, kv_cache: SessionKvCache, tokens: int) -> None:
         """Grow a KV cache to a total of `tokens` tree tokens. Raises OutOfCapacity if it does not fit."""
         with self._guard():
-            _store(kv_cache).grow(tokens)
+            KvStore.of(kv_cache).grow(tokens)
 
     def keep(self, kv_cache: SessionKvCache, line: Sequence[int]) -> None:
         """Reduce a KV cache to the prefix `line`. It stays in place at full capacity, as it slows no other session."""
-        _store(kv_cache).tree.keep(line)
+        KvStore.of(kv_cache).tree.keep(line)
 
     def resume(self, kv_cache: SessionKvCache, kept: int, tokens: int) -> None:
         """Reuse the first `kept` tokens of a cached prefix. Nothing is copied unless its capacity differs from `tokens`."""
-        store = _store(kv_cache)
+        store = KvStore.of(kv_cache)
         with self._guard():
             if tokens > store.capacity:
                 store.grow(tokens)
@@ -183,21 +150,23 @@ class Span:
     def copy(self, kv_cache: SessionKvCache, line: Sequence[int], tokens: int) -> KvStore:
         store = self.reserve(tokens)
         with self._guard():
-            store.copy_from(_store(kv_cache), line)
+            store.copy_from(KvStore.of(kv_cache), line)
         return store
 
     def open_archive(self) -> TorchArchive:
         return TorchArchive(self._kv_layout, self.reserve, self._guard)
 
     def compute(self, batch: Sequence[TreeRows]) -> Iterator[Sequence[Output | Exception]]:
-        """Compute the sessions of a batch sequentially, yielding each result as soon as it is ready."""
-        for rows in batch:
-            try:
-                with self._guard():
-                    output = self._compute_tuned(rows)
-                yield [output]
-            except Exception as error:  # any error fails only this session
-                yield [error]
+        """Compute all sessions of a batch in one pass, and yield their results together. Any error fails only its session."""
+        inputs = [_or_error(SpanInput.of, rows) for rows in batch]
+        placed = [each for each in inputs if isinstance(each, SpanInput)]
+        with self._tuned_threads(batch):
+            computed = iter(self._isolated(placed) if placed else ())
+        outputs = [next(computed) if isinstance(each, SpanInput) else each for each in inputs]
+        yield [
+            output if isinstance(output, Exception) else _or_error(self._result, rows, output)
+            for rows, output in zip(batch, outputs, strict=True)
+        ]
 
     @contextmanager
     def _guard(self) -> Iterator[None]:
@@ -218,98 +187,112 @@ class Span:
         tokens, hidden = (zero, None) if self.starts else (None, torch.zeros(1, self.hidden_size))
         try:
             kv = KvStore(self._kv_layout, 1, self.device)
-            self._host_output(SpanInput(kv, zero, zero, np.ones((1, 1), np.bool_), zero, tokens, hidden, [0]))
+            self._outputs([SpanInput(kv, zero, zero, np.ones((1, 1), np.bool_), zero, tokens, hidden, [0])])[0].cpu()
         except OutOfCapacity:
             return True
         except RuntimeError as error:
             return is_out_of_memory(error)
         return True
 
-    def _compute_tuned(self, rows: TreeRows) -> Output:
+    @contextmanager
+    def _tuned_threads(self, batch: Sequence[TreeRows]) -> Iterator[None]:
         if self._pass_threads is None:
-            return self._compute_one(rows)
-        shape = pass_shape(len(rows.ids), len(rows.asked or ()))
+            yield
+            return
+        shape = pass_shape(sum(len(rows.ids) for rows in batch), sum(len(rows.asked) for rows in batch))
         threads = self._pass_threads.choose(shape)
         if threads != torch.get_num_threads():  # Setting it clears oneDNN's caches.
             torch.set_num_threads(threads)
         started = time.perf_counter()
-        output = self._compute_one(rows)
+        yield
         self._pass_threads.record(shape, started)
-        return output
 
-    def _compute_one(self, rows: TreeRows) -> Output:
-        output = self._within_memory(SpanInput.of(rows))
-        return Output(None, output.numpy()) if self.ends else Output(tensors.pack(output), None)
+    def _isolated(self, batch: Sequence[SpanInput]) -> Sequence[torch.Tensor | Exception]:
+        """Return `_outputs`. If the pass fails, halve the batch until each error belongs to one session.
+
+        A repeated pass writes the same KV slots again, so nothing has to be undone.
+        """
+        try:
+            with self._guard():
+                return self._outputs(batch) if len(batch) > 1 else [self._within_memory(batch[0])]
+        except Exception as error:  # any error fails only its session
+            if len(batch) == 1:
+                return [error]
+        half = len(batch) // 2
+        return [*self._isolated(batch[:half]), *self._isolated(batch[half:])]
 
     def _within_memory(self, rows: SpanInput) -> torch.Tensor:
-        """Return `_host_output`, computing each half of the rows by itself if the device runs out of memory."""
+        """Return one session's output, computing each half of its rows by itself if the device runs out of memory."""
         count = len(rows.slots)
         try:
-            return self._host_output(rows)
+            return self._outputs([rows])[0]
         except (RuntimeError, MemoryError) as error:
             if count == 1 or not is_out_of_memory(error):
                 raise
         # Only now has the traceback let go of the failed pass's activations.
         log.debug("a pass of %d rows ran out of memory, and is halved", count)
         half = count // 2
-        joined = torch.cat([self._within_memory(rows.part(0, half)), self._within_memory(rows.part(half, count))])
+        first = self._within_memory(rows.part(0, half)).cpu()
+        joined = torch.cat([first, self._within_memory(rows.part(half, count)).cpu()])
         return joined[np.argsort(np.argsort(np.array(rows.asked) >= half, kind="stable"))] if self.ends else joined
 
-    def _host_output(self, rows: SpanInput) -> torch.Tensor:
-        """Return the hidden states [rows, hidden_size] to send, or the last span's logits [asked, vocab_size], on the CPU."""
-        [hidden] = self.forward([rows])
+    def _outputs(self, batch: Sequence[SpanInput]) -> Sequence[torch.Tensor]:
+        """Return each session's hidden states [rows, hidden_size] on the CPU, or else its logits [asked, vocab_size]."""
+        hidden = self.forward(batch)
         if not self.ends:
-            return hidden.cpu().to(self.wire_dtype or self.dtype)
-        if not rows.asked:
-            return torch.empty((0, self.vocab_size), dtype=torch.float32)
-        asked = list(rows.asked)
-        # For a single row, a view is cheaper than a gather.
-        return self.logits(hidden[asked] if len(asked) > 1 else hidden[asked[0], None])
+            return hidden.cpu().to(self.wire_dtype or self.dtype).split_with_sizes([len(rows.slots) for rows in batch])
+        asked = asked_rows(batch)
+        if not asked:
+            return [torch.empty((0, self.vocab_size), dtype=torch.float32)] * len(batch)
+        is_run = asked == list(range(asked[0], asked[0] + len(asked)))  # A view is cheaper than a gather.
+        logits = self.logits(hidden[asked[0] : asked[-1] + 1] if is_run else hidden[asked])
+        return logits.split_with_sizes([len(rows.asked_rows) for rows in batch])
+
+    def _result(self, rows: TreeRows, output: torch.Tensor) -> Output:
+        """Pack a session's output. Of logits that are to be sampled, only the rows that the sampler reads leave the device."""
+        if not self.ends:
+            return Output(tensors.pack(output), None)
+        with self._guard():
+            if rows.sampling is None:
+                return Output(None, output.cpu().numpy())
+            return Output(None, None, samples=sample_rows(rows, lambda number: self._on_host(output[number])))
+
+    def _on_host(self, logits: torch.Tensor) -> NDArray[np.float32]:
+        """Return a row of logits [vocab_size] in host memory, where it is valid until the next call."""
+        return (logits if logits.is_cpu else self._host_row.copy_(logits)).numpy()
+
+    @cached_property
+    def _host_row(self) -> torch.Tensor:
+        return torch.empty(self.vocab_size, dtype=torch.float32, pin_memory=self.device.type == "cuda")
 
     def close(self) -> None:
         """Do nothing, since the weights are freed when the span is garbage-collected."""
 
     @torch.inference_mode()
-    def forward(self, batch: Sequence[SpanInput]) -> list[torch.Tensor]:
-        """Return each session's hidden states [rows, hidden_size] after the span's last layer, on the span's device.
+    def forward(self, batch: Sequence[SpanInput]) -> torch.Tensor:
+        """Return the hidden states [all sessions' rows, hidden_size] after the span's last layer, on the span's device.
 
         The last span also applies the final norm. Raises ProtocolError for malformed input, PromptTooLong beyond the positions
         that RoPE covers, and UnsupportedModel if activations overflow the dtype. The failing input is not cached.
         """
-        # Sessions run sequentially. Batching them would read the weights only once, and the interface allows it.
-        return [self._forward_one(rows) for rows in batch]
-
-    @torch.inference_mode()
-    def logits(self, hidden: torch.Tensor) -> torch.Tensor:
-        """Return float32 logits [rows, vocab_size] on the CPU for hidden states from `forward`. Requires the last span."""
-        if self._decoder.head is None:
-            raise ValueError(f"layers {self.layers.start}:{self.layers.stop} do not end the model: they have no head")
-        logits = self._decoder.head(hidden.to(self.device, self.dtype)).float()
-        return _scaled(logits, self._config).cpu()
-
-    def _forward_one(self, rows: SpanInput) -> torch.Tensor:
-        self._check(rows)
-        if self._decoder.last_mlp is not None:
-            self._decoder.last_mlp.ask(rows.asked, of=len(rows.slots))
-        output = self._decoder.forward(
-            **self._embedding_input(rows),
-            position_ids=torch.tensor(rows.positions, device=self.device)[None],
-            **{self._decoder.cache_name: rows.kv.writer(rows.slots, len(rows.slot_positions), self.layers.start)},
-            use_cache=False,  # stops transformers from creating its own cache
-            tree_mask=TreeMask(rows.visible, rows.positions, rows.slot_positions, self.dtype, self.device),
-        )
-        hidden: torch.Tensor = output.last_hidden_state[0]
+        for rows in batch:
+            self._check(rows)
+        joined = self._decoder.batch(batch)
+        graph = self.graphs.for_rows(joined.rows)
+        hidden = self._decoder.eager(joined) if graph is None else graph.replay(joined)
         if not _is_finite(hidden):
-            rows.kv.erase(rows.slots)
+            for rows in batch:
+                rows.kv.erase(rows.slots)
             raise UnsupportedModel(f"values left the range of {self.dtype}", "serve this model with --dtype bf16 or fp32")
         return hidden
 
-    def _embedding_input(self, rows: SpanInput) -> dict[str, torch.Tensor | None]:
-        if rows.tokens is not None:
-            return {"input_ids": torch.tensor(rows.tokens, device=self.device)[None], "span_input": None}
-        assert rows.hidden is not None
-        hidden = rows.hidden[None].to(self.device, self.dtype)
-        return {"inputs_embeds": hidden, "span_input": hidden}
+    @torch.inference_mode()
+    def logits(self, hidden: torch.Tensor) -> torch.Tensor:
+        """Return float32 logits [rows, vocab_size] on the device for hidden states from `forward`. Requires the last span."""
+        if self._decoder.head is None:
+            raise ValueError(f"layers {self.layers.start}:{self.layers.stop} do not end the model: they have no head")
+        logits = self._decoder.head(hidden.to(self.device, self.dtype)).float()
+        return _scaled(logits, self._config)
 
     def _check(self, rows: SpanInput) -> None:
         """Reject input that could harm other sessions. For example, an out-of-range token id aborts the CUDA context."""
@@ -329,9 +312,11 @@ def _max_threads() -> int:
     return min(torch.get_num_threads(), default_threads())
 
 
-def _store(kv_cache: SessionKvCache) -> KvStore:
-    assert isinstance(kv_cache, KvStore), "the KV cache must belong to this backend"
-    return kv_cache
+def _or_error(step: Callable[..., Result], *arguments: Any) -> Result | Exception:
+    try:
+        return step(*arguments)
+    except Exception as error:  # any error fails only its session
+        return error
 
 
 def _require_layers(source: StoredModel, layers: range) -> None:

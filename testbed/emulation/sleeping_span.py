@@ -5,13 +5,13 @@ hash as hidden states. The last stage turns it into logits.
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 import torch
 
-from dsd_engine.model.interface import Model
+from dsd_engine.model.interface import Model, Output, TreeRows
 from dsd_engine.pytorch.kv_cache import KvLayout, KvStore
 from dsd_engine.pytorch.span import Span, SpanInput
 from testbed.emulation.sleeping_model import Path, SleepingModel
@@ -52,8 +52,13 @@ class SleepingSpan(Span):
     def reserve(self, slots: int) -> "PathStore":
         return PathStore(self._kv_layout, slots, self.device)
 
-    def forward(self, batch: Sequence[SpanInput]) -> list[torch.Tensor]:
-        return [self._forward_one(rows) for rows in batch]
+    def compute(self, batch: Sequence[TreeRows]) -> Iterator[Sequence[Output | Exception]]:
+        """Give each frame a pass of its own, since `StageTime` is a frame's."""
+        for rows in batch:
+            yield from super().compute([rows])
+
+    def forward(self, batch: Sequence[SpanInput]) -> torch.Tensor:
+        return torch.cat([self._forward_one(rows) for rows in batch])
 
     def logits(self, hidden: torch.Tensor) -> torch.Tensor:
         scores = torch.zeros(len(hidden), self.vocab_size)

@@ -77,7 +77,7 @@ async def test_hidden_states_are_most_of_the_bytes(swarm: InProcessSwarm) -> Non
 async def test_stale_rows_are_counted(swarm: InProcessSwarm, monkeypatch: pytest.MonkeyPatch) -> None:
     has_begun, go_on, forward = threading.Event(), threading.Event(), Span.forward
 
-    def held_up(span: Span, batch: Sequence[SpanInput]) -> list[torch.Tensor]:
+    def held_up(span: Span, batch: Sequence[SpanInput]) -> torch.Tensor:
         has_begun.set()
         go_on.wait(60)
         return forward(span, batch)

@@ -98,7 +98,7 @@ def test_only_uncached_tokens_are_computed(span: Span, monkeypatch: pytest.Monke
     model, computed = drafting(span), []
     forward = span.forward
 
-    def counted(batch: Sequence[SpanInput]) -> list[torch.Tensor]:
+    def counted(batch: Sequence[SpanInput]) -> torch.Tensor:
         computed.append([len(rows.slots) for rows in batch])
         return forward(batch)
 

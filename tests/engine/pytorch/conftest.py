@@ -253,9 +253,9 @@ class TreeSession:
         hidden: torch.Tensor | None = None
         for span, store in zip(self.spans, self.stores, strict=True):
             rows = self._rows(new, store, np.array(tokens) if span.starts else None, hidden)
-            [hidden] = span.forward([replace(rows, asked=asked)])
+            hidden = span.forward([replace(rows, asked=asked)])
         assert hidden is not None
-        return list(range(first, len(self.nodes))), self.spans[-1].logits(hidden if asked is None else hidden[asked])
+        return list(range(first, len(self.nodes))), self.spans[-1].logits(hidden if asked is None else hidden[asked]).cpu()
 
     def feed_run(self, tokens: Any, parent: int | None, asked: list[int] | None = None) -> tuple[int, torch.Tensor]:
         """A run of tokens, each the parent of the next; returns the last node's number, and scores as `feed` does."""

@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 import torch
 
-from dsd_engine.pytorch.attention import MAX_FOLDED_ROWS, TreeMask, tree_attention
+from dsd_engine.pytorch import attention
+from dsd_engine.pytorch.attention import MAX_FOLDED_ROWS, TreeMask, attend, fold, unfold
 from tests.engine.pytorch.conftest import assert_same_scores
 
 CPU = torch.device("cpu")
@@ -38,7 +39,7 @@ def test_a_mask_is_made_once_and_repeated_for_the_heads_of_a_group() -> None:
     masks = tree_mask([[1, 0], [1, 1]], [0, 1], [0, 1])
     mask = masks.within(None, 3)
     assert mask is not None
-    assert mask.shape == (6, 2)
+    assert mask.tolist() == [[0.0, -torch.inf]] * 3 + [[0.0, 0.0]] * 3
     assert masks.within(None, 3) is mask
 
 
@@ -53,9 +54,40 @@ def test_tree_attention_matches_a_naive_reference(groups: int, nodes: int, maske
     visible = torch.rand(nodes, used) < 0.5 if masked else torch.ones(nodes, used, dtype=torch.bool)
     visible[:, 0] = True
     masks = TreeMask(visible.numpy(), np.zeros(nodes, dtype=np.int64), np.zeros(used, dtype=np.int64), torch.float32, CPU)
-    output, _ = tree_attention(torch.nn.Identity(), query, keys, values, None, tree_mask=masks, scaling=0.3)
+    output = unfold(attend(fold(query, key_heads), keys, values, masks, scaling=0.3), nodes)
 
     scores = query @ keys.repeat_interleave(groups, 1).transpose(2, 3) * 0.3
     weights = scores.masked_fill(~visible, -torch.inf).softmax(-1)
     expected = (weights @ values.repeat_interleave(groups, 1)).transpose(1, 2)
     assert_same_scores(output, expected)
+
+
+@pytest.fixture
+def thread_blocks(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Stand in for CUDA's memory-efficient kernel, and list the thread blocks that it would start for each call."""
+    blocks = []
+
+    def efficient_attention(query, key, value, bias, wants_log_sums, scale):
+        batch, heads, rows, _ = query.shape
+        assert bias.shape == (batch, heads, rows, key.shape[2])
+        assert query.stride(3) == key.stride(3) == value.stride(3) == bias.stride(3) == 1
+        blocks.append(batch * heads * -(-rows // 64))
+        scores = query @ key.transpose(2, 3) * scale + bias
+        return scores.softmax(3) @ value, torch.nn.functional.pad(scores.logsumexp(3), (0, -rows % 32), value=torch.inf), 0, 0
+
+    monkeypatch.setattr(attention, "splits_attention", lambda device, dtype: True)
+    monkeypatch.setattr(torch.ops.aten, "_scaled_dot_product_efficient_attention", efficient_attention)
+    return blocks
+
+
+@pytest.mark.parametrize("window", [None, 300])
+@pytest.mark.parametrize(("used", "blocks"), [(2047, []), (2048, [64]), (2311, [72]), (16_007, [256])])
+def test_long_attention_is_split_over_many_thread_blocks_with_the_same_output(thread_blocks, used, blocks, window) -> None:
+    torch.manual_seed(0)
+    query, (keys, values) = torch.randn(1, 8, 3 * 4, 8), torch.randn(2, 1, 8, used + 4, 8).narrow(3, 0, used)
+    visible, positions = np.random.default_rng(0).random((3, used)) < 0.9, np.arange(used)
+    masks = TreeMask(visible, positions[-3:], positions, torch.float32, CPU)
+    output = attend(query, keys, values, masks, 0.9, window)
+    expected = (query @ keys.transpose(2, 3) * 0.9 + masks.within(window, 4)).softmax(3) @ values
+    assert_same_scores(output, expected)
+    assert thread_blocks == blocks

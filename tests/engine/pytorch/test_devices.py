@@ -48,3 +48,13 @@ def test_a_macs_gpu_gets_no_more_than_metals_limit_and_the_free_memory(monkeypat
     monkeypatch.setattr(host_memory, "_available_in_machine", lambda: free_on_host)
     monkeypatch.setattr(host_memory, "bytes_left", lambda *_: None)
     assert host_memory.available_bytes(torch.device("mps")) == expected
+
+
+def test_a_gpu_is_sent_no_kernel_that_needs_a_compiler(monkeypatch):
+    native = torch.backends.python_native
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    for language in native.all_dsls:
+        getattr(native, language).enabled = True
+    choose_device("auto")
+    assert "triton" in native.all_dsls
+    assert not any(getattr(native, language).enabled for language in native.all_dsls)

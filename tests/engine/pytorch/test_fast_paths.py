@@ -8,6 +8,9 @@ from transformers.models.gemma3.modeling_gemma3 import Gemma3RMSNorm
 from transformers.models.qwen3.modeling_qwen3 import Qwen3RMSNorm
 
 from dsd_engine.pytorch import fast_paths
+from tests.engine.pytorch.recorded_graphs import counted_calls
+
+CPU = torch.device("cpu")
 
 
 class Base(nn.Module):
@@ -31,23 +34,38 @@ def test_a_plain_rms_norm_is_replaced_by_an_equivalent_one() -> None:
     rows = torch.randn(9, 48) * 7
     expected = norm(rows)
     base = Base(norm)
-    fast_paths.apply_fast_paths(base)
+    fast_paths.apply_fast_paths(base, torch.float32, CPU)
     assert base.norm is not norm
     torch.testing.assert_close(base.norm(rows), expected, rtol=2e-6, atol=0.0)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
-def test_a_half_precision_norm_is_not_replaced(dtype: torch.dtype) -> None:
+def test_a_half_precision_norm_is_not_replaced_on_a_cpu(dtype: torch.dtype) -> None:
     norm = random(Qwen3RMSNorm(48, 1e-6)).to(dtype)
     base = Base(norm)
-    fast_paths.apply_fast_paths(base)
+    fast_paths.apply_fast_paths(base, dtype, CPU)
     assert base.norm is norm
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32])
+def test_on_cuda_a_plain_norm_becomes_one_operator(dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fast_paths, "has_fused_norm", lambda device: True)
+    plain, gemma, wider = (Base(random(kind(48, 1e-6)).to(dtype)) for kind in (Qwen3RMSNorm, Gemma3RMSNorm, Qwen3RMSNorm))
+    rows = (torch.randn(9, 48) * 7).to(dtype)
+    expected, others = plain.norm(rows), [gemma.norm, wider.norm.double()]
+    for base in (plain, gemma, wider):
+        fast_paths.apply_fast_paths(base, dtype, CPU)
+    with torch.inference_mode(), counted_calls() as calls:
+        found = plain.norm(rows)
+    assert calls == {"rms_norm": 1}
+    torch.testing.assert_close(found, expected, rtol=4 * torch.finfo(dtype).eps, atol=1e-4)
+    assert [gemma.norm, wider.norm] == others
 
 
 def test_a_gemma_norm_is_not_replaced() -> None:
     norm = random(Gemma3RMSNorm(48, 1e-6))
     base = Base(norm)
-    fast_paths.apply_fast_paths(base)
+    fast_paths.apply_fast_paths(base, torch.float32, CPU)
     assert base.norm is norm
 
 
@@ -55,7 +73,7 @@ def test_modules_that_bypass_hooks_keep_their_class_and_output() -> None:
     base = Base(nn.Identity())
     rows = torch.randn(3, 2)
     expected = base(rows)
-    forward = fast_paths.apply_fast_paths(base)
+    forward = fast_paths.apply_fast_paths(base, torch.float32, CPU)
     assert torch.equal(forward(rows), expected)
     assert isinstance(base.layers[0], nn.Linear)
     assert type(base.layers[0]).__name__ == "Linear"
@@ -70,5 +88,5 @@ def test_the_transformers_forward_gives_the_same_output() -> None:
     base = Qwen3Model(config).eval()
     tokens = torch.tensor([[1, 2, 3]])
     expected = base(input_ids=tokens).last_hidden_state
-    forward = fast_paths.apply_fast_paths(base)
+    forward = fast_paths.apply_fast_paths(base, torch.float32, CPU)
     torch.testing.assert_close(forward(input_ids=tokens).last_hidden_state, expected, rtol=1e-5, atol=1e-6)

@@ -64,12 +64,6 @@ def test_rows_go_to_their_slots(slots: list[int]) -> None:
     assert not store._layers[0][0].any()
 
 
-def test_update_ignores_extra_keyword_arguments() -> None:
-    writer = KvStore(LAYOUT, 8, CPU).writer(np.array([0]), used=1)
-    keys, _ = writer.update(new_rows(1, 1.0), new_rows(1, 1.0), 0, kwargs={"scaling": 1.0})
-    assert keys.unique().tolist() == [1.0]
-
-
 def test_update_returns_a_view_of_the_kv_cache() -> None:
     store = KvStore(LAYOUT, 8, CPU)
     keys, _ = store.writer(np.array([0]), used=1).update(new_rows(1, 1.0), new_rows(1, 1.0), 0)

@@ -149,13 +149,6 @@ def test_a_head_in_the_checkpoint_overrides_tied_embeddings_in_the_config(
     assert_same_scores(scores, tiny.logits(tokens))
 
 
-def test_batched_sessions_give_the_same_hidden_states_as_separate_ones(whole: Span) -> None:
-    alone = [whole.forward([rows(whole, count)])[0] for count in (2, 3)]
-    together = whole.forward([rows(whole, 2), rows(whole, 3)])
-    assert all(torch.equal(*pair) for pair in zip(alone, together, strict=True))
-    assert together[1].shape == (3, whole.hidden_size)
-
-
 def test_progress_ends_at_the_total(llama: Tiny) -> None:
     calls: list[tuple[int, int]] = []
     model = Span.load(llama.source, range(LAYERS), progress=lambda done, total: calls.append((done, total)))

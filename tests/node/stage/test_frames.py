@@ -262,7 +262,7 @@ async def test_queued_stale_frames_are_dropped_before_they_are_computed(
     computed: list[int] = []
     forward = Span.forward
 
-    def held_up(span: Span, batch: Sequence[SpanInput]) -> list[torch.Tensor]:
+    def held_up(span: Span, batch: Sequence[SpanInput]) -> torch.Tensor:
         time.sleep(1.0)
         computed.append(sum(len(frame.slots) for frame in batch))
         return forward(span, batch)
@@ -282,7 +282,7 @@ async def test_queued_stale_frames_are_dropped_before_they_are_computed(
 async def test_an_unexpected_exception_becomes_a_one_line_refusal(
     two_stages: InProcessSwarm, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def break_down(span: Span, batch: Sequence[SpanInput]) -> list[torch.Tensor]:
+    def break_down(span: Span, batch: Sequence[SpanInput]) -> torch.Tensor:
         raise RuntimeError("broken\nbeyond repair")
 
     async with open_raw(two_stages.nodes) as session:
@@ -351,7 +351,7 @@ def slow(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int, str]]:
     begun: list[tuple[int, int, str]] = []
     forward = Span.forward
 
-    def slowly(span: Span, batch: Sequence[SpanInput]) -> list[torch.Tensor]:
+    def slowly(span: Span, batch: Sequence[SpanInput]) -> torch.Tensor:
         begun.append((id(batch[0].kv), len(batch[0].slots), threading.current_thread().name))
         time.sleep(0.03)
         return forward(span, batch)

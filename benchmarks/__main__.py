@@ -15,6 +15,7 @@ MODULES = {
     "ablation": "benchmarks.speculation.ablation",
     "absences": "benchmarks.placement.absences",
     "batch": "benchmarks.two_machines.batch",
+    "batching": "benchmarks.serving.batching",
     "by_hand": "benchmarks.placement.by_hand",
     "chart": "benchmarks.chart",
     "communication": "benchmarks.papers.communication",
@@ -40,7 +41,7 @@ MODULES = {
     "what_fits": "benchmarks.placement.what_fits",
 }
 """The module whose `main` runs each benchmark. Each backs a figure of BENCHMARKS.md, or is named there as a tool."""
-NEED_INPUT_FILES = ("real_models", "two_machines", "record", "fit_ranking")
+NEED_INPUT_FILES = ("real_models", "two_machines", "record", "fit_ranking", "batching")
 NEED_TOOLS = (
     "devices", "embeddings", "rotated_error", "what_fits", "timeline", "batch", "chart", "expert_cache", "kv_error", "features",
     "gpu",

@@ -1,1 +1,1 @@
-"""A stage's memory: planned against resident bytes, and the expert cache."""
+"""A stage's memory and batches: planned against resident bytes, the expert cache, and PyTorch's shared passes."""

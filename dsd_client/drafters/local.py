@@ -8,9 +8,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from dsd_client.drafters.batching import DRAFTER_ERRORS, BatchedDrafter
 from dsd_core.errors import Code, DsdError, cause_of
 from dsd_core.speculation.drafting.belief import Sharpness
-from dsd_core.speculation.drafting.contexts import Contexts, Drafter, Proposal, TimedProposals
+from dsd_core.speculation.drafting.contexts import Contexts, Drafter, Proposal, TimedProposals, compute_seconds
 from dsd_core.speculation.drafting.guessers import MultiStep, NgramGuesser, WithNgrams
 from dsd_core.speculation.drafting.text_index import IndexCache
 from dsd_core.speculation.drafting.translation.guesser import Translation
@@ -19,7 +20,9 @@ from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_engine.llama_cpp.drafter.client import DraftSession, DraftWorker
 from dsd_engine.llama_cpp.drafter.loan import GAVE_WAY
 from dsd_engine.model.compute_thread import ComputeThread
+from dsd_engine.model.drafter import ModelDrafter
 from dsd_engine.model.drafter_memory import UNPLANNED_BYTES, DrafterMemory
+from dsd_engine.model.drafter_session import DrafterSession
 from dsd_engine.model.sampler import Sampler
 from dsd_engine.model.shape import ModelShape
 
@@ -80,6 +83,8 @@ class LocalDrafter:
         """Return immediately, because a local drafter needs no discovery."""
 
     async def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0) -> tuple[Proposal, ...]:
+        if isinstance(self._made, BatchedDrafter):
+            self._made.expect(contexts, steps=steps, candidates=candidates, least=least)
         return await self._thread.submit(lambda: self._propose(contexts, steps, candidates, least))
 
     async def close(self) -> None:
@@ -92,8 +97,8 @@ class LocalDrafter:
                 self._made = self._make()
             began = time.perf_counter()
             proposals = self._made.propose(contexts, steps=steps, candidates=candidates, least=least)
-            return TimedProposals(proposals, time.perf_counter() - began)
-        except (DsdError, MemoryError, RuntimeError) as error:  # PyTorch reports a full GPU as a RuntimeError.
+            return TimedProposals(proposals, compute_seconds(proposals) or time.perf_counter() - began)
+        except DRAFTER_ERRORS as error:
             self.name, self.device = _fallback_name(error), ""
             self._close()
             self._made = MultiStep(NgramGuesser())
@@ -180,6 +185,7 @@ class DraftModelSource:
         self._thread = thread
         self._sharpness = Sharpness()
         self._indexes = IndexCache()
+        self._drafters: list[BatchedDrafter] = []
         self._memory = None if isinstance(span, DraftWorker) else DrafterMemory(span, cache_bytes)
 
     @property
@@ -208,9 +214,6 @@ class DraftModelSource:
 
     def make(self, rule: ChoiceRule, capacity: int, caller: str | None = None) -> Drafter:
         """Create one session's drafter, for use on the calling thread."""
-        from dsd_engine.model.drafter import ModelDrafter
-        from dsd_engine.model.drafter_session import DrafterSession
-
         assert not isinstance(self._span, DraftWorker), "the model computes in this process"
         self._span.use_few_cores()
         new_model = partial(
@@ -224,7 +227,8 @@ class DraftModelSource:
         session = DrafterSession.open(
             new_model, rule, capacity, vocab_size=self._target_vocab_size, translation=self._translation, caller=caller
         )
-        return MultiStep(WithNgrams(session.guesser, None if caller is None else self._indexes.of(caller)))
+        guesser = WithNgrams(session.guesser, None if caller is None else self._indexes.of(caller))
+        return BatchedDrafter(session, guesser, self._drafters, self._thread.is_awaited)
 
 
 def load_drafter(

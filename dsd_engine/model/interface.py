@@ -210,6 +210,11 @@ def interrupt(span: Span) -> None:
         method()
 
 
+def graph_status(of: "Runtime | Span") -> str:
+    """Return which passes replay a CUDA graph that DSD has captured, and why others do not; "" if the backend captures none."""
+    return getattr(of, "graph_status", "")
+
+
 def core_times(span: Span) -> CoreTimes:
     """Return the totals of the thread that computes a span, if it does so on a CPU alone. A backend need not define it."""
     return getattr(span, "core_times", CoreTimes())

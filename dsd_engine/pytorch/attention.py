@@ -170,6 +170,6 @@ def _with_sinks(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, sin
     by_kv_head = sinks.view(key.shape[1], 1, -1)
     query = pad(query, (0, SINK_DIMS))
     key, value = (pad(each, (0, SINK_DIMS, 0, 1)) for each in (key, value))
-    query[0, :, :, -1].unflatten(1, (-1, by_kv_head.shape[2])).copy_(by_kv_head)
+    query.view(len(by_kv_head), -1, by_kv_head.shape[2], query.shape[3])[..., -1].copy_(by_kv_head)
     key[:, :, -1, -1].fill_(1)
     return query, key, value

@@ -45,8 +45,8 @@ def describe(config: Any, dtype: torch.dtype, device: torch.device) -> str:
     if not has_graphs(device):
         return ""
     if cause := why_eager(config):
-        return f"none for this {config.model_type} model, which slows decoding: {cause}"
-    return f"for passes of up to {max(row_counts(config, dtype))} rows"
+        return f"this {config.model_type} model stays eager, which slows decoding: {cause}"
+    return f"passes of up to {max(row_counts(config, dtype))} rows replay a graph"
 
 
 def with_graphs(parts: ModelParts, config: Any, dtype: torch.dtype) -> ModelParts:

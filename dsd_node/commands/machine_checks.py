@@ -21,7 +21,7 @@ from dsd_engine.llama_cpp.native import library
 from dsd_engine.llama_cpp.native.fallback import fallback_note
 from dsd_engine.loader.capabilities import gguf_architecture
 from dsd_engine.loader.find import find_model
-from dsd_engine.model.interface import Runtime
+from dsd_engine.model.interface import Runtime, graph_status
 from dsd_engine.model.output_error import TOLERANCE
 from dsd_engine.weights import toy_model
 from dsd_engine.weights.hub.repository import one_line
@@ -58,7 +58,7 @@ async def check_model(config: NodeConfig) -> list[Finding]:
         return [*found, Finding("layers", Level.WRONG, str(error))]
     found += [_memory(plan, layers), _cache(plan, layers or plan.all_layers)]
     if has_no_errors(found):
-        found.append(await _computing(plan))
+        found += await _computing(plan)
     return [*found, await asyncio.to_thread(_cut, plan)] if has_no_errors(found) else found
 
 
@@ -179,20 +179,26 @@ def _cache(plan: ServingPlan, layers: range) -> Finding:
     return Finding("model cache", Level.OK, says)
 
 
-async def _computing(plan: ServingPlan) -> Finding:
+async def _computing(plan: ServingPlan) -> list[Finding]:
     """Run one token through a small span, which tests the backend more reliably than a check of library versions."""
     part = _smallest_local_span(plan)
     if part is None:
         says = f"not tried: {plan.source.name} is not all on this machine; a node fetches the layers that it serves"
-        return Finding("computing", Level.WARNING, says)
+        return [Finding("computing", Level.WARNING, says), *_graphs(plan.runtime, graph_status(plan.runtime))]
     try:
-        await _send_token(plan, part)
+        graphs = await _send_token(plan, part)
     except DsdError as error:
-        return Finding("computing", Level.WRONG, str(error))
+        return [Finding("computing", Level.WRONG, str(error))]
     except Exception as error:  # untested versions of our dependencies can raise anything
         says = f"layers {part.start}:{part.stop} fail ({type(error).__name__}: {one_line(error)}); {TESTED_RELEASES}"
-        return Finding("computing", Level.WRONG, says)
-    return Finding("computing", Level.OK, f"a token has gone through layers {part.start}:{part.stop}")
+        return [Finding("computing", Level.WRONG, says)]
+    says = f"a token has gone through layers {part.start}:{part.stop}"
+    return [Finding("computing", Level.OK, says), *_graphs(plan.runtime, graphs)]
+
+
+def _graphs(runtime: Runtime, status: str) -> list[Finding]:
+    """Report on PyTorch's CUDA graphs. It is a warning if a span has other graphs than its runtime plans."""
+    return [Finding("CUDA graphs", Level.NOTE if status == graph_status(runtime) else Level.WARNING, status)] if status else []
 
 
 def _smallest_local_span(plan: ServingPlan) -> range | None:
@@ -201,10 +207,12 @@ def _smallest_local_span(plan: ServingPlan) -> range | None:
     return next((part for part in sorted(parts, key=plan.size.span_bytes) if plan.runtime.is_at_hand(part)), None)
 
 
-async def _send_token(plan: ServingPlan, part: range) -> None:
+async def _send_token(plan: ServingPlan, part: range) -> str:
+    """Run a token through these layers, and return their `graph_status`."""
     scheduler = Scheduler(await asyncio.to_thread(plan.runtime.load, part))
     try:
         await scheduler.canary()
+        return graph_status(scheduler.span)
     finally:
         scheduler.close()
 

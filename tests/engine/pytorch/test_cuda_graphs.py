@@ -174,7 +174,7 @@ def test_a_rope_that_depends_on_the_length_stays_eager(make_tiny, caplog):
     tiny = make_tiny("llama", rope_parameters={"rope_type": "dynamic", "rope_theta": 1e4, "factor": 2.0})
     graphs = Span.load(tiny.source, range(1)).graphs
     assert (graphs.row_counts, warnings_of(caplog)) == ([], [])
-    assert graphs.describe().startswith("none for this llama model")
+    assert graphs.describe().startswith("this llama model stays eager")
 
 
 @pytest.mark.faults("core")

@@ -24,6 +24,7 @@ from dsd_core.system.install_command import install_command
 from dsd_core.wire.v1 import peer_pb2
 from dsd_engine.llama_cpp.planning.devices import GPU, Device
 from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.pytorch import cuda_graphs, graph_plan
 from dsd_engine.pytorch.kv_cache import SlotWriter
 from dsd_engine.weights.hub.repository import Directory
 from dsd_launcher.doctor.command import doctor
@@ -35,6 +36,7 @@ from dsd_node.node_config import NodeConfig
 from testbed.simulation.world import simulated
 from tests.conftest import TinyModel
 from tests.core.membership.nodes import GossipNode
+from tests.engine.pytorch import recorded_graphs
 from tests.engine.weights.gguf.small_model import write_model
 from tests.ports import free_port
 
@@ -165,6 +167,23 @@ async def test_incompatible_libraries_fail_the_compute_check_with_an_install_com
     assert level == "wrong"
     assert "TypeError" in says
     assert says.endswith(install_command("--constraint", "constraints.txt", "."))
+
+
+@pytest.mark.faults("commands")
+@pytest.mark.parametrize(
+    ("change", "level", "says"),
+    [
+        ((graph_plan, "ROW_COUNTS", (1, 2)), "note", "passes of up to 2 rows replay a graph"),
+        ((graph_plan, "fixed_positions", lambda config: 256), "note", "stays eager"),
+        ((cuda_graphs, "MAX_ERROR", -1.0), "warning", "a replay differed from the eager pass"),
+    ],
+)
+async def test_the_doctor_says_whether_passes_replay_cuda_graphs(config, capsys, monkeypatch, change, level, says) -> None:
+    recorded_graphs.install(monkeypatch)
+    monkeypatch.setattr(*change)
+    finding = (await found(replace(config, join=[]), capsys))["CUDA graphs"]
+    assert finding[0] == level
+    assert says in finding[1]
 
 
 async def test_damaged_weights_fail_the_compute_check_by_file_name(

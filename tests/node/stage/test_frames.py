@@ -352,7 +352,7 @@ def slow(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int, str]]:
     forward = Span.forward
 
     def slowly(span: Span, batch: Sequence[SpanInput]) -> torch.Tensor:
-        begun.append((id(batch[0].kv), len(batch[0].slots), threading.current_thread().name))
+        begun.extend((id(rows.kv), len(rows.slots), threading.current_thread().name) for rows in batch)
         time.sleep(0.03)
         return forward(span, batch)
 

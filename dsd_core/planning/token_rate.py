@@ -34,6 +34,9 @@ STAGE_SECONDS = HOST_TIMES.per_stage
 """All nodes split by this figure. So a change of it raises the protocol."""
 ROUTING_SECONDS = 0.00008
 """The time that a layer of a mixture of experts takes beyond reading its weights. It runs many small kernels."""
+EAGER_LAYER_SECONDS = 0.0006
+"""The least time of a layer on a GPU if Python launches each operator. Qwen's speed benchmark has 45 tokens/s for the 36 layers
+of Qwen3-8B in transformers, on a card whose memory would allow five times that."""
 GPU_ROW_SHARE, CPU_ROW_SHARE, ROUTED_ROW_SHARE = 0.05, 0.17, 0.4
 """The share of a one-row pass that each further row adds. A GPU reads a dense layer's weights once for all rows, and a CPU
 adds its arithmetic: 0.07 to 0.27 for 4 to 6 bits per weight, as niizam/klein reports. In a mixture, rows read other experts."""
@@ -56,12 +59,14 @@ class StagePass:
     """How many of its layers are mixtures of experts."""
     conversion_seconds: float = 0.0
     """The time to convert a quantised KV cache to f16, which CUDA does in every pass with kv_rows."""
+    eager_layers: int = 0
+    """How many of its layers run on a GPU under PyTorch without a CUDA graph."""
 
     def seconds(self, rows: int) -> float:
         gpu_share, cpu_share = (ROUTED_ROW_SHARE, ROUTED_ROW_SHARE) if self.routed_layers else (GPU_ROW_SHARE, CPU_ROW_SHARE)
         on_gpu = (self.gpu_seconds + ROUTING_SECONDS * self.routed_layers) * (1 + gpu_share * (rows - 1))
         on_cpu = self.cpu_seconds * (1 + cpu_share * (rows - 1))
-        return on_gpu + on_cpu + self.conversion_seconds
+        return max(on_gpu, EAGER_LAYER_SECONDS * self.eager_layers) + on_cpu + self.conversion_seconds
 
 
 def tokens_per_second(

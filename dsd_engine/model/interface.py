@@ -215,6 +215,11 @@ def graph_status(of: "Runtime | Span") -> str:
     return getattr(of, "graph_status", "")
 
 
+def is_eager_on_gpus(runtime: "Runtime") -> bool:
+    """Return whether Python would launch each operator of a decode pass on a GPU. Only PyTorch's runtime defines it."""
+    return getattr(runtime, "is_eager_on_gpus", False)
+
+
 def core_times(span: Span) -> CoreTimes:
     """Return the totals of the thread that computes a span, if it does so on a CPU alone. A backend need not define it."""
     return getattr(span, "core_times", CoreTimes())

@@ -27,6 +27,8 @@ MAX_CHUNKS = 32
 """With eight KV heads, so many chunks give two thread blocks to each multiprocessor of the largest cards."""
 HIDDEN_SCORE = -30_000.0
 """The mask's value for a hidden slot of a chunk. A chunk that is all -inf would have no log-sum-exp. This fits float16."""
+MAX_SPLIT_ERROR = 0.02
+"""The largest relative difference from plain attention that counts as rounding. A wrong merge gives about 1."""
 
 
 class TreeMask:
@@ -42,24 +44,28 @@ class TreeMask:
     ) -> None:
         self.rows, self.used = visible.shape
         self.chunks = min(MAX_CHUNKS, self.used // MIN_CHUNK_SLOTS) if self.used >= MIN_SPLIT_SLOTS else 1
-        if not splits_attention(device, dtype):
-            self.chunks = 1
         self._visible = visible
         self._positions = positions
         self._slot_positions = slot_positions
         self._dtype = dtype
         self._device = device
         self._max_position = int(positions.max())
-        self._masks: dict[tuple[int | None, int], torch.Tensor | None] = {}
+        self._sees_all = bool(visible.all())
+        self._masks: dict[tuple[int | None, int], torch.Tensor] = {}
         self._chunked: dict[tuple[int | None, int], torch.Tensor] = {}
+
+    def hides_slots(self, window: int | None) -> bool:
+        """Return whether the rows need a mask for a window of `window` tokens."""
+        return not self._sees_all or (window is not None and self._max_position >= window)
 
     def within(self, window: int | None, repeats: int = 1) -> torch.Tensor | None:
         """Return the mask [rows * repeats, used slots] for a window of `window` tokens, or None if nothing is masked."""
         if window is not None and self._max_position < window:
             window = None
+        if not self.hides_slots(window):
+            return None
         if (window, repeats) not in self._masks:
-            hidden = self._hidden(window)
-            self._masks[window, repeats] = self._additive(hidden, repeats, -torch.inf) if hidden.any() else None
+            self._masks[window, repeats] = self._additive(self._hidden(window), repeats, -torch.inf)
         return self._masks[window, repeats]
 
     def in_chunks(self, window: int | None, repeats: int) -> torch.Tensor:
@@ -90,12 +96,25 @@ class TreeMask:
         return mask.flatten(-3, -2)
 
 
+def has_efficient_kernel(device: torch.device) -> bool:
+    return device.type == "cuda" and not torch.version.hip
+
+
 @cache
 def splits_attention(device: torch.device, dtype: torch.dtype) -> bool:
-    """Return whether the device has CUDA's memory-efficient kernel for this dtype, which `_attend_in_chunks` calls."""
-    if device.type != "cuda" or torch.version.hip:
+    """Return whether `_attend_in_chunks` matches plain attention there. Its operator is private, and old cards lack bf16."""
+    if not has_efficient_kernel(device):
         return False
-    return dtype != torch.bfloat16 or torch.cuda.get_device_capability(device) >= (8, 0)
+    used, random = MIN_SPLIT_SLOTS + 3, torch.Generator().manual_seed(0)
+    query, key, value = (torch.randn(1, 2, rows, 64, generator=random).to(device, dtype) for rows in (6, used, used))
+    positions = np.arange(used)
+    mask = TreeMask(positions <= positions[-3:, None], positions[-3:], positions, dtype, device)
+    expected = scaled_dot_product_attention(query, key, value, mask.within(used // 2, 2), scale=0.5).float()
+    try:
+        found = _attend_in_chunks(query, key, value, mask.in_chunks(used // 2, 2), 0.5).float()
+    except (RuntimeError, TypeError):
+        return False
+    return bool((found - expected).norm() <= MAX_SPLIT_ERROR * expected.norm())
 
 
 def fold(query: torch.Tensor, kv_heads: int) -> torch.Tensor:
@@ -126,7 +145,7 @@ def attend(
     _, kv_heads, folded_rows, dim = query.shape
     value_dim, group = value.shape[3], folded_rows // mask.rows
     is_small = folded_rows <= MAX_FOLDED_ROWS
-    if is_small and mask.chunks > 1 and sinks is None and dim % CUDA_ALIGNMENT == value_dim % CUDA_ALIGNMENT == 0:
+    if is_small and mask.chunks > 1 and sinks is None and _gains_from_chunks(query, key, value, mask, window):
         return _attend_in_chunks(query, key, value, mask.in_chunks(window, group), scaling)
 
     additive = mask.within(window, group if is_small else 1)
@@ -142,6 +161,14 @@ def attend(
         output = scaled_dot_product_attention(query, key, value, attn_mask=additive, scale=scaling)
         output = output.transpose(1, 2).reshape(1, kv_heads, folded_rows, -1)
     return output if sinks is None else output[..., :value_dim]
+
+
+def _gains_from_chunks(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, mask: TreeMask, window: int | None) -> bool:
+    """Return whether long attention can be split, and would not get the flash kernel, which splits it by itself."""
+    if key.shape[3] % CUDA_ALIGNMENT or value.shape[3] % CUDA_ALIGNMENT or not splits_attention(query.device, query.dtype):
+        return False
+    unmasked = torch.backends.cuda.SDPAParams(query, key, value, None, 0.0, False, False)
+    return mask.hides_slots(window) or not torch.backends.cuda.can_use_flash_attention(unmasked)
 
 
 def _attend_in_chunks(

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from dsd_core.errors import OutOfCapacity, PeerLost, UsageError
-from dsd_engine.pytorch.attention import MAX_FOLDED_ROWS, MIN_SPLIT_SLOTS, TreeMask, attend, fold, unfold
+from dsd_engine.pytorch.attention import MAX_FOLDED_ROWS, TreeMask, attend, fold, unfold
 from dsd_engine.pytorch.checkpoint import Checkpoint
 from dsd_engine.pytorch.device_errors import device_errors
 from dsd_engine.pytorch.families import family_of
@@ -30,9 +30,8 @@ DTYPE_NAMES = {
 }
 
 CHECKED_HEAD_DIMS = (64, 128, 256)
-CHECKED_PASSES = ((1, 40), (4, 40), (1, 1100), (4, MIN_SPLIT_SLOTS + 3), (MAX_FOLDED_ROWS // 4 + 8, 300))
-"""The rows and used KV slots of each pass. Metal changes its attention kernel at 8 query rows and at 1,024 slots, and
-CUDA splits long attention."""
+CHECKED_PASSES = ((1, 40), (4, 40), (1, 1100), (4, 1100), (MAX_FOLDED_ROWS // 4 + 8, 300))
+"""The rows and used KV slots of each pass. Metal changes its attention kernel at 8 query rows and at 1,024 slots."""
 MAX_ERROR = 0.1
 """The largest relative error of a row that counts as rounding. That of bfloat16 is about 0.01, and a wrong kernel's about 1."""
 

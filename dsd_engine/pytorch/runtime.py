@@ -79,6 +79,12 @@ class TorchRuntime:
     def graph_status(self) -> str:
         return graph_plan.describe(self.source.config, self.torch_dtype, self.torch_device)
 
+    @property
+    def is_eager_on_gpus(self) -> bool:
+        """A runtime on the CPU may plan for other machines' GPUs, and takes those for NVIDIA's."""
+        has_other_gpu = self.torch_device.type != "cpu" and not graph_plan.has_graphs(self.torch_device)
+        return has_other_gpu or bool(graph_plan.why_eager(self.source.config))
+
     def usable_bytes(self) -> int | None:
         return usable_bytes(self.torch_device)
 

@@ -16,6 +16,7 @@ from dsd_core.planning.token_rate import (
 )
 from dsd_engine.loader.capabilities import drafted_vocabulary_share
 from dsd_engine.loader.stated_machine import machine_of
+from dsd_engine.model.interface import is_eager_on_gpus
 from dsd_node.forecast.machines import SwarmMachine
 from dsd_node.forecast.resources import hardware_of
 from dsd_node.placement.serving_plan import ServingPlan
@@ -84,7 +85,8 @@ def _pass_of(stage: PlannedStage) -> StagePass:
     gpu_seconds = sum(nbytes / stage.speed_of(device) for device, nbytes in reads if device)
     cpu_seconds = sum(nbytes for device, nbytes in reads if device is None) / stage.speed_of(None)
     routed_layers = sum(parts.runs(layer) for layer in layout.span if parts.layers[layer].experts)
-    return StagePass(gpu_seconds, cpu_seconds, routed_layers, stage.conversion_seconds(SHORT_CONVERSATION_TOKENS))
+    eager_layers = sum(gpu.layers for gpu in layout.gpus) if is_eager_on_gpus(stage.serving.runtime) else 0
+    return StagePass(gpu_seconds, cpu_seconds, routed_layers, stage.conversion_seconds(SHORT_CONVERSATION_TOKENS), eager_layers)
 
 
 def _head_step(stage: PlannedStage) -> float:

@@ -24,7 +24,7 @@ class LayerParts:
     """The bytes of one layer."""
 
     weights: int
-    """Its weights, without the routed experts."""
+    """Its weights, without the routed experts. Under PyTorch on CUDA, also the tensors that its graphs keep."""
     experts: int = 0
     token_bytes: int = 0
     """Its KV cache for one token, if it attends to all tokens."""

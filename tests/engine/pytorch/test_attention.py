@@ -1,5 +1,7 @@
 """Tree masks with sliding windows, and tree attention against a naive reference."""
 
+import functools
+
 import numpy as np
 import pytest
 import torch
@@ -75,8 +77,11 @@ def thread_blocks(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         scores = query @ key.transpose(2, 3) * scale + bias
         return scores.softmax(3) @ value, torch.nn.functional.pad(scores.logsumexp(3), (0, -rows % 32), value=torch.inf), 0, 0
 
-    monkeypatch.setattr(attention, "splits_attention", lambda device, dtype: True)
+    monkeypatch.setattr(attention, "has_efficient_kernel", lambda device: True)
+    monkeypatch.setattr(attention, "splits_attention", functools.cache(attention.splits_attention.__wrapped__))
     monkeypatch.setattr(torch.ops.aten, "_scaled_dot_product_efficient_attention", efficient_attention)
+    assert attention.splits_attention(CPU, torch.float32)
+    blocks.clear()
     return blocks
 
 
@@ -91,3 +96,27 @@ def test_long_attention_is_split_over_many_thread_blocks_with_the_same_output(th
     expected = (query @ keys.transpose(2, 3) * 0.9 + masks.within(window, 4)).softmax(3) @ values
     assert_same_scores(output, expected)
     assert thread_blocks == blocks
+
+
+@pytest.mark.parametrize(("has_flash", "blocks"), [(True, []), (False, [64])])
+def test_long_attention_without_a_mask_is_left_to_the_flash_kernel(thread_blocks, monkeypatch, has_flash, blocks) -> None:
+    monkeypatch.setattr(torch.backends.cuda, "can_use_flash_attention", lambda parameters: has_flash)
+    query, (keys, values) = torch.randn(1, 8, 4, 8), torch.randn(2, 1, 8, 2048, 8)
+    output = attend(query, keys, values, tree_mask([[1] * 2048], [2047], list(range(2048))), 0.5)
+    assert_same_scores(output, (query @ keys.transpose(2, 3) * 0.5).softmax(3) @ values)
+    assert thread_blocks == blocks
+
+
+def test_a_kernel_that_is_missing_or_differs_leaves_attention_unsplit(thread_blocks, monkeypatch) -> None:
+    kernel = torch.ops.aten._scaled_dot_product_efficient_attention
+
+    def in_base_2(*given, **named):
+        outputs, log_sums, *_ = kernel(*given, **named)
+        return outputs, log_sums * 1.4427
+
+    def missing(*given, **named):
+        raise RuntimeError("cutlassF: no kernel found to launch!")
+
+    for broken in (in_base_2, missing):
+        monkeypatch.setattr(torch.ops.aten, "_scaled_dot_product_efficient_attention", broken)
+        assert not attention.splits_attention.__wrapped__(CPU, torch.float32)

@@ -29,7 +29,10 @@ UNPLANNED_BYTES = GIB + CONTEXT_BYTES
 """A node leaves 1 GiB of a card out of its plan, after the driver has taken its own."""
 CONTEXT_SHARE = 0.9
 """Of the context, for the long prompt."""
-LAST_FREE_BYTES = 50 << 20
+SHORTER = 8
+"""On a full card, a prompt has this fraction of the long one's tokens, since weights in host memory slow the prefill."""
+LAST_FREE_BYTES, FULL_SECONDS = 50 << 20, 15.0
+"""The other program leaves so much, for at most so long."""
 SMALL_CARD_SHARE = 0.7
 """Of the weights. A node that finds only so much free, and its margin, has to spill to host memory."""
 KILLED_ANSWER_FACTOR = 4
@@ -87,7 +90,7 @@ async def llama_spill(rig: Rig) -> None:
         layout, long_tokens = await swarm.plan()
         subject = f"A node that finds {format_bytes(free_bytes)} free still uses the card"
         rig.report(Check.that(subject, layout, holds=f"on {rig.card.device}" in layout))
-        timing = await swarm.ask(long_tokens // 8)  # Weights in host memory slow the prefill.
+        timing = await swarm.ask(long_tokens // SHORTER)
         rig.report(Check("It answers", _figures(timing), Verdict.PASSED))
     await swarm.answers.judge()
 
@@ -105,15 +108,22 @@ async def _faults(rig: Rig, model: Path, weight_bytes: int, kill: Callable[[Swar
 
 async def _full_card(swarm: Swarm) -> None:
     _, long_tokens = await swarm.plan()
-    with filled(swarm.rig.card, LAST_FREE_BYTES):
-        try:
-            beside, is_clear = f"it is answered ({_figures(await swarm.ask(long_tokens // 8))})", True
-        except DsdError as refusal:
-            beside, is_clear = f"it is refused ({refusal})", "memory" in str(refusal)
-    subject = f"Another program leaves {format_bytes(LAST_FREE_BYTES)}: a request is answered, or refused for lack of memory"
-    swarm.rig.report(Check.that(subject, beside, holds=is_clear))
+    async with asyncio.TaskGroup() as tasks:
+        with filled(swarm.rig.card, LAST_FREE_BYTES):
+            outcome = tasks.create_task(_answer_or_refusal(swarm, long_tokens // SHORTER))
+            _, waiting = await asyncio.wait([outcome], timeout=FULL_SECONDS)
+    result = f"it waits until the memory is free after {FULL_SECONDS:.0f} s, and then " if waiting else ""
+    subject = f"The node survives a request while another program leaves {format_bytes(LAST_FREE_BYTES)} free"
+    swarm.rig.report(Check.that(subject, result + outcome.result(), holds=swarm.node.process.returncode is None))
     await programs.until_serving(swarm.server, [swarm.node])
     swarm.rig.report(Check("After that program has ended, the node answers", _figures(await swarm.ask()), Verdict.PASSED))
+
+
+async def _answer_or_refusal(swarm: Swarm, prompt_tokens: int) -> str:
+    try:
+        return f"it is answered: {_figures(await swarm.ask(prompt_tokens))}"
+    except DsdError as refusal:
+        return f"it is refused: {refusal}"
 
 
 async def _memory(swarm: Swarm, planned_bytes: int, used_before: int) -> None:

@@ -17,7 +17,6 @@ from benchmarks.gpu.rig import Lacking, Rig
 from benchmarks.gpu.sizes import DESKTOP_BYTES, GIB, PC_SPARE_BYTES, two_pcs_bytes
 from benchmarks.two_machines.requests import Server, Timing, fetch
 from benchmarks.two_machines.servers import GATEWAY_PORT, NO_SAVED_PROMPTS, SWARM_PATH, Machine, dsd_up, wait_for
-from dsd_client.emulation.local_swarm import spans
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
 from testbed.emulation.gpu_profiles import LINKS
@@ -26,6 +25,8 @@ from testbed.emulation.internet import Internet, entered
 Start = Callable[[], AbstractAsyncContextManager[Server]]
 
 DSD = "DSD"
+FIRST_SHARE = 35 / 64
+"""Of the layers, as `dsd plan` splits the 27B for two such PCs. It is fixed, since one PC could hold a smaller model alone."""
 RPC_DRAFTS = 2, 4
 """RPC's draft length is fixed at its start, so two compete."""
 RPC_PORT, RPC_CONTEXT = 50052, 8192
@@ -112,13 +113,15 @@ def _lan(rig: Rig) -> Iterator[tuple[Internet, list[Machine]]]:
 
 @asynccontextmanager
 async def _dsd(rig: Rig, model: Path) -> AsyncIterator[Server]:
-    """Each PC has half of the layers, and as much memory beyond them as a card of 12 GB has."""
+    """Each PC has as much memory beyond half of the weights as a card of 12 GB has."""
+    layers = rig.sizes.hybrid.layers
+    cut = round(FIRST_SHARE * layers)
     memory = rig.sizes.hybrid_bytes // 2 + PC_SPARE_BYTES
     settings = {"DSD_MEMORY": f"{memory / GIB:.2f}", "DSD_DEVICE": rig.card.device, "DSD_DRAFTER": "recall"}
     with _lan(rig) as (internet, pair):
         internet.set_uplinks(LINKS["lan"])
         pcs = [replace(machine, variables={**machine.variables, **settings}) for machine in pair]
-        async with dsd_up(pcs, model, spans(rig.sizes.hybrid.layers, 2), has_drafter=False) as server:
+        async with dsd_up(pcs, model, [f"0:{cut}", f"{cut}:{layers}"], has_drafter=False) as server:
             swarm = await asyncio.to_thread(fetch, server, SWARM_PATH)
             layouts = "; ".join(sorted(f"{peer['layout']}, draft head: {peer['draft_head']}" for peer in swarm["peers"]))
             rig.report(Check(f"DSD's plan for {memory / GIB:.1f} GiB each", f"{layouts}; {swarm['context_length']:,} tokens"))
@@ -127,7 +130,7 @@ async def _dsd(rig: Rig, model: Path) -> AsyncIterator[Server]:
 
 @asynccontextmanager
 async def _rpc(rig: Rig, model: Path, programs: Path, drafts: int) -> AsyncIterator[Server]:
-    """RPC gets DSD's cut and draft head. The user's PC has the last layers, so that no logits cross the link."""
+    """RPC gets DSD's draft head. The user's PC has the last layers, so that no logits cross the link."""
     with _lan(rig) as (internet, (users, other)):
         address, server = Address(other.ip, RPC_PORT), Server(users.namespace, GATEWAY_PORT)
         options = [

@@ -332,6 +332,17 @@ async def test_a_message_to_a_stored_model_asks_before_it_switches_the_swarm(bro
             assert (len(await completions(page)), await page.evaluate("questions.length")) == (1, 1)
 
 
+async def test_the_model_menu_says_as_text_who_has_switched(browser, client, monkeypatch):
+    async with served(client) as gateway:
+        monkeypatch.setattr(gateway.gateway.picker, "last_stored", lambda: {"earlier": None})
+        async with ready_page(browser, gateway) as page:
+            await page.click("#open-models")
+            assert await page.evaluate("document.querySelector('#switched-by').hidden")
+            order = Order("founder", b"", 1, OrderedModel(MODEL, "ab" * 32), switched_by="<b>curl</b> on laptop")
+            gateway.gateway.router.listing = SwarmListing((), order)
+            await until_text(page, "#switched-by", "The last switch was asked for by <b>curl</b> on laptop.")
+
+
 async def test_the_first_download_and_the_drafters_can_be_cancelled(browser):
     controls = Controls("loading", "layers 0:40, 10% of 10.0 GiB")
     controls.cancel_drafter = lambda: controls.status.update(drafter="its download was cancelled")

@@ -382,13 +382,14 @@ async def test_a_proof_is_bound_to_its_secret_caller_and_server(start: Start, wh
 
 
 @simulated
-async def test_a_record_of_another_swarm_is_ignored(start: Start) -> None:
+async def test_a_record_of_another_swarm_or_without_the_codes_signature_is_ignored(start: Start) -> None:
     node = await start(private=True)
     secret = JoinToken.decode(node.token).secret
     member = Secure.from_data_dir(None, secret)
     await ask(node, bringing(signed_by(member.identity), signed_by(Identity.ephemeral(), swarm=b"other")), member)
     assert node.knows == {node.peer}
-    await ask(node, bringing(signed_by(member.identity, swarm=swarm_id(secret or b""))), member)
+    own = signed_by(member.identity, swarm=swarm_id(secret), code_signature=member.access.code_signature)
+    await ask(node, bringing(own, signed_by(Identity.ephemeral(), swarm=swarm_id(secret))), member)
     assert node.knows == {node.peer, member.peer_id}
 
 

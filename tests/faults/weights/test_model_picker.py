@@ -67,6 +67,7 @@ async def test_requests_to_either_gateway_switch_between_the_stored_models(tmp_p
                 assert (await api.chat(SMALL, HELLO, options={"num_predict": 4})).model == SMALL
             await until_listed(near, {SMALL: "loaded", MODEL: "unloaded"})
             assert json.loads((founder / "setup.json").read_text())["model"] == SMALL
+            assert "the last switch was asked for by ollama-python/" in (await dsd(founder, "status")).stdout
             status, error = await answering(far, "unknown")
             assert (status, error["code"]) == (404, "model_not_found")
             assert all(name in error["message"] for name in (SMALL, MODEL))

@@ -304,7 +304,8 @@ def _after_documents(said: str, documents: Sequence[Document]) -> dict[str, Any]
     content, listed = "", []
     for document in documents:
         content += f"{document.shown}\n"
-        listed.append({"name": document.name, "end": len(content)})
+        details = {"pages": document.pages, "warnings": document.warnings}
+        listed.append({"name": document.name, "end": len(content)} | {name: each for name, each in details.items() if each})
     return {"content": content + said, **({"documents": listed} if listed else {})}
 
 

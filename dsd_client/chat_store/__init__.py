@@ -1,5 +1,6 @@
 """The store of chats that the terminal and the web page share, in SQLite.
 
-Start at `store.py`, which holds one person's chats. `records.py` says what a chat consists of, `database.py` has the schema and
-the transactions, and `sealing.py` encrypts the chats of guests. docs/FORMATS.md lists the stored format.
+Start at `store.py`, which holds one person's chats. `records.py` says what a chat consists of, `schema.py` has the tables,
+`database.py` the transactions, `writers.py` knows who is writing an answer, and `sealing.py` encrypts the chats of guests.
+docs/FORMATS.md lists the stored format.
 """

@@ -5,6 +5,7 @@ The chats of a browser that has lost its cookie can never be read again, and sti
 
 from dataclasses import dataclass
 from datetime import date
+from functools import partial
 from pathlib import Path
 
 from dsd_client.chat_store import database
@@ -31,11 +32,11 @@ def list_guests(data_dir: Path) -> list[Guest]:
 
 
 def delete_guest(data_dir: Path, guest: Guest) -> None:
-    """Delete all chats of a guest. Each is a transaction, so the journal needs no more free space than one chat has."""
-    query = "SELECT number FROM chats WHERE person = ? AND header IS NOT NULL LIMIT 1"
-    while True:
-        with database.writing(data_dir / database.FILE_NAME) as connection:
-            row = connection.execute(query, (guest.person,)).fetchone()
-            if row is None:
-                return
-            delete_rows(connection, row[0])
+    """Delete all chats of a guest. Each is a transaction, so the journal needs no more space than the reserve has."""
+    path = data_dir / database.FILE_NAME
+    with database.reading(path) as connection:
+        rows = connection.execute(
+            "SELECT number FROM chats WHERE person = ? AND header IS NOT NULL", (guest.person,)
+        ).fetchall()
+    for [number] in rows:
+        database.delete(path, partial(delete_rows, number=number))

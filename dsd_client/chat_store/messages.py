@@ -1,7 +1,8 @@
 """Converts between stored turns and the messages of `ChatHistory`, which `talks` files have too.
 
 Such a message is in OpenAI's format. A user's may also have `images`, each a data `url` and its offset `at` in the content. Its
-content starts with the text of any `documents`, each of which has a `name` and the offset `end` after its text.
+content starts with the text of any `documents`, each of which has a `name` and the offset `end` after its text, and may have
+the `pages` and `warnings` of an `Attachment`.
 """
 
 import base64
@@ -38,7 +39,8 @@ def turn_of(message: Mapping[str, Any], parent: str | None) -> tuple[Turn, dict[
         files[attachments[-1].key] = file_bytes(image["url"])
     start = 0
     for document in message.get("documents", ()):
-        attachments.append(Attachment(new_id(), "document", document["name"]))
+        pages, warnings = document.get("pages"), tuple(document.get("warnings", ()))
+        attachments.append(Attachment(new_id(), "document", document["name"], pages=pages, warnings=warnings))
         files[attachments[-1].key] = message["content"][start : document["end"]].removesuffix("\n").encode()
         start = document["end"]
     return Turn(new_id(), parent, message["content"][start:], tuple(attachments)), files

@@ -6,8 +6,9 @@ A chat is a tree of turns. Regenerating an answer or editing a message adds a si
           └── turn 2, edited ── turn 3' (head)
 """
 
+import hashlib
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Any, Literal
@@ -51,6 +52,10 @@ class Answer:
     @property
     def has_output(self) -> bool:
         return bool(self.content.text or self.reasoning.text)
+
+    def starts_with(self, other: "Answer") -> bool:
+        """Return whether this answer has all the text of `other`."""
+        return self.content.text.startswith(other.content.text) and self.reasoning.text.startswith(other.reasoning.text)
 
     def extended(self, *deltas: "Answer") -> "Answer":
         """Return the answer with the outputs of `deltas` appended, and with the other fields of the last one."""
@@ -98,6 +103,16 @@ class Turn:
 
 
 @dataclass(frozen=True, slots=True)
+class Cut:
+    """What prompts leave out to fit the context. Both fields are indices in `Chat.path`."""
+
+    first_turn: int = 0
+    """The first turn that prompts still have."""
+    first_reasoning: int = 0
+    """The first turn whose reasoning prompts still have."""
+
+
+@dataclass(frozen=True, slots=True)
 class ChatHeader:
     """All of a chat but its turns."""
 
@@ -110,10 +125,8 @@ class ChatHeader:
     system: str = ""
     model: str = ""
     """The model's name as `--model` takes it, or "" for whichever model is at hand."""
-    first_turn: int = 0
-    """The index in `Chat.path` of the first turn that prompts still have."""
-    first_reasoning: int = 0
-    """The index in `Chat.path` of the first turn whose reasoning prompts still have."""
+    cuts: dict[str, Cut] = field(default_factory=dict)
+    """The cuts by the id of the turn that needed each. One holds for that turn and those below it, and for no other version."""
     revision: int = 0
     """A number that the store raises with every write to the chat."""
 
@@ -124,11 +137,23 @@ class Chat:
 
     header: ChatHeader
     turns: tuple[Turn, ...]
+    writers: Mapping[str, str] = field(default_factory=dict)
+    """The `writers.Place` of each answer that was being written when the chat was read, by the id of its turn."""
 
     @property
     def path(self) -> list[Turn]:
         """The turns that are shown, from the first to the head."""
         return self.path_to(self.header.head)
+
+    @property
+    def cut(self) -> Cut:
+        """The cut of the version that is shown."""
+        return self.cut_at(self.header.head)
+
+    def cut_at(self, turn_id: str | None) -> Cut:
+        """Return the cut of a turn's prompt: its own, or else that of the nearest turn before it. Raises ChatNotFound."""
+        cuts = self.header.cuts
+        return next((cuts[turn.id] for turn in reversed(self.path_to(turn_id)) if turn.id in cuts), Cut())
 
     def path_to(self, turn_id: str | None) -> list[Turn]:
         """Return a turn after all that precede it. Raises ChatNotFound."""
@@ -160,16 +185,27 @@ class Chat:
         return list(found.values())
 
     def with_head(self, head: str | None) -> "Chat":
-        """Return the chat with another version shown. However short its path is, prompts still have its last turn."""
-        last = max(0, len(self.path_to(head)) - 1)
-        first_turn = min(self.header.first_turn, last)
-        first_reasoning = min(self.header.first_reasoning, last)
-        return replace(self, header=replace(self.header, head=head, first_turn=first_turn, first_reasoning=first_reasoning))
+        """Return the chat with another version shown."""
+        return replace(self, header=replace(self.header, head=head))
 
     def with_turn(self, turn: Turn) -> "Chat":
         """Return the chat with `turn` as its head, in place of any turn with that id."""
         turns = {each.id: each for each in (*self.turns, turn)}
         return replace(self, turns=tuple(turns.values())).with_head(turn.id)
+
+    def with_cut(self, turn_id: str, cut: Cut) -> "Chat":
+        """Return the chat in which `cut` holds from this turn on. Raises ChatNotFound."""
+        if cut == self.cut_at(turn_id):
+            return self
+        return replace(self, header=replace(self.header, cuts={**self.header.cuts, turn_id: cut}))
+
+    def without_empty_attempt(self) -> "Chat":
+        """Return the chat with the earlier answer shown, if its head is a regeneration that has no text and no end yet."""
+        for last in self.path[-1:]:
+            earlier = [turn for turn in self.versions(last) if turn.prompt == last.prompt and turn.answer.has_output]
+            if earlier and last.answer == Answer():
+                return self.selecting(earlier[-1].id)
+        return self
 
     def selecting(self, turn_id: str) -> "Chat":
         """Return the chat with the newest turn at or below this one as its head."""
@@ -178,7 +214,9 @@ class Chat:
     def without(self, turn_id: str) -> "Chat":
         """Return the chat without a turn and all below it. If they were shown, its newest sibling is, or else its parent."""
         removed = {turn.id: turn for turn in self.subtree(turn_id)}
-        rest = replace(self, turns=tuple(turn for turn in self.turns if turn.id not in removed))
+        cuts = {owner: cut for owner, cut in self.header.cuts.items() if owner not in removed}
+        turns = tuple(turn for turn in self.turns if turn.id not in removed)
+        rest = replace(self, header=replace(self.header, cuts=cuts), turns=turns)
         if self.header.head not in removed:
             return rest
         siblings = rest.versions(removed[turn_id])
@@ -207,14 +245,12 @@ class TokenState:
     """The text of `tokens`, including the chat template's markup between turns."""
 
 
-@dataclass(frozen=True, slots=True)
-class SearchHit:
-    """The first place in a chat that has the text searched for."""
-
-    header: ChatHeader
-    turn_id: str | None
-    """None if the text is in the title."""
-    excerpt: str
+def fingerprint(turns: Sequence[Turn]) -> str:
+    """Return a hash of the text in these turns, by which a writer shows what it has seen."""
+    texts = [
+        (turn.id, turn.answer.content.text, turn.answer.reasoning.text) for turn in turns
+    ]  # A turn's prompt never changes.
+    return hashlib.blake2b(ascii(sorted(texts)).encode(), digest_size=8).hexdigest()
 
 
 def title_of(turn: Turn) -> str:

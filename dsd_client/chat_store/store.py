@@ -2,24 +2,33 @@
 
 The owner's chats are those of the terminal, and of any browser with the owner's key. Anyone else is a guest, whose chats are
 encrypted under a secret that only the guest's browser keeps. Only a person deletes a chat.
+
+Several processes may write one chat. Short of deleting all of it, none replaces or removes text that it has not seen:
+
+- A running answer belongs to its `Writer`. Nobody else extends, reopens or removes it while that lives.
+- An answer that would replace another's text is saved as a further version.
+- Whoever reopens or removes a turn says what it has seen, and is refused if the store has more.
 """
 
 import sqlite3
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import MappingProxyType
-from typing import TypedDict, Unpack
+from typing import Any, TypedDict, Unpack
 
 from dsd_client.chat_store import database
 from dsd_client.chat_store.chat_keys import ChatKeys
+from dsd_client.chat_store.chat_list import ChatListRows
 from dsd_client.chat_store.chat_rows import ChatRows, Kind, open_header
-from dsd_client.chat_store.errors import ChatDamaged, ChatNotFound, QuotaExceeded
-from dsd_client.chat_store.records import Answer, Chat, ChatHeader, SearchHit, TokenState, Turn, new_id, no_such_turn
+from dsd_client.chat_store.errors import ChatConflict, ChatDamaged, ChatNotFound, QuotaExceeded
+from dsd_client.chat_store.records import Answer, Chat, ChatHeader, Cut, TokenState, Turn, fingerprint, new_id, no_such_turn
 from dsd_client.chat_store.sealing import OWNER, Checksum, Encryption, Seal
+from dsd_client.chat_store.search import Query, SearchHit
 from dsd_client.chat_store.typed_lines import forget_typed
+from dsd_client.chat_store.writers import PLACES, Writer, Writers
 from dsd_core.sizes import format_bytes
 
 MAX_PERSON_BYTES = 1 << 30
@@ -29,9 +38,19 @@ MAX_GUEST_BYTES = 8 << 30
 MAX_HITS = 50
 """The default number of chats that a search returns."""
 DAMAGED_TITLE = "(damaged)"
+MISSING_ID = "_missing"
+"""The id of the entry that stands for chats which damage has taken from the list. Deleting it gives them up."""
+NOT_SEARCHED = "This chat is damaged on the disk, and was not searched."
 NO_FILES: Mapping[str, bytes] = MappingProxyType({})
-EXCERPT_MARGIN = 40
-"""The characters of an excerpt on each side of the match."""
+
+
+@dataclass(frozen=True, slots=True)
+class ListState:
+    """Equal states mean that a person's list of chats is unchanged, although running answers may have grown."""
+
+    revision: int
+    writers: Sequence[tuple[str, str]]
+    """The chat's id and the `Place` of each answer that is being written."""
 
 
 class HeaderChanges(TypedDict, total=False):
@@ -40,15 +59,14 @@ class HeaderChanges(TypedDict, total=False):
     title: str
     system: str
     model: str
-    first_turn: int
-    first_reasoning: int
 
 
 class ChatStore:
     """The chats of the owner, or of the guest with this `secret`.
 
     Methods block, and any thread or process may call them at once. Each write is one durable transaction. They raise
-    ChatNotFound, StoreUnavailable, StorageFull or its subclass QuotaExceeded, and UsageError for a file that others can read.
+    ChatNotFound, ChatConflict, StoreUnavailable, StorageFull or its subclass QuotaExceeded, and UsageError for a file that
+    others can read.
     """
 
     def __init__(self, data_dir: Path, secret: bytes | None = None) -> None:
@@ -56,19 +74,29 @@ class ChatStore:
         self._seal: Seal = Checksum() if secret is None else Encryption(secret)
         self.keys = ChatKeys(data_dir, self._seal.person)
 
-    def headers(self) -> list[ChatHeader]:
-        """List the chats, newest first, without reading any turn."""
-        query = "SELECT id, revision, header FROM chats WHERE person = ? AND header IS NOT NULL ORDER BY number DESC"
-        with database.reading(self._path) as connection:
-            rows = connection.execute(query, (self._seal.person,)).fetchall()
-        return sorted((self._listed(*row) for row in rows), key=lambda header: -header.updated)
+    @property
+    def person(self) -> bytes:
+        """The name under which the database lists these chats."""
+        return self._seal.person
 
-    def revision(self) -> int:
-        """Return a number that rises with every write to this person's chats, by any process."""
+    # -- reading -----------------------------------------------------------------------------------------------------
+
+    def headers(self) -> list[ChatHeader]:
+        """List the chats without reading any turn: the damaged ones, so that they are noticed, and then the newest first."""
         with database.reading(self._path) as connection:
-            return int(
-                connection.execute("SELECT total(revision) FROM chats WHERE person = ?", (self._seal.person,)).fetchone()[0]
-            )
+            listed = ChatListRows(connection, self.person)
+            entries = listed.entries()
+            is_whole = listed.is_whole([chat_id for chat_id, _, _ in entries])
+        headers = [self._listed(*entry) for entry in entries]
+        if not is_whole:
+            headers.append(ChatHeader(MISSING_ID, DAMAGED_TITLE, updated=0))
+        return sorted(headers, key=lambda header: (header.head is not None, -header.updated))
+
+    def list_state(self) -> ListState:
+        """Return what tells whether any process has changed the list. The cost does not depend on the number of chats."""
+        with database.reading(self._path) as connection:
+            revision = ChatListRows(connection, self.person).revision()
+            return ListState(revision, self._writers(connection).of_person(self.person))
 
     def header(self, chat_id: str) -> ChatHeader:
         with self._reading(chat_id) as rows:
@@ -76,8 +104,9 @@ class ChatStore:
 
     def read(self, chat_id: str) -> Chat:
         """Return a chat with all versions of its turns, but without the content of its attachments."""
-        with self._reading(chat_id) as rows:
-            return rows.chat()
+        with database.reading(self._path) as connection:
+            rows = ChatRows.find(connection, self._seal, chat_id)
+            return replace(rows.chat(), writers=self._writers(connection).in_chat(rows.number))
 
     def attachment(self, chat_id: str, key: str) -> bytes | None:
         """Return an attachment's content, or None if it was lost before the chat was imported."""
@@ -89,21 +118,33 @@ class ChatStore:
         with self._reading(chat_id) as rows:
             return next((state for _, state in rows.records(Kind.TOKENS, TokenState)), None)
 
-    def search(self, query: str, limit: int = MAX_HITS) -> list[SearchHit]:
-        """Return the newest chats that have `query` in their title, a message, an answer or the name of a document."""
+    def search(self, text: str, limit: int = MAX_HITS) -> list[SearchHit]:
+        """Return the newest chats that have all words of `text` in their title, messages, answers or documents' names."""
+        query = Query(text)
         hits: list[SearchHit] = []
         for header in self.headers():
             if len(hits) >= limit:
                 break
-            # Each chat is a transaction, so that no writer waits for long.
-            with suppress(ChatNotFound, ChatDamaged), self._reading(header.id) as rows:
-                may_match = query.casefold() in header.title.casefold() or rows.may_contain(query)
-                if may_match and (hit := find_text(rows.chat(), query)):
-                    hits.append(hit)
+            try:
+                # Each chat is a transaction, so that no writer waits for long.
+                with suppress(ChatNotFound), self._reading(header.id) as rows:
+                    texts = rows.unparsed_texts()
+                    may_match = texts is None or query.may_be_in([rows.header().title, *texts])
+                    if may_match and (hit := query.find(rows.chat())):
+                        hits.append(hit)
+            except ChatDamaged:
+                hits.append(SearchHit(header, None, NOT_SEARCHED))
         return hits
 
-    def add(self, chat: Chat, files: Mapping[str, bytes] = NO_FILES, tokens: TokenState | None = None) -> bool:
-        """Add a whole chat, with its attachments by key. Return False, and change nothing, if its id exists or was deleted."""
+    # -- answers -----------------------------------------------------------------------------------------------------
+
+    def add(
+        self, chat: Chat, files: Mapping[str, bytes] = NO_FILES, tokens: TokenState | None = None, writer: Writer | None = None
+    ) -> bool:
+        """Add a whole chat, with its attachments by key. Return False, and change nothing, if its id exists or was deleted.
+
+        `writer` is about to write the answer of its head.
+        """
         chat.require_tree()
         with database.writing(self._path) as connection:
             rows = ChatRows.create(connection, self._seal, chat.header.id)
@@ -112,81 +153,161 @@ class ChatStore:
             for turn in chat.turns:
                 rows.put_turn(turn)
             rows.put_attachments(files)
-            _replace_tokens(rows, tokens)
+            rows.replace_tokens(tokens)
             rows.put_header(chat.header)
             self._require_quota(connection)
+            if writer and chat.header.head:
+                self._writers(connection).assign(rows.number, chat.header.head, writer)
         return True
 
-    def add_turn(self, chat_id: str, turn: Turn, files: Mapping[str, bytes] = NO_FILES) -> None:
-        """Add a turn as the chat's head, unless it is there. `files` has those of its attachments that are new to the chat."""
-        with self._writing(chat_id) as rows:
+    def add_turn(
+        self,
+        chat_id: str,
+        turn: Turn,
+        files: Mapping[str, bytes] = NO_FILES,
+        cut: Cut | None = None,
+        writer: Writer | None = None,
+    ) -> bool:
+        """Add a turn as the chat's head. Return False, and change nothing, if it is there.
+
+        `files` has those of its attachments that are new to the chat. Without a `cut` it has that of its parent.
+        `writer` is about to write its answer.
+        """
+        with self._writing(chat_id) as (rows, writers):
             if turn.parent is not None:
                 _require_turn(rows, turn.parent)
             if rows.has(Kind.TURN, turn.id):
-                return
-            rows.put_turn(turn)
+                return False
             rows.put_attachments(files)
-            header = rows.header()
-            if turn.parent != header.head:  # A version of an earlier turn shortens the path.
-                header = rows.chat().with_head(turn.id).header
-            rows.put_header(replace(_touched(header), head=turn.id))
+            _put_head(rows, turn, cut)
+            if writer:
+                writers.assign(rows.number, turn.id, writer)
+        return True
 
-    def append_answer(self, chat_id: str, turn_id: str, delta: Answer) -> None:
-        """Extend a running answer as `Answer.extended` does. The cost depends on neither its length nor the chat's."""
-        with self._writing(chat_id) as rows:
-            _require_turn(rows, turn_id)
-            rows.put(Kind.ANSWER, turn_id, delta)
-            _replace_tokens(rows, None)
-            rows.put_header(rows.header())
-
-    def save_answer(self, chat_id: str, turn_id: str, answer: Answer, tokens: TokenState | None = None) -> None:
-        """Replace a turn's answer, and move the chat to the top of the list."""
-        with self._writing(chat_id) as rows:
-            _require_turn(rows, turn_id)
-            rows.remove(Kind.ANSWER, turn_id)
-            rows.put(Kind.ANSWER, turn_id, answer)
-            _replace_tokens(rows, tokens)
+    def reopen_answer(self, chat_id: str, turn: Turn, writer: Writer) -> None:
+        """Let `writer` go on from `turn.answer`. Raises ChatConflict if that lacks stored text, or has a living writer."""
+        with self._writing(chat_id) as (rows, writers):
+            _require_turn(rows, turn.id)
+            _require_no_writer(writers.in_chat(rows.number), [turn])
+            if not turn.answer.starts_with(rows.answer(turn.id)):
+                raise changed_elsewhere()
+            rows.replace_answer(turn.id, turn.answer)
+            rows.replace_tokens(None)
             rows.put_header(_touched(rows.header()))
+            writers.assign(rows.number, turn.id, writer)
+
+    def append_answer(self, chat_id: str, turn_id: str, delta: Answer, writer: Writer | None = None) -> None:
+        """Extend a running answer as `Answer.extended` does. The cost depends on neither its length nor the chat's.
+
+        Raises ChatConflict if the answer is another writer's.
+        """
+        with self._writing(chat_id) as (rows, writers):
+            _require_turn(rows, turn_id)
+            if not writers.is_held_by(rows.number, turn_id, writer):
+                raise changed_elsewhere()
+            rows.put(Kind.ANSWER, turn_id, delta)
+            rows.replace_tokens(None)
+            rows.note_growth()
+
+    def save_answer(
+        self, chat_id: str, turn_id: str, answer: Answer, tokens: TokenState | None = None, writer: Writer | None = None
+    ) -> None:
+        """End a turn's answer, and move the chat to the top of the list.
+
+        If that would replace another writer's work, the answer becomes a further version of the turn.
+        """
+        with self._writing(chat_id) as (rows, writers):
+            _require_turn(rows, turn_id)
+            is_own = writer is not None and writers.is_held_by(rows.number, turn_id, writer)
+            if is_own or (turn_id not in writers.in_chat(rows.number) and answer.starts_with(rows.answer(turn_id))):
+                rows.replace_answer(turn_id, answer)
+                rows.replace_tokens(tokens)
+                rows.put_header(_touched(rows.header()))
+                writers.release(rows.number, turn_id)
+                return
+            chat = rows.chat()
+            turn = chat.turn(turn_id)
+            if not any(each.prompt == turn.prompt and each.answer.starts_with(answer) for each in chat.versions(turn)):
+                _put_head(rows, replace(turn, id=new_id(), answer=answer), chat.header.cuts.get(turn_id))
+
+    def withdraw_turn(self, chat_id: str, turn_id: str, writer: Writer, replaced_id: str | None = None) -> bool:
+        """Remove the turn of an attempt that `writer` gives up, and show the version `replaced_id` again if the turn was shown.
+
+        Return False, and change nothing, if somebody else has taken the answer, or has gone on from it.
+        """
+        with self._writing(chat_id) as (rows, writers):
+            chat = rows.chat()
+            if len(chat.subtree(turn_id)) > 1 or not writers.is_held_by(rows.number, turn_id, writer):
+                return False
+            rest = chat.without(turn_id)
+            if replaced_id and chat.header.head == turn_id:
+                with suppress(ChatNotFound):
+                    rest = rest.selecting(replaced_id)
+            self._reduce(rows, writers, chat, rest)
+        return True
+
+    def note_error(self, chat_id: str, turn_id: str, error: dict[str, Any] | None) -> None:
+        """Give an answer the error of a later attempt that had no text, unless the answer is being written."""
+        with self._writing(chat_id) as (rows, writers):
+            if rows.has(Kind.TURN, turn_id) and turn_id not in writers.in_chat(rows.number):
+                rows.replace_answer(turn_id, replace(rows.answer(turn_id), error=error))
+                rows.put_header(rows.header())
+
+    # -- other changes -----------------------------------------------------------------------------------------------
 
     def select(self, chat_id: str, turn_id: str) -> None:
         """Show the version of the chat that has this turn: the newest turn at or below it becomes the head."""
-        with self._writing(chat_id) as rows:
+        with self._writing(chat_id) as (rows, _):
             rows.put_header(rows.chat().selecting(turn_id).header)
 
-    def remove_turn(self, chat_id: str, turn_id: str) -> None:
-        """Delete a turn and all below it, and the chat if no turn is left.
+    def set_cut(self, chat_id: str, turn_id: str, cut: Cut) -> None:
+        """Say what the prompts of this turn and of those below it leave out."""
+        with self._writing(chat_id) as (rows, _):
+            rows.put_header(rows.chat().with_cut(turn_id, cut).header)
 
-        If the head is among them, the newest sibling is selected, or else the parent.
+    def remove_turn(self, seen: Chat, turn_id: str) -> None:
+        """Delete a turn and all below it, and the chat if no turn is left. `seen` is the chat as the caller knows it.
+
+        If the head is among them, the newest sibling is selected, or else the parent. Raises ChatConflict if one of them is
+        being written, or differs from `seen`.
         """
-        with self._writing(chat_id) as rows:
+
+        def remove(rows: ChatRows, writers: Writers) -> None:
             chat = rows.chat()
+            removed = chat.subtree(turn_id)
+            _require_no_writer(writers.in_chat(rows.number), removed)
+            if fingerprint(removed) != fingerprint(seen.subtree(turn_id)):
+                raise changed_elsewhere()
             rest = chat.without(turn_id)
-            if not rest.turns:
-                self._delete(rows, chat_id)
-                return
-            for turn in chat.subtree(turn_id):
-                rows.remove(Kind.TURN, turn.id)
-                rows.remove(Kind.ANSWER, turn.id)
-            for key in _attachment_keys(chat) - _attachment_keys(rest):
-                rows.remove(Kind.ATTACHMENT, key)
-            _replace_tokens(rows, None)
-            rows.put_header(rest.header)
-            self._forget_typed(_prompts(chat) - _prompts(rest))
+            self._forget_typed(_typed(chat) - _typed(rest))
+            self._reduce(rows, writers, chat, rest)
+
+        self._deleting(seen.header.id, remove)
 
     def update(self, chat_id: str, **changes: Unpack[HeaderChanges]) -> ChatHeader:
         """Change a chat's title or settings, and return its header. The chat keeps its place in the list."""
-        with self._writing(chat_id) as rows:
+        with self._writing(chat_id) as (rows, _):
             rows.put_header(replace(rows.header(), **changes))
             return rows.header()
 
     def delete(self, chat_id: str) -> None:
-        """Delete a chat, if it exists, overwrite its text in the file, and remove it from the terminal's typed lines."""
-        with suppress(ChatNotFound), database.writing(self._path) as connection:
-            self._delete(ChatRows.find(connection, self._seal, chat_id), chat_id)
+        """Delete a chat, if it exists, from the file and from the terminal's typed lines. This works on a full disk."""
+
+        def delete(rows: ChatRows, _: Writers) -> None:
+            self.keys.destroy(chat_id)
+            with suppress(ChatDamaged):
+                self._forget_typed(_typed(rows.chat()))
+            rows.delete()
+
+        if chat_id == MISSING_ID:
+            database.delete(self._path, lambda connection: ChatListRows(connection, self.person).give_up_missing())
+            return
+        with suppress(ChatNotFound):
+            self._deleting(chat_id, delete)
 
     def move_to_owner(self) -> int:
         """Make a guest's chats the owner's, and return their number. Each keeps its id, unless the owner has used that."""
-        if self._seal.person == OWNER:
+        if self.person == OWNER:
             return 0
         moved = 0
         for header in self.headers():
@@ -197,9 +318,12 @@ class ChatStore:
                     chat_id = new_id()
                 rows.copy_to(owned)
                 self.keys.destroy(header.id)  # The owner's chat has another.
+                self._writers(connection).move(rows.number, owned.number)
                 rows.delete()
                 moved += 1
         return moved
+
+    # -- steps -------------------------------------------------------------------------------------------------------
 
     @contextmanager
     def _reading(self, chat_id: str) -> Iterator[ChatRows]:
@@ -207,22 +331,39 @@ class ChatStore:
             yield ChatRows.find(connection, self._seal, chat_id)
 
     @contextmanager
-    def _writing(self, chat_id: str) -> Iterator[ChatRows]:
+    def _writing(self, chat_id: str) -> Iterator[tuple[ChatRows, Writers]]:
         with database.writing(self._path) as connection:
             rows = ChatRows.find(connection, self._seal, chat_id)
-            yield rows
+            yield rows, self._writers(connection)
             if rows.added_bytes > 0:
                 self._require_quota(connection)
 
-    def _delete(self, rows: ChatRows, chat_id: str) -> None:
-        self.keys.destroy(chat_id)
-        with suppress(ChatDamaged):
-            chat = rows.chat()
-            self._forget_typed({*_prompts(chat), chat.header.system})
-        rows.delete()
+    def _deleting(self, chat_id: str, work: Callable[[ChatRows, Writers], None]) -> None:
+        def run(connection: sqlite3.Connection) -> None:
+            work(ChatRows.find(connection, self._seal, chat_id), self._writers(connection))
+
+        database.delete(self._path, run)
+
+    def _reduce(self, rows: ChatRows, writers: Writers, chat: Chat, rest: Chat) -> None:
+        """Delete all of a stored chat that `rest` lacks."""
+        if not rest.turns:
+            self.keys.destroy(chat.header.id)
+            rows.delete()
+            return
+        for turn_id in {turn.id for turn in chat.turns} - {turn.id for turn in rest.turns}:
+            rows.remove(Kind.TURN, turn_id)
+            rows.remove(Kind.ANSWER, turn_id)
+            writers.release(rows.number, turn_id)
+        for key in _attachment_keys(chat) - _attachment_keys(rest):
+            rows.remove(Kind.ATTACHMENT, key)
+        rows.replace_tokens(None)
+        rows.put_header(rest.header)
+
+    def _writers(self, connection: sqlite3.Connection) -> Writers:
+        return Writers(connection, self._path.parent)
 
     def _forget_typed(self, messages: set[str]) -> None:
-        if self._seal.person == OWNER:
+        if self.person == OWNER:
             forget_typed(self._path.parent, messages)
 
     def _listed(self, chat_id: str, revision: int, body: bytes) -> ChatHeader:
@@ -233,10 +374,10 @@ class ChatStore:
             return ChatHeader(chat_id, DAMAGED_TITLE, updated=0, revision=revision)
 
     def _require_quota(self, connection: sqlite3.Connection) -> None:
-        if self._seal.person == OWNER:
+        if self.person == OWNER:
             return
         query = "SELECT total(nbytes * (person = ?)), total(nbytes) FROM chats WHERE person > ?"
-        own_bytes, guest_bytes = connection.execute(query, (self._seal.person, OWNER)).fetchone()
+        own_bytes, guest_bytes = connection.execute(query, (self.person, OWNER)).fetchone()
         if own_bytes > MAX_PERSON_BYTES:
             raise QuotaExceeded(f"your chats have reached their limit of {format_bytes(MAX_PERSON_BYTES)}", "delete some")
         if guest_bytes > MAX_GUEST_BYTES:
@@ -249,6 +390,10 @@ def now_milliseconds() -> int:
     return time.time_ns() // 1_000_000
 
 
+def changed_elsewhere() -> ChatConflict:
+    return ChatConflict("this conversation has changed in another place", "look at it, and try again")
+
+
 def _touched(header: ChatHeader) -> ChatHeader:
     return replace(header, updated=max(now_milliseconds(), header.updated + 1))  # The clock may have been set back.
 
@@ -258,49 +403,23 @@ def _require_turn(rows: ChatRows, turn_id: str) -> None:
         raise no_such_turn()
 
 
-def _replace_tokens(rows: ChatRows, tokens: TokenState | None) -> None:
-    """Drop the saved tokens, which repeat the text of the turns as they were, and save any new ones."""
-    rows.remove(Kind.TOKENS)
-    if tokens is not None:
-        rows.put(Kind.TOKENS, "", tokens)
+def _require_no_writer(places: Mapping[str, str], turns: Sequence[Turn]) -> None:
+    for turn in turns:
+        if place := places.get(turn.id):
+            raise ChatConflict(f"an answer is still being written {PLACES[place]}", "wait for it", "stop it there")
 
 
-def _prompts(chat: Chat) -> set[str]:
-    return {turn.prompt for turn in chat.turns}
+def _put_head(rows: ChatRows, turn: Turn, cut: Cut | None) -> None:
+    rows.put_turn(turn)
+    header = _touched(rows.header())
+    cuts = header.cuts if cut is None else {**header.cuts, turn.id: cut}
+    rows.put_header(replace(header, head=turn.id, cuts=cuts))
+
+
+def _typed(chat: Chat) -> set[str]:
+    """Return what a person has typed for a chat. Without a turn, its system prompt is gone too."""
+    return {text for turn in chat.turns for text in (turn.prompt, chat.header.system)}
 
 
 def _attachment_keys(chat: Chat) -> set[str]:
     return {attachment.key for turn in chat.turns for attachment in turn.attachments}
-
-
-def find_text(chat: Chat, query: str) -> SearchHit | None:
-    """Return the first place in any version of a chat that has `query`, literally but in any case.
-
-    There is no index, since one would reveal the words of encrypted chats, and keep deleted ones.
-    """
-    wanted = query.casefold()
-    for turn_id, text in _texts(chat):
-        folded = text.casefold()
-        if (at := folded.find(wanted)) >= 0:
-            start = at if len(folded) == len(text) else _unfolded_offset(text, at)
-            excerpt = text[max(0, start - EXCERPT_MARGIN) : start + len(query) + EXCERPT_MARGIN]
-            return SearchHit(chat.header, turn_id, " ".join(excerpt.split()))
-    return None
-
-
-def _texts(chat: Chat) -> Iterator[tuple[str | None, str]]:
-    """Yield the searched texts with the ids of their turns, those of the version that is shown first."""
-    yield None, chat.header.title
-    for turn in {turn.id: turn for turn in (*chat.path, *chat.turns)}.values():
-        yield turn.id, turn.prompt
-        yield turn.id, turn.answer.content.text
-        yield from ((turn.id, attachment.name) for attachment in turn.attachments)
-
-
-def _unfolded_offset(text: str, folded_offset: int) -> int:
-    """Return the offset in `text` for one in its casefold, in which a letter such as ß has become two."""
-    for offset, character in enumerate(text):
-        folded_offset -= len(character.casefold())
-        if folded_offset < 0:
-            return offset
-    return len(text)

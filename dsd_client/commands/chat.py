@@ -20,6 +20,7 @@ from dsd_client.chat.saved_chats import OpenChat
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.chat_store.messages import answer_of
 from dsd_client.chat_store.records import INTERRUPTED, STOPPED, Answer
+from dsd_client.chat_store.search import SearchHit
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.chat_store.talks import migrate_talks
 from dsd_client.commands.chat_attachments import Attachments, NextAttachments, dragged_file_command
@@ -215,6 +216,7 @@ class _Chat:
         try:
             self._answer(self._ask(question, Attachments()))
         finally:
+            self._current.abandon()
             self._close()
 
     def _handle_line(self, line: str) -> bool:
@@ -283,8 +285,8 @@ class _Chat:
                 self._note(f"Colours that show where tokens came from are {'on' if self._screen.colors else 'off'}.")
             case "/save", file:
                 self._save(file)
-            case "/history" | "/talks", number if number.isdecimal():
-                return self._resume(number)
+            case "/history" | "/talks", number if number.isdecimal() and (listed := self._list.find(number)):
+                return self._resume(listed)
             case "/history" | "/talks", query:
                 self._note(self._list.show(query))
             case "/model", "":
@@ -511,6 +513,8 @@ class _Chat:
         self.history.add_completion(result.text, result.token_ids, OutputParser(form).read_whole(result.tokens))
         finish = STOPPED if result.finish_reason is FinishReason.CANCELLED else result.finish_reason.value
         stats = {name: getattr(result.stats, name) for name in SAVED_STATS}
+        if result.finish_reason is FinishReason.LENGTH:
+            stats["context_length"] = self._client.context_length()
         answer = replace(answer_of(self.history.messages[-1], finish), stats=stats)
         if answer.has_output or finish != STOPPED:  # Otherwise the turn is dropped, and an earlier version returns.
             self._finish(answer)
@@ -562,10 +566,10 @@ class _Chat:
             click.echo()
             return False
 
-    def _resume(self, number: str) -> bool:
-        """Resume the saved conversation with this list number. Return False if that requires switching to another model."""
-        self._current.open(self._list.numbered(number).id)
-        show_last_turn(self._current.chat, self._screen)
+    def _resume(self, listed: SearchHit) -> bool:
+        """Resume a saved conversation where it was found. Return False if that requires switching to another model."""
+        self._current.open(listed.header.id, listed.turn_id)
+        show_last_turn(self._current.chat, self._screen, listed.turn_id)
         if (model := self._current.chat.header.model) not in ("", self.model):
             self.wanted_model, self.is_resuming = model, True
             return False

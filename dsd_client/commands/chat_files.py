@@ -7,8 +7,10 @@ from pathlib import Path
 from dsd_client.chat.saved_chats import OpenChat
 from dsd_client.chat_store.errors import ChatDamaged, ChatNotFound
 from dsd_client.chat_store.export import as_json, as_markdown
-from dsd_client.chat_store.records import Chat, ChatHeader
+from dsd_client.chat_store.records import Chat, ChatHeader, Turn
+from dsd_client.chat_store.search import SearchHit
 from dsd_client.chat_store.store import ChatStore
+from dsd_client.chat_store.writers import PLACES
 from dsd_client.terminal.screen import Screen
 from dsd_client.terminal.typed_paths import typed_path
 from dsd_core.errors import UsageError
@@ -34,13 +36,29 @@ def resume_latest(current: OpenChat, screen: Screen, *, is_shown: bool) -> None:
     screen.note("There is no saved conversation to resume; starting a new one.")
 
 
-def show_last_turn(chat: Chat, screen: Screen) -> None:
-    if left_out := chat.header.first_turn:
+def show_last_turn(chat: Chat, screen: Screen, found_id: str | None = None) -> None:
+    """Show where a chat stands, after the earlier turn `found_id` that a search has found."""
+    path = chat.path
+    for number, turn in enumerate(path[:-1], start=1):
+        if turn.id == found_id:
+            screen.note(f"[Turn {number} of {len(path)} has the text.]")
+            _show_turn(chat, turn, screen)
+            screen.note("[The conversation goes on from its last turn.]")
+    if left_out := chat.cut.first_turn:
         screen.note(f"[To fit the context, the model sees this conversation from turn {left_out + 1} on.]")
-    for turn in chat.path[-1:]:
-        attached = "".join(f"[{'image' if each.kind == 'image' else each.name}] " for each in turn.attachments)
-        screen.note(f"> {attached}{turn.prompt.strip()}")
-        screen.note(f"{turn.answer.content.text.strip() or '[No answer; /retry asks again.]'}\n")
+    for turn in path[-1:]:
+        _show_turn(chat, turn, screen)
+
+
+def _show_turn(chat: Chat, turn: Turn, screen: Screen) -> None:
+    attached = "".join(f"[{'image' if each.kind == 'image' else each.name}] " for each in turn.attachments)
+    screen.note(f"> {attached}{turn.prompt.strip()}")
+    text = turn.answer.content.text.strip()
+    if place := chat.writers.get(turn.id):
+        running = f"[This answer is still being written {PLACES[place]}. A message now would follow only what has arrived.]"
+        screen.note(f"{text}\n{running}\n".lstrip())
+    else:
+        screen.note(f"{text or '[No answer; /retry asks again.]'}\n")
 
 
 def short_title(header: ChatHeader) -> str:
@@ -52,31 +70,53 @@ class ChatList:
 
     def __init__(self, store: ChatStore) -> None:
         self._store = store
-        self._listed: list[ChatHeader] | None = None
+        self._listed: list[SearchHit] | None = None
 
     def show(self, query: str) -> str:
-        """Return a line for each of the newest conversations, for `ALL`, or for those that have the text `query`."""
+        """Return a line for each of the newest conversations, for `ALL`, or for those that have the words of `query`.
+
+        Raises UsageError for a number that no conversation has as text, since it may have been meant as one of the list.
+        """
         if query not in ("", ALL):
-            self._listed = [hit.header for hit in self._store.search(query, MAX_LISTED)]
-            return _lines(self._listed) or "No saved conversation has that text."
-        self._listed = self._store.headers()
+            hits = self._store.search(query, MAX_LISTED)
+            if query.isdecimal() and not hits:
+                raise _no_such_conversation()
+            self._listed = hits
+            return self._lines(hits) or "No saved conversation has that text."
+        self._listed = self._all()
         if query == ALL or len(self._listed) <= MAX_LISTED:
-            return _lines(self._listed) or "There are no saved conversations yet."
+            return self._lines(self._listed) or "There are no saved conversations yet."
         older = len(self._listed) - MAX_LISTED
-        return f"{_lines(self._listed[:MAX_LISTED])}\n{older} more: /history {ALL} lists them, and /history TEXT searches."
+        return f"{self._lines(self._listed[:MAX_LISTED])}\n{older} more: /history {ALL} lists them, and /history TEXT searches."
+
+    def find(self, number: str) -> SearchHit | None:
+        """Return the conversation with this number and the place that a search has found in it, or None for any other text."""
+        listed = self._all() if self._listed is None else self._listed
+        return next((hit for each, hit in enumerate(listed, start=1) if str(each) == number), None)
 
     def numbered(self, number: str) -> ChatHeader:
         """Return the conversation with this number. Raises UsageError."""
-        listed = self._store.headers() if self._listed is None else self._listed
-        by_number = {str(each): header for each, header in enumerate(listed, start=1)}
-        if number not in by_number:
-            raise UsageError("There is no such conversation", "/history lists them")
-        return by_number[number]
+        if (hit := self.find(number)) is None:
+            raise _no_such_conversation()
+        return hit.header
+
+    def _all(self) -> list[SearchHit]:
+        return [SearchHit(header, None, "") for header in self._store.headers()]
+
+    def _lines(self, hits: list[SearchHit]) -> str:
+        places = dict(self._store.list_state().writers)
+        width = max(2, len(str(len(hits))))
+        lines = []
+        for number, hit in enumerate(hits, start=1):
+            running = f"  [being answered {PLACES[place]}]" if (place := places.get(hit.header.id)) else ""
+            lines.append(f"{number:>{width}}  {_line(hit.header)}{running}")
+            if hit.excerpt not in short_title(hit.header):
+                lines.append(f"{'':>{width}}    {hit.excerpt}")
+        return "\n".join(lines)
 
 
-def _lines(headers: list[ChatHeader]) -> str:
-    width = max(2, len(str(len(headers))))
-    return "\n".join(f"{number:>{width}}  {_line(header)}" for number, header in enumerate(headers, start=1))
+def _no_such_conversation() -> UsageError:
+    return UsageError("There is no such conversation", "/history lists them")
 
 
 def _line(header: ChatHeader) -> str:

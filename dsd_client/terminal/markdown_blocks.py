@@ -7,7 +7,7 @@ from markdown_it import MarkdownIt
 from markdown_it.token import Token
 from rich.markdown import Markdown
 
-from dsd_client.terminal.literal_text import FORMULA, literal_text
+from dsd_client.literal_text import FORMULA, literal_text
 from dsd_client.terminal.markdown_elements import ELEMENTS
 
 _FENCE = re.compile(r" {0,3}(```+|~~~+)")

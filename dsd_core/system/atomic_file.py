@@ -54,7 +54,7 @@ def writing(path: Path, *, is_private: bool = False, overwrites: bool = True, sw
     if is_private and sweeps:
         _remove_drafts(islice(_entries(path.parent), MAX_LISTED_FILES), _DRAFT)
     draft = str(path.with_name(DRAFT_PREFIX + secrets.token_hex(8)))
-    descriptor = _create(draft, is_private=is_private)
+    descriptor = create_new(draft, is_private=is_private)
     # Neither of the two replaces a file that another process created first. A POSIX rename would, and Windows may lack links.
     put = os.replace if overwrites else os.rename if sys.platform == "win32" else os.link
     try:
@@ -135,7 +135,8 @@ def _remove(path: str | os.PathLike[str]) -> None:
         os.unlink(path)
 
 
-def _create(path: str, *, is_private: bool) -> int:
+def create_new(path: str, *, is_private: bool) -> int:
+    """Create an empty file, and return a descriptor for writing. Raises OSError: FileExistsError if `path` exists."""
     if sys.platform == "win32" and is_private:
         return acl.create_file(path)
     return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | getattr(os, "O_BINARY", 0), 0o600 if is_private else 0o666)

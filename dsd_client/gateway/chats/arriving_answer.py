@@ -99,6 +99,9 @@ class ArrivingAnswer:
         if "error" in chunk:
             self.fail(chunk["error"])
             return
+        if "context_length" in chunk:  # It tells later whether the context or a limit of tokens has cut the answer.
+            self._state = replace(self._state, stats={**self._state.stats, **chunk})
+            return
         choice = chunk["choices"][0] if chunk["choices"] else {}
         delta, about = choice.get("delta", {}), chunk.get("dsd", {})
         self._pending.extend(Piece(token["origin"], token["text"]) for token in about.get("tokens", ()))

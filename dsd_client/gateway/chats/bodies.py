@@ -38,6 +38,8 @@ WHOLE_CHARACTERS = BeforeValidator(replace_surrogates)
 LongText = Annotated[Text, Field(max_length=MAX_BODY_BYTES), WHOLE_CHARACTERS]
 Content = Annotated[bytes, BeforeValidator(_decode)]
 """A file's bytes, which JSON has in base64."""
+MessageId = Annotated[Text, Field(pattern=r"^[0-9a-f]{16}$")]
+"""The page names each message, so that it can send one again whose response was lost."""
 MediaType = Annotated[Text, Field(pattern=r"^[a-z]+/[a-z0-9.+-]{1,64}$")]
 
 
@@ -68,6 +70,7 @@ class NewAttachment(Body):
 class NewMessage(Body):
     """A message for the chat `chat`, or without one for a new chat with the prompt `system`."""
 
+    id: MessageId = Field(default_factory=new_id)
     chat: Text | None = None
     system: LongText = ""
     prompt: LongText
@@ -86,11 +89,16 @@ class NewMessage(Body):
             Attachment(key, each.kind, each.name, each.media_type, each.pages, tuple(each.warnings))
             for key, each in given.items()
         ]
-        return UserMessage(self.prompt, attachments, {key: each.content for key, each in given.items()})
+        return UserMessage(self.id, self.prompt, attachments, {key: each.content for key, each in given.items()})
 
 
 class OfTurn(Body):
     turn: Text
+
+
+class Remove(OfTurn):
+    seen: Text
+    """The `fingerprint` of the chat that the tab shows."""
 
 
 class Resume(OfTurn):
@@ -102,6 +110,7 @@ class Regenerate(Resume):
 
 
 class Edit(Resume):
+    id: MessageId = Field(default_factory=new_id)
     prompt: LongText
 
 

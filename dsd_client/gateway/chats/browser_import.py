@@ -19,7 +19,7 @@ from pydantic import Field, Strict, field_validator, model_validator
 
 from dsd_client.chat.messages import Body, Text
 from dsd_client.chat_store.errors import ChatNotFound
-from dsd_client.chat_store.records import Answer, Attachment, Chat, ChatHeader, Output, Turn, title_of
+from dsd_client.chat_store.records import Answer, Attachment, Chat, ChatHeader, Cut, Output, Turn, title_of
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.gateway.chats.bodies import Content, MediaType
 from dsd_client.gateway.protocol.bounds import require_bounded
@@ -97,7 +97,7 @@ class OldConversation(Body):
             parent = turns[-1].id if turns else None
             turns.append(Turn(f"t{index}", parent, old.prompt, tuple(self._attachments(old)), old.as_answer()))
         header = ChatHeader(self.id, title_of(turns[0]), self.updated, turns[-1].id, self.system)
-        return Chat(replace(header, first_turn=self.first_turn, first_reasoning=self.first_reasoning), tuple(turns))
+        return Chat(header, tuple(turns)).with_cut(turns[-1].id, Cut(self.first_turn, self.first_reasoning))
 
     def _attachments(self, turn: OldTurn) -> Iterator[Attachment]:
         for key in turn.images or ():
@@ -129,9 +129,6 @@ def _holds(stored: Chat, imported: Chat) -> bool:
     """Return whether a stored chat has all the text of an imported one."""
     turns = {turn.id: turn for turn in stored.turns}
     return all(
-        (kept := turns.get(turn.id))
-        and kept.prompt == turn.prompt
-        and kept.answer.content.text.startswith(turn.answer.content.text)
-        and kept.answer.reasoning.text.startswith(turn.answer.reasoning.text)
+        (kept := turns.get(turn.id)) and kept.prompt == turn.prompt and kept.answer.starts_with(turn.answer)
         for turn in imported.turns
     )

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from dsd_client.chat_store.records import Chat
+from dsd_client.chat_store.records import Chat, Cut
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.conversation_options import ChatKey
 from dsd_client.gateway.chats.messages import Json, request_messages
@@ -55,24 +55,28 @@ class Completions:
             yield encode_event(stream_failure(error).body)
 
     async def stream(self, body: Json) -> AsyncGenerator[bytes, None]:
-        """Yield the events of /v1/chat/completions for `body`. An early error is raised."""
+        """Yield the events of /v1/chat/completions for `body`, and then its `context_length`. An early error is raised."""
         with self.backlog.holding(_characters(body)):
             request = await asyncio.to_thread(ChatRequest.model_validate, body)
+            generations: list[GenerationRequest] = []
 
             async def translate() -> tuple[GenerationRequest, ResponseWriter]:
                 with consent_to_switch(self.may_switch):
                     generation, writer = await translate_chat(self.gateway, request, self.caller)
                 generation.options["chat_key"] = self.chat_key
+                generations.append(generation)
                 return generation, writer
 
             async with aclosing(stream_events(self.gateway, self.sender, translate)) as events:
                 async for event in events:
                     yield event
+            if generations:
+                yield encode_event({"context_length": generations[-1].context_length})
 
     async def count_tokens(self, store: ChatStore, chat: Chat, first_turn: int) -> tuple[int, int]:
         """Return the tokens of the last prompt from `first_turn` on, without earlier reasoning, and the context length."""
-        header = replace(chat.header, first_turn=first_turn, first_reasoning=len(chat.path))
-        messages = await asyncio.to_thread(request_messages, replace(chat, header=header), partial(store.attachment, header.id))
+        shorter = chat.with_cut(chat.path[-1].id, Cut(first_turn, first_reasoning=len(chat.path)))
+        messages = await asyncio.to_thread(request_messages, shorter, partial(store.attachment, chat.header.id))
         with self.backlog.holding(_characters(messages)), consent_to_switch(self.may_switch):
             request = await asyncio.to_thread(ChatRequest.model_validate, {"messages": messages, **self.options})
             tokens = await self.gateway.tokenize(request.as_inference(), self.caller)

@@ -18,10 +18,10 @@ def request_messages(chat: Chat, load: LoadAttachment, *, is_continued: bool = F
 
     Of the reasoning that is sent, the model's template decides what it keeps.
     """
-    header = chat.header
+    header, cut = chat.header, chat.cut
     *earlier, last = chat.path
-    turns = [_without_reasoning(turn) if index < header.first_reasoning else turn for index, turn in enumerate(earlier)]
-    turns = [turn for turn in turns[header.first_turn :] if not turn.is_left_out]
+    turns = [_without_reasoning(turn) if index < cut.first_reasoning else turn for index, turn in enumerate(earlier)]
+    turns = [turn for turn in turns[cut.first_turn :] if not turn.is_left_out]
     files = _load_files([*turns, last], load)
     messages: list[Json] = [{"role": "system", "content": header.system}] if header.system else []
     for turn in turns:

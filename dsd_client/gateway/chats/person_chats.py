@@ -2,8 +2,8 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -11,14 +11,16 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from dsd_client.chat_store.chat_keys import OnDeleted
-from dsd_client.chat_store.records import Answer, Attachment, Chat, ChatHeader, Turn, new_id, title_of
-from dsd_client.chat_store.store import ChatStore, now_milliseconds
+from dsd_client.chat_store.errors import ChatConflict, ChatNotFound
+from dsd_client.chat_store.records import Answer, Attachment, Chat, ChatHeader, Cut, Turn, fingerprint, new_id, title_of
+from dsd_client.chat_store.store import NO_FILES, ChatStore, changed_elsewhere, now_milliseconds
 from dsd_client.chat_store.talks import migrate_talks
+from dsd_client.chat_store.writers import Writer
 from dsd_client.gateway.chats.arriving_answer import with_all_origins
 from dsd_client.gateway.chats.changes import Changes
 from dsd_client.gateway.chats.people import Person
 from dsd_client.gateway.chats.running_answer import RunningAnswer
-from dsd_core.errors import DsdError, Fault, OutOfCapacity
+from dsd_core.errors import OutOfCapacity
 from dsd_core.system.tasks import TaskSet
 
 log = logging.getLogger(__name__)
@@ -32,16 +34,12 @@ Complete = Callable[[ChatStore, Chat], AsyncGenerator[bytes, None]]
 """Returns the events of the completion for a chat's last turn, which goes on from that turn's answer if it has any text."""
 
 
-class ChatConflict(DsdError):
-    """A chat's state does not allow what a tab asks for, as after a change in another tab."""
-
-    fault = Fault.USER
-
-
 @dataclass(frozen=True, slots=True)
 class UserMessage:
     """A message to send. `files` has the content of its attachments, by key."""
 
+    id: str
+    """The id of its turn, and of the chat that it begins. A message whose id is stored has been sent already."""
     prompt: str
     attachments: Sequence[Attachment]
     files: Mapping[str, bytes]
@@ -77,52 +75,59 @@ class PersonChats:
     async def begin(self, system: str, message: UserMessage, complete: Complete) -> str:
         """Create a chat, start its first answer, and return its id."""
         async with self._lock:
+            with suppress(ChatNotFound):
+                return (await asyncio.to_thread(self.store.header, message.id)).id
             self._require_capacity()
-            turn = Turn(new_id(), None, message.prompt, tuple(message.attachments))
-            chat = Chat(ChatHeader(new_id(), title_of(turn), now_milliseconds(), turn.id, system), (turn,))
-            await asyncio.to_thread(self.store.add, chat, message.files)
-            self._start(chat, complete)
+            turn = Turn(message.id, None, message.prompt, tuple(message.attachments))
+            chat = Chat(ChatHeader(message.id, title_of(turn), now_milliseconds(), turn.id, system), (turn,))
+            with _new_writer() as writer:
+                if not await asyncio.to_thread(self.store.add, chat, message.files, None, writer):
+                    return chat.header.id  # It was sent before, and has been deleted since.
+                self._start(chat, writer, complete)
             return chat.header.id
 
     async def ask(self, chat_id: str, message: UserMessage, complete: Complete) -> None:
         """Add a message to a chat, and start its answer."""
         async with self._lock:
-            chat = await self._read_to_answer(chat_id)
-            turn = Turn(new_id(), chat.header.head, message.prompt, tuple(message.attachments))
-            self._start(await self._add(chat, turn, message.files), complete)
+            chat = await asyncio.to_thread(self.store.read, chat_id)
+            if not _has_turn(chat, message.id):
+                parent = chat.without_empty_attempt().header.head
+                await self._add(
+                    chat, Turn(message.id, parent, message.prompt, tuple(message.attachments)), complete, message.files
+                )
 
-    async def edit(self, chat_id: str, turn_id: str, prompt: str, complete: Complete) -> None:
+    async def edit(self, chat_id: str, turn_id: str, message_id: str, prompt: str, complete: Complete) -> None:
         """Answer another version of a message, with the same attachments. The earlier one stays, with all that follows it."""
         async with self._lock:
-            chat = await self._read_to_answer(chat_id)
-            turn = replace(chat.turn(turn_id), id=new_id(), prompt=prompt, answer=Answer())
+            chat = await asyncio.to_thread(self.store.read, chat_id)
+            if _has_turn(chat, message_id):
+                return
+            turn = replace(chat.turn(turn_id), id=message_id, prompt=prompt, answer=Answer())
             if not (turn.prompt or turn.attachments):
                 raise ChatConflict("the message is empty", "write something, or remove it")
-            self._start(await self._add(chat, turn, {}), complete)
+            await self._add(chat, turn, complete)
 
     async def regenerate(self, chat_id: str, turn_id: str, complete: Complete, first_turn: int | None = None) -> None:
         """Answer the last message again. An earlier answer stays as a version.
 
-        With `first_turn`, requests leave out the turns before that one from now on, and all earlier reasoning.
+        With `first_turn`, the new version's requests leave out the turns before that one, and all earlier reasoning.
         """
         async with self._lock:
-            chat = await self._read_to_answer(chat_id)
+            chat = await asyncio.to_thread(self.store.read, chat_id)
             last = _last_turn(chat, turn_id)
-            if first_turn is not None:
-                index = len(chat.path) - 1
-                cuts: dict[str, Any] = {"first_turn": min(first_turn, index), "first_reasoning": index}
-                chat = replace(chat, header=await asyncio.to_thread(self.store.update, chat_id, **cuts))
-            if last.answer.has_output:
-                self._start(await self._add(chat, replace(last, id=new_id(), answer=Answer()), {}), complete, replaced=last)
+            index = len(chat.path) - 1
+            cut = chat.header.cuts.get(last.id) if first_turn is None else Cut(min(first_turn, index), first_reasoning=index)
+            if last.answer.has_output or last.id in chat.writers:
+                await self._add(chat, replace(last, id=new_id(), answer=Answer()), complete, cut=cut, replaced_id=last.id)
             else:
-                self._start(await self._with_answer(chat, last, Answer()), complete)
+                await self._reopen(chat, replace(last, answer=Answer()), complete, cut)
 
     async def resume(self, chat_id: str, turn_id: str, complete: Complete) -> None:
         """Continue the last answer where it ends, which may be within its reasoning."""
         async with self._lock:
-            chat = await self._read_to_answer(chat_id)
+            chat = await asyncio.to_thread(self.store.read, chat_id)
             last = _last_turn(chat, turn_id)
-            self._start(await self._with_answer(chat, last, replace(with_all_origins(last.answer), error=None)), complete)
+            await self._reopen(chat, replace(last, answer=replace(with_all_origins(last.answer), error=None)), complete)
 
     async def stop(self, chat_id: str) -> None:
         """End a chat's answer, if one runs, and wait until it has ended."""
@@ -139,11 +144,24 @@ class PersonChats:
             await asyncio.to_thread(self.store.select, chat_id, turn_id)
             self.changes.notify()
 
-    async def remove(self, chat_id: str, turn_id: str) -> None:
-        """Remove a version of a turn with all that follows it. A chat without a turn goes too."""
+    async def remove(self, chat_id: str, turn_id: str, seen: str) -> None:
+        """Remove a version of a turn with all that follows it, unless the chat's `fingerprint` is no longer `seen`.
+
+        A chat without a turn goes too.
+        """
         async with self._lock:
             self._require_idle(chat_id)
-            await asyncio.to_thread(self.store.remove_turn, chat_id, turn_id)
+            chat = await asyncio.to_thread(self.store.read, chat_id)
+            if await asyncio.to_thread(fingerprint, chat.turns) != seen:
+                raise changed_elsewhere()
+            await asyncio.to_thread(self.store.remove_turn, chat, turn_id)
+            self.changes.notify()
+
+    async def remember(self, chat_id: str, turn_id: str) -> None:
+        """Undo the forgetting of old turns and reasoning, for this turn and all that follow it."""
+        async with self._lock:
+            self._require_idle(chat_id)
+            await asyncio.to_thread(self.store.set_cut, chat_id, turn_id, Cut())
             self.changes.notify()
 
     async def update(self, chat_id: str, fields: Mapping[str, Any]) -> None:
@@ -188,22 +206,37 @@ class PersonChats:
             running = f"{len(self.answers)} answers are running in other conversations; wait for one of them, or stop it"
             raise OutOfCapacity(unsaved or running, retry_after=RETRY_SECONDS)
 
-    async def _read_to_answer(self, chat_id: str) -> Chat:
-        self._require_idle(chat_id)
+    async def _add(
+        self,
+        chat: Chat,
+        turn: Turn,
+        complete: Complete,
+        files: Mapping[str, bytes] = NO_FILES,
+        cut: Cut | None = None,
+        replaced_id: str | None = None,
+    ) -> None:
+        """Store a new turn, and start its answer."""
+        self._require_idle(chat.header.id)
         self._require_capacity()
-        return await asyncio.to_thread(self.store.read, chat_id)
+        with _new_writer() as writer:
+            if not await asyncio.to_thread(self.store.add_turn, chat.header.id, turn, files, cut, writer):
+                raise changed_elsewhere()
+            chat = chat.with_turn(turn)
+            self._start(chat if cut is None else chat.with_cut(turn.id, cut), writer, complete, replaced_id)
 
-    async def _add(self, chat: Chat, turn: Turn, files: Mapping[str, bytes]) -> Chat:
-        await asyncio.to_thread(self.store.add_turn, chat.header.id, turn, files)
-        header = await asyncio.to_thread(self.store.header, chat.header.id)  # A shorter path moves its `first_turn`.
-        return Chat(replace(header, head=turn.id), (*chat.turns, turn))
+    async def _reopen(self, chat: Chat, turn: Turn, complete: Complete, cut: Cut | None = None) -> None:
+        """Let a stored turn's answer go on from `turn.answer`."""
+        self._require_idle(chat.header.id)
+        self._require_capacity()
+        with _new_writer() as writer:
+            await asyncio.to_thread(self.store.reopen_answer, chat.header.id, turn, writer)
+            if cut is not None:
+                await asyncio.to_thread(self.store.set_cut, chat.header.id, turn.id, cut)
+                chat = chat.with_cut(turn.id, cut)
+            self._start(chat.with_turn(turn), writer, complete)
 
-    async def _with_answer(self, chat: Chat, turn: Turn, answer: Answer) -> Chat:
-        await asyncio.to_thread(self.store.save_answer, chat.header.id, turn.id, answer)
-        return _replace_answer(chat, turn.id, answer)
-
-    def _start(self, chat: Chat, complete: Complete, replaced: Turn | None = None) -> None:
-        answer = RunningAnswer(self.store, chat.header.id, chat.path[-1], complete(self.store, chat), replaced)
+    def _start(self, chat: Chat, writer: Writer, complete: Complete, replaced_id: str | None = None) -> None:
+        answer = RunningAnswer(self.store, chat, writer, complete(self.store, chat), replaced_id)
         self.answers[answer.chat_id] = answer
         self._tasks.start(self._run(answer))
         self.changes.notify()
@@ -216,8 +249,23 @@ class PersonChats:
             await answer.run(lambda: holder().changes.notify())
         finally:
             holder().answers.pop(answer.chat_id, None)
-            holder().changes.notify()
             answer.end()
+            holder().changes.notify()
+
+
+@contextmanager
+def _new_writer() -> Iterator[Writer]:
+    """Yield a writer for an answer that the block starts, and close it if the block fails."""
+    writer = Writer("page")
+    try:
+        yield writer
+    except BaseException:
+        writer.close()
+        raise
+
+
+def _has_turn(chat: Chat, turn_id: str) -> bool:
+    return any(turn.id == turn_id for turn in chat.turns)
 
 
 def _replace_answer(chat: Chat, turn_id: str, answer: Answer) -> Chat:
@@ -226,7 +274,7 @@ def _replace_answer(chat: Chat, turn_id: str, answer: Answer) -> Chat:
 
 def _last_turn(chat: Chat, turn_id: str) -> Turn:
     if chat.header.head != turn_id:
-        raise ChatConflict("this conversation has changed in another place", "look at it, and try again")
+        raise changed_elsewhere()
     return chat.turn(turn_id)
 
 

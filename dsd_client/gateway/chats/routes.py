@@ -81,7 +81,9 @@ def chat_routes(gateway: Gateway, backlog: RequestBacklog) -> APIRouter:
     async def search(body: bodies.Search, visit: Annotated[Visit, visitor]) -> Response:
         """Search by POST, since proxies log a URL."""
         hits = await asyncio.to_thread(visit.chats.store.search, body.query)
-        return _json([{"id": hit.header.id, "title": hit.header.title, "excerpt": hit.excerpt} for hit in hits])
+        return _json(
+            [{"id": hit.header.id, "title": hit.header.title, "turn": hit.turn_id, "excerpt": hit.excerpt} for hit in hits]
+        )
 
     @routes.post("/messages")
     async def send(request: Request, visit: Annotated[Visit, visitor]) -> Response:
@@ -128,7 +130,7 @@ def chat_routes(gateway: Gateway, backlog: RequestBacklog) -> APIRouter:
 
     @routes.post("/{chat_id}/edit")
     async def edit(chat_id: str, body: bodies.Edit, visit: Annotated[Visit, visitor]) -> None:
-        await visit.chats.edit(chat_id, body.turn, body.prompt, visit.using(body.options).complete)
+        await visit.chats.edit(chat_id, body.turn, body.id, body.prompt, visit.using(body.options).complete)
 
     @routes.post("/{chat_id}/regenerate")
     async def regenerate(chat_id: str, body: bodies.Regenerate, visit: Annotated[Visit, visitor]) -> None:
@@ -147,8 +149,12 @@ def chat_routes(gateway: Gateway, backlog: RequestBacklog) -> APIRouter:
         await visit.chats.select(chat_id, body.turn)
 
     @routes.post("/{chat_id}/remove")
-    async def remove(chat_id: str, body: bodies.OfTurn, visit: Annotated[Visit, visitor]) -> None:
-        await visit.chats.remove(chat_id, body.turn)
+    async def remove(chat_id: str, body: bodies.Remove, visit: Annotated[Visit, visitor]) -> None:
+        await visit.chats.remove(chat_id, body.turn, body.seen)
+
+    @routes.post("/{chat_id}/remember")
+    async def remember(chat_id: str, body: bodies.OfTurn, visit: Annotated[Visit, visitor]) -> None:
+        await visit.chats.remember(chat_id, body.turn)
 
     @routes.post("/{chat_id}/update")
     async def update(chat_id: str, body: bodies.Update, visit: Annotated[Visit, visitor]) -> None:

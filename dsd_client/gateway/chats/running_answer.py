@@ -7,9 +7,10 @@ from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 
-from dsd_client.chat_store.errors import ChatNotFound
-from dsd_client.chat_store.records import Answer, Turn, new_id
+from dsd_client.chat_store.errors import ChatConflict, ChatNotFound
+from dsd_client.chat_store.records import Answer, Chat
 from dsd_client.chat_store.store import ChatStore
+from dsd_client.chat_store.writers import Writer
 from dsd_client.gateway.chats.arriving_answer import ArrivingAnswer, Position
 from dsd_client.gateway.chats.changes import Changes
 from dsd_core.errors import DsdError
@@ -25,21 +26,27 @@ RETRY_SECONDS = 1.0
 class RunningAnswer:
     """The answer of one turn, from its request until all of it is in the store."""
 
-    def __init__(self, store: ChatStore, chat_id: str, turn: Turn, events: AsyncGenerator[bytes, None], replaced: Turn | None):
-        """`events` are those of the completion. `turn` goes again if it gets no text in place of the version `replaced`."""
-        self.id = new_id()
-        self.chat_id = chat_id
-        self.turn = turn
+    def __init__(
+        self, store: ChatStore, chat: Chat, writer: Writer, events: AsyncGenerator[bytes, None], replaced_id: str | None
+    ) -> None:
+        """`writer` has the answer of the chat's last turn, and `events` are those of its completion.
+
+        That turn goes again if it gets no text in place of the version `replaced_id`.
+        """
+        self.id = writer.token
+        self.chat_id = chat.header.id
+        self.turn = chat.path[-1]
         self.store = store
         self.writing = asyncio.Lock()
         """Held during each write, and by whoever replaces `store`."""
         self.changes = Changes()
-        self.arriving = ArrivingAnswer(turn.answer, asyncio.get_running_loop().time())
+        self.arriving = ArrivingAnswer(self.turn.answer, asyncio.get_running_loop().time())
         self.unsaved = ""
         """Why the latest write has failed, or ""."""
         self.has_ended = asyncio.Event()
         """Set once no more text arrives, and the first attempt to save all of it is over."""
-        self._replaced = replaced
+        self._writer = writer
+        self._replaced_id = replaced_id
         self._saved = Position()
         self._is_abandoned = asyncio.Event()
         self._generating = asyncio.create_task(self._generate(events))
@@ -68,13 +75,17 @@ class RunningAnswer:
         save = partial(self._save, self.arriving.whole())
         while not await self._write(save) and not self._is_abandoned.is_set():
             if not self.has_ended.is_set():
-                self.end()
+                self._release_watchers()
                 on_state()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._is_abandoned.wait(), RETRY_SECONDS)
 
     def end(self) -> None:
-        """Release those who watch the answer."""
+        """Leave the answer to other writers, once `run` has returned."""
+        self._writer.close()
+        self._release_watchers()
+
+    def _release_watchers(self) -> None:
         self.has_ended.set()
         self.changes.notify()
 
@@ -104,21 +115,14 @@ class RunningAnswer:
         return True
 
     def _append(self, delta: Answer) -> None:
-        self.store.append_answer(self.chat_id, self.turn.id, delta)
+        with suppress(ChatConflict):  # Another writer has taken the answer, so `_save` makes this one a further version.
+            self.store.append_answer(self.chat_id, self.turn.id, delta, self._writer)
 
     def _save(self, answer: Answer) -> None:
-        if self.arriving.has_grown:
-            self.store.save_answer(self.chat_id, self.turn.id, answer)
-        elif self._replaced:
-            self._save_error(self._replaced.id, answer)
-            self.store.remove_turn(self.chat_id, self.turn.id)
-            self.store.select(self.chat_id, self._replaced.id)
-        elif self.turn.answer.has_output and answer.finish in ("interrupted", "stopped"):  # It has not been continued.
-            self._save_error(self.turn.id, answer)
-        else:
-            self.store.save_answer(self.chat_id, self.turn.id, answer)
-
-    def _save_error(self, turn_id: str, attempt: Answer) -> None:
-        """Give a turn's answer the error of an attempt without text. It is read anew, since a terminal may have finished it."""
-        stored = self.store.read(self.chat_id).turn(turn_id).answer
-        self.store.save_answer(self.chat_id, turn_id, replace(stored, error=attempt.error))
+        if not self.arriving.has_grown:
+            if self._replaced_id and self.store.withdraw_turn(self.chat_id, self.turn.id, self._writer, self._replaced_id):
+                self.store.note_error(self.chat_id, self._replaced_id, answer.error)
+                return
+            if self.turn.answer.has_output and answer.finish in ("interrupted", "stopped"):  # It has not been continued.
+                answer = replace(self.turn.answer, error=answer.error)
+        self.store.save_answer(self.chat_id, self.turn.id, answer, writer=self._writer)

@@ -7,7 +7,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from dsd_client.chat_store.errors import ChatNotFound
-from dsd_client.chat_store.records import Answer, Chat, ChatHeader, Turn
+from dsd_client.chat_store.records import Answer, Chat, ChatHeader, Turn, fingerprint
 from dsd_client.gateway.chats.messages import Json
 from dsd_client.gateway.chats.person_chats import PersonChats
 from dsd_client.gateway.chats.running_answer import RunningAnswer
@@ -19,16 +19,29 @@ LIST_WAIT_SECONDS = 2.0
 
 
 async def list_chats(chats: PersonChats, known_mark: str) -> Json:
-    """Return the list's `mark`, and its `chats` unless that is `known_mark`. In that case, first wait for a change."""
+    """Return the list's `mark`, and its `chats` unless that is `known_mark`. In that case, first wait for a change.
+
+    Until there is one, no chat is read.
+    """
     seen = chats.changes.count
-    listed = await _listed(chats)
-    if listed["mark"] == known_mark and await chats.changes.wait(seen, LIST_WAIT_SECONDS):
-        listed = await _listed(chats)
-    return {"mark": known_mark} if listed["mark"] == known_mark else listed
+    mark, states = await _marked_states(chats)
+    if mark == known_mark:
+        await chats.changes.wait(seen, LIST_WAIT_SECONDS)
+        mark, states = await _marked_states(chats)
+    if mark == known_mark:
+        return {"mark": mark}
+
+    def summaries() -> list[Json]:
+        return [_summary(header, states.get(header.id) or _state(None)) for header in chats.store.headers()]
+
+    return {"mark": mark, "chats": await asyncio.to_thread(summaries)}
 
 
 async def watch_chat(chats: PersonChats, chat_id: str) -> AsyncGenerator[bytes, None]:
-    """Yield server-sent events until no answer runs: the whole `chat`, which is null if it is gone, or its answer's `delta`."""
+    """Yield server-sent events until no answer runs here: the whole `chat`, or null if it is gone, or its answer's `delta`.
+
+    A tab follows an answer that another process writes by asking again.
+    """
     while True:
         try:
             chat, running = await chats.read(chat_id)
@@ -36,45 +49,43 @@ async def watch_chat(chats: PersonChats, chat_id: str) -> AsyncGenerator[bytes, 
             yield encode_event({"chat": None})
             return
         if running is None:
-            yield await asyncio.to_thread(_encode_chat, chat, {}, _state(None))
+            yield await asyncio.to_thread(_encode_chat, chat, {}, _state(None, bool(chat.writers)))
             return
         if running.has_ended.is_set() and not running.unsaved:  # Its last write may have followed the read.
             continue
-        state, seen, position = _state(running), running.changes.count, running.arriving.position
+        state, seen, position = _state(running, bool(chat.writers)), running.changes.count, running.arriving.position
         ahead = {running.turn.id: running.arriving.whole()}
         yield await asyncio.to_thread(_encode_chat, chat, ahead, state, running.arriving.progress)
         if not state["answer"]:
             return
-        is_last = chat.header.head == running.turn.id  # A terminal may have gone on, and a tab extends the last turn.
         while not running.has_ended.is_set():
             if not await running.changes.wait(seen, KEEP_ALIVE_SECONDS):
                 yield KEEP_ALIVE
                 continue
             delta = running.arriving.since(position)
             seen, position = running.changes.count, running.arriving.position
-            yield encode_event({"delta": _answer_view(delta), "progress": running.arriving.progress}) if is_last else KEEP_ALIVE
+            yield encode_event({"delta": _answer_view(delta), "progress": running.arriving.progress})
 
 
-async def _listed(chats: PersonChats) -> Json:
-    states = {chat_id: _state(answer) for chat_id, answer in chats.answers.items()}
-
-    def read() -> Json:
-        summaries = [_summary(header, states.get(header.id) or _state(None)) for header in chats.store.headers()]
-        return {"mark": _digest([summary["revision"] for summary in summaries]), "chats": summaries}
-
-    return await asyncio.to_thread(read)
+async def _marked_states(chats: PersonChats) -> tuple[str, dict[str, Json]]:
+    """Return a mark that changes with the list, and the `_state` of each chat that has a running or unsaved answer."""
+    stored = await asyncio.to_thread(chats.store.list_state)
+    written = {chat_id for chat_id, _ in stored.writers}
+    states = {chat_id: _state(chats.answers.get(chat_id), chat_id in written) for chat_id in sorted({*written, *chats.answers})}
+    return _digest([chats.store.person, stored, states]), states
 
 
-def _state(running: RunningAnswer | None) -> Json:
-    """Return the id of the `answer` that runs, if any, and why it is `unsaved`, or ""."""
-    if running is None:
-        return {"answer": None, "unsaved": ""}
-    return {"answer": None if running.has_ended.is_set() else running.id, "unsaved": running.unsaved}
+def _state(running: RunningAnswer | None, has_writer: bool = False) -> Json:
+    """Return the ids of the `answer` that runs here and its `turn`, why it is `unsaved`, and whether any `is_running`."""
+    if running is None or running.has_ended.is_set():
+        unsaved = running.unsaved if running else ""
+        return {"answer": None, "turn": None, "unsaved": unsaved, "is_running": has_writer and not unsaved}
+    return {"answer": running.id, "turn": running.turn.id, "unsaved": running.unsaved, "is_running": True}
 
 
 def _summary(header: ChatHeader, state: Json) -> Json:
     """Return a chat's entry in the list. Its `revision` changes whenever a tab has to read the chat again."""
-    shown = replace(header, revision=0) if state["answer"] else header  # A tab gets the text of those writes as deltas.
+    shown = replace(header, revision=0) if state["is_running"] else header  # A tab follows those writes by itself.
     return {"id": header.id, "title": header.title, "revision": _digest([shown, state]), **state}
 
 
@@ -84,17 +95,26 @@ def _encode_chat(chat: Chat, ahead: Mapping[str, Answer], state: Json, progress:
     versions: dict[str | None, list[str]] = {}
     for turn in chat.turns:
         versions.setdefault(turn.parent, []).append(turn.id)
-    turns = [_turn_view(turn, ahead.get(turn.id, turn.answer), versions[turn.parent]) for turn in chat.path]
-    cuts = {"first_turn": header.first_turn, "first_reasoning": header.first_reasoning}
-    view = {**_summary(header, state), **cuts, "system": header.system, "turns": turns}
+    elsewhere = {turn_id: place for turn_id, place in chat.writers.items() if turn_id not in ahead}
+    turns = [
+        _turn_view(turn, ahead.get(turn.id, turn.answer), versions[turn.parent], elsewhere.get(turn.id)) for turn in chat.path
+    ]
+    view = {
+        **_summary(header, state),
+        **asdict(chat.cut),
+        "system": header.system,
+        "seen": fingerprint(chat.turns),
+        "turns": turns,
+    }
     return encode_event({"chat": view, "progress": progress or {}})
 
 
-def _turn_view(turn: Turn, answer: Answer, versions: Sequence[str]) -> Json:
+def _turn_view(turn: Turn, answer: Answer, versions: Sequence[str], writer: str | None) -> Json:
+    """Return a turn as JSON. `writer` is the place at which another process is writing its answer, if one is."""
     images = [each.key for each in turn.attachments if each.kind == "image"]
     documents = [asdict(each) for each in turn.attachments if each.kind == "document"]
-    message = {"id": turn.id, "versions": versions, "prompt": turn.prompt, "images": images, "documents": documents}
-    return message | _answer_view(answer)
+    message = {"id": turn.id, "parent": turn.parent, "versions": versions, "prompt": turn.prompt}
+    return message | {"images": images, "documents": documents, "writer": writer} | _answer_view(answer)
 
 
 def _answer_view(answer: Answer) -> Json:

@@ -1,7 +1,9 @@
 // The images and documents of the message that is being written: attached, pasted or dropped.
 
+import { newId } from "./chats.js";
 import { base64, documentCard, extractDocument, warningsOf } from "./documents.js";
 import { button, byId, create, picture, sentence } from "./dom.js";
+import { session } from "./web_storage.js";
 
 const MAX_IMAGES = 16; // the gateway's limit for a prompt
 const FORMATS = ["image/png", "image/jpeg", "image/webp", "image/gif"];
@@ -9,6 +11,9 @@ const FORMATS = ["image/png", "image/jpeg", "image/webp", "image/gif"];
 const MAX_BYTES = 2 ** 20;
 const MAX_PIXELS = 2 ** 22;
 const JPEG_QUALITY = 0.9;
+const FILES = "dsd.files.";
+const MAX_KEPT_CHARACTERS = 4 * 2 ** 20; // of the 5 Mi that browsers grant a tab's storage, which also has the typed text
+const LOST = "Lost in the reload";
 
 let shown = null; // the attachments of the open chat's draft
 let takesImages = false;
@@ -18,21 +23,36 @@ export function setTakesImages(takes) {
   byId("attach").ariaLabel = byId("attach").title = takes ? "Attach images, PDFs or text files" : "Attach PDFs or text files";
 }
 
-/** The attachments of one draft. */
+/** The attachments of one draft. They survive a reload, and one that was too large for that is then shown as lost. */
 export class Attachments {
-  // Each is {image} with a Blob, or {document} as `extractDocument` returns it. One that is being read also has a `controller`.
-  #attached = [];
+  // Each has a `key`, and the `file` as the gateway takes it. That lacks its `content` while it is being read, or if it is lost.
+  // One that is being read has a `controller`, and an image its `blob`.
+  #attached;
+  #draftId;
   #reading = Promise.resolve(); // files are read one at a time, in order
   #failures = 0; // the files that were refused, or removed while they were read
 
-  get isEmpty() {
-    return this.#attached.length === 0;
+  constructor(draftId) {
+    this.#draftId = draftId;
+    const kept = session.read(FILES + draftId);
+    this.#attached = Array.isArray(kept) ? kept.map(restored) : [];
+  }
+
+  /** Give these attachments to another draft, after that draft's own, `earlier`. */
+  moveTo(draftId, earlier) {
+    session.remove(FILES + this.#draftId);
+    this.#draftId = draftId;
+    this.#set([...earlier.#attached, ...this.#attached]);
+  }
+
+  forget() {
+    session.remove(FILES + this.#draftId);
   }
 
   /** Make these the attachments that the page shows and adds to. */
   show() {
     shown = this;
-    this.#set(this.#attached);
+    this.#draw();
   }
 
   /** Resolve once all files have been read, with false if one has failed meanwhile: the message would go without it. */
@@ -45,11 +65,16 @@ export class Attachments {
     return this.#failures === failuresBefore;
   }
 
-  /** Return the `attachments` as the gateway takes them, and a function to `remove` those from the draft. */
-  async encode() {
-    const taken = this.#attached;
-    const attachments = await Promise.all(taken.map(encoded));
-    return { attachments, remove: () => this.#set(this.#attached.filter((each) => !taken.includes(each))) };
+  /** Return the attachments' `keys`, and their `files` as the gateway takes them. Throws if one is lost. */
+  encode() {
+    const lost = this.#attached.find(({ file }) => file.content === undefined);
+    if (lost) throw new Error(`${lost.file.name} was lost when the page was reloaded; attach it again, or remove it`);
+    const files = this.#attached.map(({ file, blob }) => (blob ? { ...file, name: undefined } : file)); // a chat shows no image's name
+    return { keys: this.#attached.map(({ key }) => key), files };
+  }
+
+  removeSent(keys) {
+    this.#set(this.#attached.filter(({ key }) => !keys.includes(key)));
   }
 
   add(files) {
@@ -58,6 +83,8 @@ export class Attachments {
       for (const each of sentences) byId("notice").textContent = [...complaints.add(each)].join("\n");
     };
     byId("notice").textContent = "";
+    const names = new Set(files.map((file) => file.name));
+    this.#set(this.#attached.filter((each) => !(isLost(each) && names.has(each.file.name))));
     for (const file of files) {
       const isImage = file.type.startsWith("image/") && file.type !== "image/svg+xml";
       const read = isImage ? () => this.#addImage(file) : this.#queueDocument(file);
@@ -70,12 +97,32 @@ export class Attachments {
 
   #set(attachments) {
     this.#attached = attachments;
+    this.#keep();
+    this.#draw();
+  }
+
+  /** Store as many files as fit, and the names of the others. */
+  #keep() {
+    if (!this.#attached.length) return this.forget();
+    const storable = (characters) => {
+      let free = characters;
+      return this.#attached.map(({ key, file }) => {
+        const fits = file.content?.length <= free;
+        if (fits) free -= file.content.length;
+        return { key, file: fits ? file : { ...file, content: undefined } };
+      });
+    };
+    if (!session.write(FILES + this.#draftId, storable(MAX_KEPT_CHARACTERS))) session.write(FILES + this.#draftId, storable(0));
+  }
+
+  #draw() {
     if (shown !== this) return;
-    const items = attachments.map((attachment) => {
-      const { image, document, controller } = attachment;
+    const items = this.#attached.map((attachment) => {
+      const { file, blob, controller } = attachment;
       const removal = button("remove", "close", "", () => this.#remove(attachment));
-      removal.ariaLabel = removal.title = image ? "Remove this image" : `Remove ${document.name}`;
-      return create("li", "", image ? picture(image) : documentCard(document, controller && "Reading…"), removal);
+      removal.ariaLabel = removal.title = blob ? "Remove this image" : `Remove ${file.name}`;
+      const status = controller ? "Reading…" : isLost(attachment) ? LOST : undefined;
+      return create("li", "", blob ? picture(blob) : documentCard(file, status), removal);
     });
     byId("attachments").replaceChildren(...items);
   }
@@ -87,22 +134,24 @@ export class Attachments {
 
   async #addImage(file) {
     if (!takesImages) throw new Error("This model reads only text.");
-    if (this.#attached.filter((each) => each.image).length >= MAX_IMAGES) throw new Error(`A message can have at most ${MAX_IMAGES} images.`);
+    if (this.#attached.filter((each) => each.blob).length >= MAX_IMAGES) throw new Error(`A message can have at most ${MAX_IMAGES} images.`);
     const image = await fitted(file).catch(() => null);
     if (!image) throw new Error(`${file.name} is not an image that this browser can read. Use PNG, JPEG, WebP or GIF.`);
-    this.#set([...this.#attached, { image }]);
+    const encoded = { kind: "image", name: file.name, media_type: image.type, content: await base64(image) };
+    this.#set([...this.#attached, { key: newId(), file: encoded, blob: image }]);
   }
 
   /** Show a document's card at once, and return the function that reads it and returns its warnings. */
   #queueDocument(file) {
-    const pending = { document: { name: file.name }, controller: new AbortController() };
+    const pending = { key: newId(), file: { name: file.name }, controller: new AbortController() };
     const { signal } = pending.controller;
     this.#set([...this.#attached, pending]);
     return async () => {
       try {
-        const document = await extractDocument(file, signal);
-        this.#set(this.#attached.map((each) => (each === pending ? { document } : each)));
-        return warningsOf(document);
+        const { blob, ...described } = await extractDocument(file, signal);
+        const read = { key: pending.key, file: { kind: "document", ...described, content: await base64(blob) } };
+        this.#set(this.#attached.map((each) => (each === pending ? read : each)));
+        return warningsOf(described);
       } catch (error) {
         signal.throwIfAborted();
         this.#remove(pending);
@@ -112,10 +161,12 @@ export class Attachments {
   }
 }
 
-async function encoded({ image, document }) {
-  if (image) return { kind: "image", media_type: image.type, content: await base64(image) };
-  const { blob, ...described } = document;
-  return { kind: "document", ...described, content: await base64(blob) };
+const isLost = ({ file, controller }) => file.content === undefined && !controller;
+
+function restored({ key, file }) {
+  if (file.kind !== "image" || !file.content) return { key, file };
+  const bytes = Uint8Array.from(atob(file.content), (character) => character.charCodeAt(0));
+  return { key, file, blob: new Blob([bytes], { type: file.media_type }) };
 }
 
 /** Return a copy of a small file, or else an upright JPEG of at most MAX_PIXELS. Rejects if it is no image. */

@@ -4,16 +4,21 @@
 import { act, options, sendMessage, watchChat } from "./chats.js";
 import * as composer from "./composer.js";
 import { byId, notify } from "./dom.js";
-import { diagnose, fillsContext, needsDiagnosis, noteContextLength, remedyFor } from "./full_context.js";
+import { closeEdit, editOf, takeStrandedEdits } from "./edits.js";
+import { clearFound, showFound } from "./found_text.js";
+import { diagnose, filledContext, fillsContext, needsDiagnosis, noteContextLength, remedyFor } from "./full_context.js";
 import { followChats, isBeingDeleted, markOpen } from "./history.js";
 import { askForSwitch } from "./models.js";
 import { showRoute } from "./pipeline.js";
 import { follow, scrollToEnd } from "./scrolling.js";
-import { loadSettings, saveSetting } from "./storage.js";
+import { loadSettings, onSettingsChange, saveSetting } from "./storage.js";
+import { changeSystem, forgetSystem, saveSystem, systemOf } from "./system_prompt.js";
 import { canContinue, TurnView } from "./turn_view.js";
 
 const GONE = "this conversation has been deleted, or belongs to somebody else";
 const RECONNECTING = "the gateway does not respond; the answer is shown again when it does";
+const STRANDED = "the message that you were editing is no longer shown, so your text is now in the field below";
+const ELSEWHERE_MILLISECONDS = 1000; // how often an answer of another process is read, which is how often a terminal saves it
 
 const systemPrompt = byId("system-prompt");
 let chat = newChat("");
@@ -21,8 +26,9 @@ let progress = {}; // of the running answer: its `prefill`, or the reason for it
 let views = new Map(); // by the id of each turn that is shown
 let frame = 0; // the requested animation frame: tokens may arrive faster than the display refreshes
 let watching = null; // the AbortController of the request that reports the chat
-let savingSystem = Promise.resolve();
-const unsavedSystems = new Map(); // by chat: the system prompt that is on its way to the gateway
+let rereading = 0; // the timer that follows an answer of another process
+let isStarting = false; // the gateway has been asked for an answer, which is not drawn yet
+let hit = null; // the place that a search has found, until its chat is shown
 
 /** The id "" stands for a chat that has no message yet. */
 function newChat(id) {
@@ -30,7 +36,7 @@ function newChat(id) {
 }
 
 export function setContextLength(tokens) {
-  if (noteContextLength(tokens)) drawLastTurn();
+  if (noteContextLength(tokens)) drawTurns();
 }
 
 // -- watching ----------------------------------------------------------------------------------------------------------------
@@ -39,16 +45,27 @@ export function setContextLength(tokens) {
 async function open() {
   chat = newChat(/^#([\w-]+)$/.exec(location.hash)?.[1] ?? "");
   notify("");
+  clearFound();
   markOpen(chat.id);
   composer.showDraft(chat.id);
   byId("turns").ariaBusy = "true";
   draw();
   await watch();
-  scrollToEnd();
+  if (hit?.id === chat.id) await showHit();
+  else scrollToEnd();
+}
+
+/** Show the place that a search has found in the open chat, in a version that has it. */
+async function showHit() {
+  const { turn, query } = hit;
+  hit = null;
+  if (!views.has(turn)) await change("select", { turn });
+  if (views.has(turn)) showFound(views.get(turn).element, query);
 }
 
 /** Follow the open chat until no answer runs in it. Resolves once it has been drawn, or that has failed. */
 function watch() {
+  clearTimeout(rereading);
   watching?.abort();
   watching = null;
   if (chat.id) return new Promise(readEvents);
@@ -80,11 +97,26 @@ function showChat(event) {
   if (chat.isBroken) notify("");
   ({ chat, progress } = event);
   byId("turns").ariaBusy = "false";
+  composer.confirmSent(chat.id, chat.turns);
+  if (rescueEdits(chat.turns)) notify(STRANDED);
   draw();
+  clearTimeout(rereading);
+  if (chat.turns.some((turn) => turn.writer)) rereading = setTimeout(() => document.hidden || watch(), ELSEWHERE_MILLISECONDS);
 }
 
+/** Move the edits that have no place among `turns` to the draft, and return whether there were any. */
+function rescueEdits(turns) {
+  const texts = takeStrandedEdits(chat.id, turns);
+  for (const text of texts) composer.appendToDraft(chat.id, text);
+  return texts.length > 0;
+}
+
+/** Return the turn whose answer this gateway is writing, unless another version is shown. */
+const runningTurn = () => chat.turns.findLast((turn) => turn.id === chat.turn);
+
 function extendAnswer({ delta, progress: latest }) {
-  const turn = chat.turns.at(-1);
+  const turn = runningTurn();
+  if (!turn) return;
   for (const part of ["reasoning", "content"]) {
     turn[part].text += delta[part].text;
     for (const run of delta[part].origins) turn[part].origins.push(run);
@@ -92,12 +124,14 @@ function extendAnswer({ delta, progress: latest }) {
   Object.assign(turn, { stats: delta.stats, route: delta.route });
   progress = latest;
   cancelAnimationFrame(frame);
-  frame = requestAnimationFrame(drawLastTurn);
+  frame = requestAnimationFrame(drawLatest);
 }
 
 function showGone() {
   if (isBeingDeleted(chat.id)) return;
   history.replaceState(null, "", location.pathname + location.search);
+  rescueEdits([]);
+  forgetSystem(chat.id);
   composer.moveDraft(chat.id, "");
   open();
   notify(GONE);
@@ -106,12 +140,15 @@ function showGone() {
 function showBroken(error) {
   Object.assign(chat, { revision: null, isBroken: true });
   progress = { stall: RECONNECTING };
-  if (chat.answer) drawLastTurn();
+  if (chat.answer) drawLatest();
   else if (!chat.turns.length) notify(error.message);
 }
 
 /** Read the open chat again if the list of `chats` shows that it has changed, as in another tab or in a terminal. */
 function onList(chats) {
+  const begun = composer.confirmSent("", chats);
+  if (begun && !chat.id) adopt(begun);
+  composer.confirmSent(chat.id, chat.turns);
   const listed = chats.find(({ id }) => id === chat.id);
   const isReported = watching && (!chat.answer || listed?.answer !== chat.answer);
   if (chat.id && !isReported && listed?.revision !== chat.revision) watch();
@@ -120,7 +157,7 @@ function onList(chats) {
 // -- drawing -----------------------------------------------------------------------------------------------------------------
 
 function draw() {
-  const system = unsavedSystems.get(chat.id) ?? chat.system;
+  const system = systemOf(chat);
   if (systemPrompt.value.trim() !== system) systemPrompt.value = system;
   byId("system-preview").textContent = system;
   composer.setRunning(Boolean(chat.answer));
@@ -138,12 +175,14 @@ function drawTurns() {
     views.set(turn.id, view);
     view.turn = turn;
     view.markContext({ isFirst: index > 0 && index === chat.first_turn, lacksReasoning: index < chat.first_reasoning });
-    if (index < chat.turns.length - 1) view.drawEnded();
+    view.drawEdit();
+    if (turn.writer) view.drawRunning({});
+    else if (index < chat.turns.length - 1 && turn.id !== chat.turn) view.drawEnded({ wasFull: filledContext(turn) });
   }
   // The turns that stay are not moved, so they keep their focus, selection and open editor.
   for (const [id, view] of earlier) if (!views.has(id)) view.element.remove();
   byId("turns").append(...[...views.values()].map((view) => view.element).filter((element) => !element.isConnected));
-  drawLastTurn();
+  drawLatest();
 }
 
 function forgetViews() {
@@ -151,33 +190,35 @@ function forgetViews() {
   byId("turns").replaceChildren();
 }
 
-function drawLastTurn() {
+/** Draw the running turn and the last one, which differ if a terminal has gone on. */
+function drawLatest() {
   cancelAnimationFrame(frame);
-  const turn = chat.turns.at(-1);
-  showRoute(turn?.route ?? [], Boolean(chat.answer));
-  if (!turn) return;
-  if (chat.answer) views.get(turn.id).drawRunning(progress);
-  else drawEnded(turn);
+  const [running, last] = [runningTurn(), chat.turns.at(-1)];
+  showRoute((running ?? last)?.route ?? [], Boolean(chat.answer));
+  if (!last) return;
+  if (running) views.get(running.id).drawRunning(progress);
+  if (last !== running && !last.writer) drawEnded(last);
   follow();
 }
 
 function drawEnded(turn) {
-  if (needsDiagnosis(turn)) diagnose(chat).then(drawLastTurn);
+  if (needsDiagnosis(turn)) diagnose(chat).then(drawLatest);
   const isFull = fillsContext(turn);
   const { firstTurn, tooLong } = remedyFor(turn);
   const offer = firstTurn !== undefined && { turns: firstTurn - chat.first_turn, firstTurn };
-  views.get(turn.id).drawEnded({ isLast: true, mayContinue: canContinue(turn) && !isFull, isFull, tooLong, offer });
+  views.get(turn.id).drawEnded({ isLast: true, mayContinue: canContinue(turn) && !isFull, isFull, wasFull: filledContext(turn), tooLong, offer });
 }
 
 // -- changing ----------------------------------------------------------------------------------------------------------------
 
-/** Ask the gateway for a change of the open chat, and draw the outcome. Resolves with whether it was made. */
-function change(action, body) {
+/** Ask the gateway for a change of the open chat, once `prepare(id)` has succeeded, and draw the outcome. Resolves with whether it was made. */
+function change(action, body, prepare = async () => {}) {
   const { id } = chat;
   notify("");
   return composer.whileBusy(async () => {
-    await savingSystem;
-    const error = await act(id, action, body).then(() => null, (failure) => failure);
+    const error = await prepare(id)
+      .then(() => act(id, action, body))
+      .then(() => null, (failure) => failure);
     if (chat.id === id && (!error || error.status)) await watch();
     if (error) notify(error.message);
     return !error;
@@ -186,31 +227,50 @@ function change(action, body) {
 
 /** Start an answer for a turn. The button that was pressed goes away, so the focus moves on. */
 async function answer(action, turn, fields) {
+  if (isStarting) return false; // a double click
   const consent = askForSwitch();
-  const isStarted = consent && (await change(action, { turn, ...fields, options: { ...options(), ...consent } }));
+  if (!consent) return false;
+  isStarting = true;
+  const isStarted = await change(action, { turn, ...fields, options: { ...options(), ...consent } }, saveSystem);
+  isStarting = false;
   if (!isStarted) return false;
   scrollToEnd();
   composer.takeFocus();
   return true;
 }
 
-/** What the buttons of a turn do. Each takes the id of the turn. */
+/** What the buttons of a turn do. Those that act on it take its id, unless they say otherwise. */
 const steering = {
   /** With `firstTurn`, all earlier reasoning and the turns before that one leave the context. They stay on the page. */
   regenerate: (turn, firstTurn) => answer("regenerate", turn, { first_turn: firstTurn }),
   resume: (turn) => answer("continue", turn),
-  edit: (turn, prompt) => answer("edit", turn, { prompt }),
+  remember: () => change("remember", { turn: chat.turns.at(-1).id }),
+  /** Send the open edit of a turn, which is given whole. */
+  async edit(turn) {
+    const chatId = chat.id;
+    const { id, text } = editOf(chatId, turn);
+    const isSent = await answer("edit", turn.id, { id, prompt: text.trim() });
+    if (isSent && editOf(chatId, turn)?.id === id) closeEdit(chatId, turn);
+  },
   async select(turn, direction) {
     if (await change("select", { turn })) views.get(turn)?.focusVersions(direction);
   },
   async remove(turn) {
-    const isLast = turn === chat.turns.at(-1).id;
-    if (!confirm(isLast ? "Remove this message and its answer?" : "Remove this message, and everything after it?")) return;
-    if (!(await change("remove", { turn }))) return;
+    const { seen } = chat;
+    if (!confirm(removalQuestion(turn))) return;
+    if (!(await change("remove", { turn, seen }))) return;
     notify("");
     composer.takeFocus();
   },
 };
+
+function removalQuestion(id) {
+  const { versions } = chat.turns.find((turn) => turn.id === id);
+  const rest = id === chat.turns.at(-1).id ? " and its answer" : ", and everything after it";
+  if (versions.length === 1) return `Remove this message${rest}?`;
+  const others = versions.length === 2 ? "The other version stays" : `The other ${versions.length - 1} versions stay`;
+  return `Remove version ${versions.indexOf(id) + 1} of this message${rest}? ${others}.`;
+}
 
 /** Return the function that sends a message to the chat that is open now, with the settings of this moment. */
 function addressMessage() {
@@ -219,7 +279,7 @@ function addressMessage() {
   return async (message, onSent) => {
     const consent = askForSwitch(fields.options.model);
     if (!consent) return;
-    await savingSystem;
+    await saveSystem(id);
     const sent = await sendMessage({ ...fields, ...message, options: { ...fields.options, ...consent } });
     onSent();
     if (chat.id !== id) return;
@@ -236,17 +296,6 @@ function adopt(id) {
   composer.moveDraft("", id);
   composer.showDraft(id);
   markOpen(id);
-}
-
-/** Save a system prompt. Writes follow each other, and each takes the latest text. */
-function saveSystem(id, system) {
-  unsavedSystems.set(id, system);
-  savingSystem = savingSystem.then(async () => {
-    const latest = unsavedSystems.get(id);
-    if (latest === undefined) return;
-    await act(id, "update", { system: latest }).catch((error) => notify(`the system prompt is not saved: ${error.message}`));
-    if (unsavedSystems.get(id) === latest) unsavedSystems.delete(id);
-  });
 }
 
 // -- input -------------------------------------------------------------------------------------------------------------------
@@ -267,7 +316,13 @@ byId("new-chat").addEventListener("click", () => {
 systemPrompt.addEventListener("input", () => {
   chat.system = byId("system-preview").textContent = systemPrompt.value.trim();
   saveSetting("system", chat.system);
-  if (chat.id) saveSystem(chat.id, chat.system);
+  if (chat.id) changeSystem(chat.id, chat.system);
+});
+
+onSettingsChange(() => {
+  if (chat.id) return; // the gateway reports a stored chat's system prompt
+  chat.system = loadSettings().system ?? "";
+  draw();
 });
 
 byId("colours").checked = loadSettings().colours === true;
@@ -278,7 +333,7 @@ byId("colours").addEventListener("change", ({ target }) => {
 });
 
 document.addEventListener("visibilitychange", () => {
-  if (!chat.answer) return;
+  if (!chat.is_running) return;
   if (document.hidden) watching?.abort();
   else watch();
 });
@@ -288,7 +343,13 @@ addEventListener("hashchange", () => {
 });
 followChats({
   onList,
+  onHit(found) {
+    hit = found;
+    if (found.id === chat.id) showHit(); // otherwise its link opens the chat
+  },
   onDelete(id) {
+    takeStrandedEdits(id, []);
+    forgetSystem(id);
     composer.forgetDraft(id);
     if (id !== chat.id) return;
     history.replaceState(null, "", location.pathname + location.search);

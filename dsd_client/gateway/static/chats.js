@@ -12,6 +12,9 @@ const SILENCE_MILLISECONDS = 30000; // after which a watched connection counts a
 
 let session = null;
 
+/** Return a random id. The gateway stores a message only once under its id, however often it is sent. */
+export const newId = () => [...crypto.getRandomValues(new Uint8Array(8))].map((byte) => byte.toString(16).padStart(2, "0")).join("");
+
 /** Return the fields of a chat completion that the user has set. */
 export const options = () => ({ ...modelField(), ...sampling(), ...reasoningFields() });
 
@@ -58,8 +61,17 @@ export async function listChats(known, stopped) {
 
 export const searchChats = async (query) => (await call("/search", { body: { query } })).json();
 
-/** Send a message to the chat `body.chat`, or to a new one. Resolves with the chat's `id`. */
-export const sendMessage = async (body) => (await call("/messages", { body })).json();
+/**
+ * Send a message to the chat `body.chat`, or to a new one, which gets the message's id. Resolves with the chat's `id`.
+ * An error that is not the gateway's own refusal has `mayHaveArrived`.
+ */
+export async function sendMessage(body) {
+  try {
+    return await (await call("/messages", { body })).json();
+  } catch (error) {
+    throw Object.assign(error, { mayHaveArrived: !(error.code || error.status < 500) });
+  }
+}
 
 /** Do something with a chat, such as "stop" or "delete", and return the response. */
 export const act = async (id, action, body = {}) => (await call(`/${id}/${action}`, { body })).json();

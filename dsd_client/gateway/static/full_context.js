@@ -22,6 +22,9 @@ export function noteContextLength(tokens) {
 
 export const fillsContext = ({ error, stats }) => error?.code === "context_length_exceeded" || stats.prompt_tokens + stats.new_tokens >= contextLength;
 
+/** Return whether an answer reached the context length of its time. Answers of earlier releases do not say what that was. */
+export const filledContext = ({ stats }) => stats.prompt_tokens + stats.new_tokens >= (stats.context_length ?? contextLength);
+
 export const needsDiagnosis = (turn) => fillsContext(turn) && !remedies.has(turn) && contextLength < Infinity;
 
 export const remedyFor = (turn) => (fillsContext(turn) && remedies.get(turn)) || {};

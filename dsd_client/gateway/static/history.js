@@ -10,13 +10,13 @@ const SEARCH_MILLISECONDS = 200; // after the last key
 const DOWNLOAD_MILLISECONDS = 60000; // for which an export's URL stays valid
 const PLACES = {
   owner: "Saved on the gateway's machine, and shared with dsd chat.",
-  guest: "Saved on the gateway's machine, encrypted for this browser.",
+  guest: "Saved on the gateway's machine, encrypted for this browser. The conversations of dsd chat are the owner's: to see them, open the link with #owner= that dsd up or dsd-client serve prints.",
   formerOwner: "This browser's owner's key has been replaced. To see the owner's conversations again, open the new link from dsd up or dsd-client serve.",
 };
 
 const [list, search] = [byId("conversations"), byId("search")];
 let chats = [];
-let hits = null; // the chats that the search has found, each with an `excerpt`
+let hits = null; // the chats that the search has found, each with a `turn` and an `excerpt`
 let items = new Map(); // by the id of a chat: its `element` in the list, and the `look` that this has
 let openId = "";
 let chosen = null; // the chat of the dialog
@@ -27,7 +27,10 @@ let searching = Promise.resolve();
 let isSearchDue = false;
 let listeners = {};
 
-/** Follow the list. `onList(chats)` is called after each poll, and `onDelete(id)` when the user has deleted a chat. */
+/**
+ * Follow the list. `onList(chats)` is called after each poll, `onDelete(id)` when the user has deleted a chat, and
+ * `onHit({id, turn, query})` when they follow a hit of the search.
+ */
 export async function followChats(given) {
   listeners = given;
   for (let known = ""; ; ) {
@@ -90,12 +93,12 @@ function draw() {
   const earlier = items;
   items = new Map();
   for (const chat of hits ?? chats) {
-    const look = JSON.stringify([chat.title, chat.excerpt]);
+    const look = JSON.stringify(hits ? [chat.title, chat.turn, chat.excerpt] : chat.title);
     const item = earlier.get(chat.id)?.look === look ? earlier.get(chat.id) : { look, element: listItem(chat) };
     const link = item.element.firstChild;
     link.ariaCurrent = chat.id === openId ? "page" : null;
-    link.classList.toggle("running", Boolean(chat.answer));
-    link.ariaDescription = chat.answer ? "An answer is running" : null;
+    link.classList.toggle("running", Boolean(chat.is_running));
+    link.ariaDescription = chat.is_running ? "An answer is running" : null;
     items.set(chat.id, item);
   }
   // An item that keeps its place is not moved, or it would lose the focus.
@@ -108,11 +111,12 @@ function draw() {
   byId("no-hits").hidden = hits?.length !== 0;
 }
 
-function listItem({ id, title, excerpt }) {
+function listItem({ id, title, turn, excerpt }) {
   const link = Object.assign(create("a", "", title, excerpt && create("small", "", excerpt)), { href: `#${id}`, title, dir: "auto" });
   link.addEventListener("click", () => {
     byId("history").hidePopover();
     takeFocus();
+    if (excerpt && turn) listeners.onHit({ id, turn, query: search.value.trim() });
   });
   const more = iconButton("more", "edit", "Rename or export", () => openDialog({ id, title }));
   return create("li", "", link, more, iconButton("delete", "delete", "Delete this conversation", () => remove(id, title)));

@@ -1,6 +1,6 @@
 // A markdown-it plugin that leaves maths, code and references as they are written, where Markdown would take them for markup.
 //
-// In doubt a character stays: a stray asterisk does no harm, but "234" for "2*3*4" does. terminal/literal_text.py has the same rules.
+// In doubt a character stays: a stray asterisk does no harm, but "234" for "2*3*4" does. literal_text.py has the same rules.
 
 const OPERAND_END = /[\p{L}\p{N})\]}.^\\|!%]/u;
 const OPERAND_START = /[\p{L}\p{N}([{\\]/u;

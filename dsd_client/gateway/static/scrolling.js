@@ -14,6 +14,14 @@ export function scrollToEnd() {
   noteScroll();
 }
 
+/** Bring an element or a range into the upper part of the view, and stay there. */
+export function scrollTo(target) {
+  const view = transcript.getBoundingClientRect();
+  transcript.scrollTop += target.getBoundingClientRect().top - view.top - view.height / 3;
+  isFollowing = false;
+  last = { scrollTop: transcript.scrollTop, clientHeight: transcript.clientHeight };
+}
+
 /** Call after the transcript has changed. */
 export function follow() {
   noteScroll(); // the scroll event may not have been delivered yet

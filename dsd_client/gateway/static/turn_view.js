@@ -4,6 +4,7 @@ import { loadAttachment } from "./chats.js";
 import { isSendKey } from "./composer.js";
 import { documentCard, warningsOf } from "./documents.js";
 import { button, copyButton, create, iconButton, picture, update } from "./dom.js";
+import { closeEdit, editOf, setEdit } from "./edits.js";
 import { count, duration } from "./format.js";
 import { renderMarkdown } from "./markdown.js";
 
@@ -11,6 +12,9 @@ const ORIGINS = new Set(["accepted", "relaxed", "recovered", "bonus"]);
 const FULL = "This conversation is full: it has reached the context length.";
 const CUT_BY_CONTEXT = "The answer was cut, because the context is full. Shorten the message, or ask for a shorter answer.";
 const ENDINGS = { stopped: "Stopped", interrupted: "Interrupted", length: "Reached the token limit" };
+const CUT_EARLIER = "Cut by the full context";
+const WRITERS = { terminal: "Being written in a terminal", page: "Being written by another gateway" };
+const FORGOTTEN = "The model no longer sees the messages above.";
 const NO_ANSWER = {
   length: "The token limit was reached before the answer began. Raise Max tokens in the settings, or lower the reasoning.",
   stop: "The model ended its turn without an answer. Try again.",
@@ -30,7 +34,9 @@ export const canContinue = (turn) => hasOutput(turn) && turn.finish in ENDINGS;
 export class TurnView {
   /** With `showsOrigins`, the answer is unformatted text coloured by token origin. `steering` has the actions of the buttons. */
   constructor(chatId, turn, showsOrigins, steering) {
+    this.chatId = chatId;
     this.steering = steering;
+    this.editor = null; // while it is open
     this.look = null; // all that the status of an ended turn shows
     this.turn = turn;
     this.showsOrigins = showsOrigins;
@@ -45,43 +51,59 @@ export class TurnView {
     this.question = Object.assign(create("div", turn.prompt && "user", turn.prompt), { hidden: !turn.prompt });
     const warnings = turn.documents.flatMap(warningsOf).map((warning) => create("p", "unread", warning));
     this.leftOut = Object.assign(create("p", "left-out", LEFT_OUT), { hidden: true });
-    const edit = iconButton("edit", "edit", "Edit this message", () => this.openEditor());
+    const edit = iconButton("edit", "edit", "Edit this message", () => this.beginEdit());
     this.tools = create("div", "message-tools", edit, iconButton("remove-turn", "delete", "Remove this message", () => steering.remove(turn.id)));
     const attached = [thumbnails(chatId, turn.images), documentCards(chatId, turn.documents), ...warnings];
+    this.forgotten = null; // the mark above the first turn that requests still carry
     this.element = create("li", "turn", ...attached, this.question, this.leftOut, this.tools, answer);
   }
 
   /** Say whether this is the first turn that requests still carry, and whether they lack its reasoning. */
   markContext({ isFirst, lacksReasoning }) {
     this.element.classList.toggle("first-in-context", isFirst);
+    if (isFirst && !this.forgotten) {
+      this.forgotten = create("div", "forgotten", FORGOTTEN, button("quiet remember", null, "Undo", this.steering.remember));
+      this.element.prepend(this.forgotten);
+    } else if (!isFirst) {
+      this.forgotten?.remove();
+      this.forgotten = null;
+    }
     this.details.firstChild.textContent = lacksReasoning ? "Reasoning (the model no longer sees it)" : "Reasoning";
   }
 
-  /** Replace the message by a field, whose text is sent as a new version. */
-  openEditor() {
-    const { id, prompt } = this.turn;
-    const rows = Math.min(MAX_EDITOR_ROWS, prompt.split("\n").length + 1);
-    const field = Object.assign(create("textarea"), { value: prompt, rows, dir: "auto", ariaLabel: "Edited message" });
+  beginEdit() {
+    setEdit(this.chatId, this.turn, this.turn.prompt);
+    this.drawEdit();
+    this.editor.firstChild.focus();
+  }
+
+  /** While the message has an open edit, show a field in its place, whose text is sent as a new version. */
+  drawEdit() {
+    const edit = editOf(this.chatId, this.turn);
+    if (Boolean(edit) === Boolean(this.editor)) return;
+    const shown = this.editor ?? this.question;
+    this.editor = edit ? this.createEditor(edit.text) : null;
+    shown.replaceWith(this.editor ?? this.question);
+    this.tools.hidden = Boolean(edit);
+  }
+
+  createEditor(text) {
+    const rows = Math.min(MAX_EDITOR_ROWS, text.split("\n").length + 1);
+    const field = Object.assign(create("textarea"), { value: text, rows, dir: "auto", ariaLabel: "Edited message" });
     const close = () => {
-      editor.replaceWith(this.question);
-      this.tools.hidden = false;
+      closeEdit(this.chatId, this.turn);
+      this.drawEdit();
       this.tools.firstChild.focus();
     };
-    const send = button("primary", null, "Send", async () => {
-      send.disabled = true;
-      await this.steering.edit(id, field.value.trim());
-      send.disabled = false;
-    });
-    const editor = create("div", "editor", field, create("p", "hint", EDIT_HINT), button("", null, "Cancel", close), send);
+    const send = button("primary", null, "Send", () => this.steering.edit(this.turn));
+    field.addEventListener("input", () => setEdit(this.chatId, this.turn, field.value));
     field.addEventListener("keydown", (event) => {
       if (event.key === "Escape" && !event.isComposing) close();
       if (!isSendKey(event)) return;
       event.preventDefault();
       send.click();
     });
-    this.question.replaceWith(editor);
-    this.tools.hidden = true;
-    field.focus();
+    return create("div", "editor", field, create("p", "hint", EDIT_HINT), button("", null, "Cancel", close), send);
   }
 
   /** Focus the button that goes on to the "earlier" or "later" version, or at the end the other one. */
@@ -98,7 +120,9 @@ export class TurnView {
     // The reasoning is open while it streams. Acting only on a change leaves the user's own choice alone.
     const isReasoning = !this.turn.content.text;
     if (isReasoning !== this.isReasoning) this.details.open = this.isReasoning = isReasoning;
-    if (stall) {
+    if (this.turn.writer) {
+      update(this.status, [create("span", "waiting elsewhere", WRITERS[this.turn.writer])]);
+    } else if (stall) {
       this.status.replaceChildren(Object.assign(create("span", "stall", `Waiting: ${stall}`), { role: "status" }));
     } else if (prefill) {
       const bar = Object.assign(create("progress"), { max: prefill.total, value: prefill.done });
@@ -113,12 +137,12 @@ export class TurnView {
   }
 
   /**
-   * Draw a turn that has ended. Only the last has the other fields. If the context is full, `tooLong` may say that this turn alone
+   * Draw a turn that has ended. Only the last has more fields than `wasFull`. If the context is full, `tooLong` may say that this turn alone
    * exceeds it. Or `offer` has the number of `turns` whose loss would help, which is 0 if that of their reasoning does, and the
    * `firstTurn` that would be left.
    */
   drawEnded(state = {}) {
-    const { isLast, mayContinue, isFull, tooLong, offer } = state;
+    const { isLast, mayContinue, isFull, wasFull, tooLong, offer } = state;
     const { id, content, reasoning, finish, stats, versions } = this.turn;
     // A complete answer has an error only if a later attempt at it has failed. That is over once the conversation goes on.
     const error = isLast || finish === "interrupted" || !hasOutput(this.turn) ? this.turn.error : null;
@@ -130,7 +154,8 @@ export class TurnView {
     this.leftOut.hidden = !isLeftOut(this.turn);
     const cause = offer ? FULL : tooLong;
     const problem = cause ? withLongerContext(cause, error) : (error?.message ?? (isFull && finish === "length" && CUT_BY_CONTEXT));
-    const lacksAnswer = !content.text.trim() && NO_ANSWER[finish];
+    const isCut = wasFull && finish === "length";
+    const lacksAnswer = !content.text.trim() && !isCut && NO_ANSWER[finish];
     const actions = create(
       "div",
       "actions",
@@ -138,7 +163,7 @@ export class TurnView {
       mayContinue && button("resume", "play", "Continue", () => this.steering.resume(id)),
       content.text && copyButton(content.text),
       isLast && button("quiet regenerate", "again", content.text ? "Regenerate" : "Try again", () => this.steering.regenerate(id)),
-      statsLine(stats, !problem && !lacksAnswer && ENDINGS[finish]),
+      statsLine(stats, !problem && !lacksAnswer && (isCut ? CUT_EARLIER : ENDINGS[finish])),
     );
     const remedy = offer && button("truncate", null, `Forget its ${lossOf(offer)} and ask again`, () => this.steering.regenerate(id, offer.firstTurn));
     const note = problem ? create("div", "error", create("p", "", problem), remedy) : lacksAnswer && create("p", "no-answer", lacksAnswer);

@@ -18,8 +18,9 @@ class WebStorage {
     return this.#attempt((storage) => JSON.parse(storage.getItem(key)));
   }
 
+  /** Return whether the value was stored. */
   write(key, value) {
-    this.#attempt((storage) => storage.setItem(key, JSON.stringify(value)));
+    return this.#attempt((storage) => storage.setItem(key, JSON.stringify(value))) !== null;
   }
 
   remove(key) {
@@ -37,3 +38,24 @@ class WebStorage {
 
 export const local = new WebStorage("localStorage");
 export const session = new WebStorage("sessionStorage");
+
+/** Values by id that survive a reload of the tab, or at least stay in memory. A missing one is null. */
+export class TabRecords {
+  #prefix;
+  #values = new Map();
+
+  constructor(prefix) {
+    this.#prefix = prefix;
+  }
+
+  get(id) {
+    if (!this.#values.has(id)) this.#values.set(id, session.read(this.#prefix + id));
+    return this.#values.get(id);
+  }
+
+  set(id, value) {
+    this.#values.set(id, value);
+    if (value === null) session.remove(this.#prefix + id);
+    else session.write(this.#prefix + id, value);
+  }
+}

@@ -7,9 +7,10 @@ import pytest
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.saved_chats import OpenChat, SavedChat
 from dsd_client.chat_store.messages import answer_of
-from dsd_client.chat_store.records import Answer, Turn
+from dsd_client.chat_store.records import Answer, Cut, Turn
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.commands.chat_files import ChatList
+from dsd_client.documents.files import Document
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import StorageFull, UsageError
 from dsd_core.speculation.sampling.sampling import SamplingParams
@@ -121,23 +122,43 @@ def test_turns_that_a_full_disk_has_refused_are_stored_with_the_next(current, st
 def test_a_chat_of_the_page_goes_on_with_its_attachments_and_without_refused_messages(current, store):
     page = chat("c", "look", attachments=(PHOTO, NOTES)).with_turn(Turn("1", "0", "refused", (), Answer(error={"code": "x"})))
     page = page.with_turn(Turn("2", "1", "unanswered"))
-    store.add(replace(page, header=replace(page.header, first_turn=2, first_reasoning=2)), FILES)
+    store.add(page.with_cut("2", Cut(2, 2)), FILES)
     current.open("c")
     saved = current.as_saved_chat()
     assert contents(current) == [f"{FILES['n'].decode()}\nlook", "re: look", "unanswered", ""]
     assert (saved.messages[0]["images"], saved.dropped) == ([{"at": 0, "url": "data:image/png;base64,iVBORyBwaXhlbHM="}], 2)
     current.ask({"role": "user", "content": "more"})
     current.finish(said("yes"), replace(saved, reasoning_from=5))
-    assert (store.header("c").first_turn, store.header("c").first_reasoning) == (2, 3)
+    assert store.read("c").cut == Cut(2, 3)
 
 
 def test_another_model_gets_the_turns_that_did_not_fit_the_first(current, store):
     cut = chat("c", "one", "two")
-    store.add(replace(cut, header=replace(cut.header, model="small", first_turn=1)))
+    store.add(replace(cut, header=replace(cut.header, model="small", cuts={"1": Cut(1)})))
     current.open("c")
     for model, dropped in (("small", 2), ("large", 0)):
         current.use_model(model)
-        assert current.as_saved_chat().dropped == dropped
+        assert (current.follow_store(), current.as_saved_chat().dropped) == (False, dropped)
+    exchange(current, "three")
+    assert store.read("c").cut == Cut()
+
+
+def test_undoing_the_turn_that_dropped_old_ones_brings_them_back(current, store):
+    exchange(current, "one")
+    current.ask({"role": "user", "content": "long"})
+    current.finish(said("yes"), replace(NO_TOKENS, dropped=2, reasoning_from=2))
+    assert (current.follow_store(), store.read(current.chat.header.id).cut) == (False, Cut(1, 1))
+    current.undo()
+    assert (current.follow_store(), current.as_saved_chat().dropped) == (False, 0)
+
+
+def test_a_pdf_is_stored_with_its_pages_and_warnings(current, store):
+    history = ChatHistory(target())
+    history.prompt("What is it?", documents=[Document("notes.pdf", "The tide.", NOTES.pages, NOTES.warnings)])
+    current.ask(history.messages[-1])
+    current.finish(said("Notes."), NO_TOKENS)
+    [attachment] = store.read(current.chat.header.id).path[0].attachments
+    assert replace(attachment, key=NOTES.key) == NOTES
 
 
 def test_the_terminal_follows_new_turns_from_elsewhere_and_keeps_a_new_title(current, store):

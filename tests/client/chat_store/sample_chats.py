@@ -7,6 +7,7 @@ from dsd_client.chat_store.records import Answer, Attachment, Chat, ChatHeader, 
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.chat_store.talks import migrate_talks
 
+RESERVE = "chats.sqlite3-reserve"
 ADA, BOB = b"a" * 32, b"b" * 32
 PHOTO = Attachment("p", "image", media_type="image/png")
 NOTES = Attachment("n", "document", "notes.pdf", pages=2, warnings=("page 2 is a scan",))
@@ -27,7 +28,8 @@ def chat(chat_id: str, *prompts: str, updated: int = 1, attachments: tuple[Attac
 
 
 def on_disk(folder: Path) -> bytes:
-    return b"".join(path.read_bytes() for path in folder.rglob("*") if path.is_file())
+    """All files but the reserve, which has only random bytes."""
+    return b"".join(path.read_bytes() for path in folder.rglob("*") if path.is_file() and path.name != RESERVE)
 
 
 def saved_chats(data_dir: Path) -> list[SavedChat]:

@@ -33,7 +33,7 @@ def delete_as_owner(store, data_dir):
 
 DELETIONS = {
     "the chat": lambda store, _: store.delete("chat"),
-    "its only turn": lambda store, _: store.remove_turn("chat", "turn"),
+    "its only turn": lambda store, _: store.remove_turn(store.read("chat"), "turn"),
     "a move to the owner": lambda store, _: store.move_to_owner(),
     "all of a guest's chats": delete_as_owner,
 }

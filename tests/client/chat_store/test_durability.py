@@ -14,7 +14,7 @@ from dsd_client.chat_store.records import Answer, Output, Turn, new_id
 from dsd_client.chat_store.store import ChatStore
 from dsd_core.errors import UsageError
 from dsd_core.network import private_file
-from tests.client.chat_store.sample_chats import ADA, chat, on_disk, said
+from tests.client.chat_store.sample_chats import ADA, RESERVE, chat, on_disk, said
 
 PRELUDE = """
 import os, sys
@@ -41,16 +41,38 @@ while True:
     print(chat_id, flush=True)
 """
 ON_A_SMALL_DISK = """
+from contextlib import suppress
+from dsd_client.chat_store.guests import delete_guest, list_guests
 from dsd_core.errors import StorageFull
-store.add(chat("old", "older"))
-for write in (lambda: store.add(chat("new", "x" * (2 << 20))), lambda: store.save_answer("old", "0", said("x" * (2 << 20)))):
+def fill():
+    with suppress(OSError), open(folder / "filler", "ab", buffering=0) as filler:
+        filler.write(bytes(20 << 20))
+store.add(chat("old", "older", "second"))
+store.add(chat("photo", "look"), {"p": bytes(2 << 20)})
+ChatStore(folder, ADA).add(chat("guest", "visit"))
+store.add(chat("long", *["long"] * 300))
+store.add(chat("new", "newer"), {"p": bytes(2 << 20)})
+(folder / "chat_history").touch(0o600)
+(folder / "chat_history").write_text("\\n# time\\n+look\\n\\n# time\\n+other\\n")
+for write in (lambda: store.add(chat("x", "x" * (3 << 20))), lambda: store.save_answer("old", "0", said("x" * (9 << 20)))):
     try:
         write()
     except StorageFull as error:
         print(error)
+fill(), store.remove_turn(store.read("old"), "1")
+fill(), delete_guest(folder, *list_guests(folder))
+for chat_id in "photo", "long", "new":
+    fill(), store.delete(chat_id)
+fill()
+print([turn.answer.content.text for header in store.headers() for turn in store.read(header.id).turns], list_guests(folder))
+print((folder / "chat_history").read_text().split())
+"""
+ON_A_FULL_DISK_AFTER_AN_UPGRADE = """
+(folder / "chats.sqlite3").touch(0o600)
+(folder / "chats.sqlite3").write_bytes(Path("tests/stored_formats/chats/5de97c0c.sqlite3").read_bytes())
 with open(folder / "filler", "wb", buffering=0) as filler:
-    filler.write(bytes(2 << 20))
-print([turn.answer.content.text for header in store.headers() for turn in store.read(header.id).turns])
+    filler.write(bytes(20 << 20))
+print([turn.answer.content.text for header in store.headers() for turn in store.read(header.id).path])
 """
 
 
@@ -95,17 +117,37 @@ def test_sigkill_within_a_write_leaves_every_committed_chat_and_no_half_one(tmp_
             store.read(each).path[0].prompt == "large" and store.attachment(each, "p") == bytes(3 << 20) for each in listed
         )
     assert store.add(chat("c", "afterwards"))
-    assert list(tmp_path.iterdir()) == [file]
+    assert sorted(tmp_path.iterdir()) == [file, tmp_path / RESERVE]
+
+
+def on_a_small_disk(code, folder):
+    if not shutil.which("unshare") or subprocess.run(["unshare", "-rm", "true"]).returncode:
+        pytest.skip("needs a mount namespace")
+    mounted = 'mount -t tmpfs -o size=16m,mode=700 none "$2" && exec "$0" -c "$1" "$2"'
+    command = ["unshare", "-rm", "sh", "-c", mounted, sys.executable, PRELUDE + code, str(folder)]
+    return subprocess.check_output(command, text=True).splitlines()
 
 
 @pytest.mark.faults("commands")
-def test_a_full_disk_says_so_and_the_older_chat_can_be_read(tmp_path):
-    if not shutil.which("unshare") or subprocess.run(["unshare", "-rm", "true"]).returncode:
-        pytest.skip("needs a mount namespace")
-    mounted = 'mount -t tmpfs -o size=1m,mode=700 none "$2" && exec "$0" -c "$1" "$2"'
-    command = ["unshare", "-rm", "sh", "-c", mounted, sys.executable, PRELUDE + ON_A_SMALL_DISK, str(tmp_path)]
+def test_a_full_disk_refuses_new_text_and_still_lets_every_chat_be_deleted(tmp_path):
     full = f"the disk of {tmp_path / database.FILE_NAME} is full; free some space there"
-    assert subprocess.check_output(command, text=True).splitlines() == [full, full, "['re: older']"]
+    assert on_a_small_disk(ON_A_SMALL_DISK, tmp_path) == [full, full, "['re: older'] []", "['#', 'time', '+other']"]
+
+
+@pytest.mark.faults("commands")
+def test_an_earlier_releases_store_opens_on_a_disk_too_full_to_upgrade_it(tmp_path):
+    answers = ["re: first", "in two parts", "re: one", "re: two", "anew"]
+    assert on_a_small_disk(ON_A_FULL_DISK_AFTER_AN_UPGRADE, tmp_path) == [str(answers)]
+
+
+def test_sqlite_uses_the_private_journal_that_is_there_before_its_first_change(tmp_path):
+    file, journal = tmp_path / database.FILE_NAME, tmp_path / f"{database.FILE_NAME}-journal"
+    ChatStore(tmp_path).add(chat("c", "my secret"))
+    with database.writing(file) as connection, journal.open("rb") as created:
+        assert (journal.stat().st_size, journal.stat().st_mode & 0o777) == (0, 0o600)
+        connection.execute("DELETE FROM records")
+        assert b"my secret" in created.read()
+    assert not journal.exists()
 
 
 @pytest.mark.faults("commands")

@@ -1,4 +1,4 @@
-"""The store of chats: versions, running answers, people, quotas, search, and deletion."""
+"""The store of chats: versions, running answers, cuts, people, quotas and deletion."""
 
 import sqlite3
 from contextlib import closing
@@ -9,10 +9,11 @@ import pytest
 from prompt_toolkit.history import FileHistory
 
 from dsd_client.chat_store import chat_rows, database
-from dsd_client.chat_store.errors import ChatDamaged, ChatNotFound, QuotaExceeded, StoreUnavailable
+from dsd_client.chat_store.errors import ChatNotFound, QuotaExceeded, StoreUnavailable
 from dsd_client.chat_store.guests import list_guests
-from dsd_client.chat_store.records import Answer, Output, TokenState, Turn
-from dsd_client.chat_store.store import DAMAGED_TITLE, MAX_PERSON_BYTES, ChatStore
+from dsd_client.chat_store.records import Answer, Cut, Output, TokenState, Turn
+from dsd_client.chat_store.store import MAX_PERSON_BYTES, ChatStore
+from dsd_client.chat_store.writers import Writer
 from dsd_client.commands.chat_guests import run_guests
 from dsd_core.errors import UsageError
 from dsd_core.network import private_file
@@ -36,13 +37,13 @@ def execute(tmp_path, statement):
 def test_a_chat_reads_back_whole_from_a_private_file(store, tmp_path):
     answer = Answer(Output("é🙂\0", (("bonus", 4),)), Output("hm"), "length", {"code": "x"}, {"new_tokens": 2}, ("a:1",))
     turns = (Turn("t", None, "'); DROP TABLE chats; --", (PHOTO, NOTES), answer),)
-    header = replace(chat("c", "x").header, head="t", system="Be kind", model="tiny", first_reasoning=1, revision=1)
+    header = replace(chat("c", "x").header, head="t", system="Be kind", model="tiny", cuts={"t": Cut(0, 1)}, revision=1)
     written = replace(chat("c", "x"), header=header, turns=turns)
     tokens = TokenState("t", "ab12", (3, 1), "\ud800<|im_end|>\ud801")
     assert store.add(written, FILES, tokens)
     assert (store.read("c"), store.headers(), store.token_state("c")) == (written, [header], tokens)
     assert [store.attachment("c", key) for key in ("p", "n", "lost")] == [*FILES.values(), None]
-    assert [path.stat().st_mode & 0o777 for path in tmp_path.iterdir()] == [0o600]
+    assert [path.stat().st_mode & 0o777 for path in tmp_path.iterdir()] == [0o600, 0o600]
 
 
 def test_half_an_emoji_from_a_browser_becomes_a_replacement_character(store):
@@ -53,7 +54,7 @@ def test_half_an_emoji_from_a_browser_becomes_a_replacement_character(store):
 
 
 def test_looking_at_an_empty_store_writes_nothing(store, tmp_path):
-    assert (store.headers(), store.search("a"), store.revision(), store.move_to_owner()) == ([], [], 0, 0)
+    assert (store.headers(), store.search("a"), store.list_state().revision, store.move_to_owner()) == ([], [], 0, 0)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -66,45 +67,60 @@ def test_no_chat_is_dropped_and_listing_decodes_only_headers(store, monkeypatch)
 
 def test_an_edit_is_a_version_from_which_one_can_return(store):
     store.add(chat("c", "one", "two", "three"))
-    store.update("c", first_turn=2, first_reasoning=2)
     store.add_turn("c", edited := Turn("e", "0", "two, edited"))
     assert prompts(store) == ["one", "two, edited"]
     assert [turn.id for turn in store.read("c").versions(edited)] == ["1", "e"]
-    assert (store.header("c").first_turn, store.header("c").first_reasoning) == (1, 1), "the prompt must have the new turn"
     store.select("c", "1")
     assert prompts(store) == ["one", "two", "three"]
+
+
+def test_a_cut_holds_for_its_turn_and_what_follows_but_for_no_other_version(store):
+    store.add(chat("c", "one", "two", "three"))
+    store.set_cut("c", "2", Cut(2, 2))
+    store.add_turn("c", Turn("3", "2", "four"))
+    assert store.read("c").cut == Cut(2, 2)
+    store.add_turn("c", Turn("e", "0", "two, edited"))
+    assert store.read("c").cut == Cut()
+    store.select("c", "1")
+    assert store.read("c").cut == Cut(2, 2)
+    store.set_cut("c", "3", Cut())
+    assert store.read("c").cut == Cut()
+    store.remove_turn(store.read("c"), "2")
+    assert store.header("c").cuts == {}
 
 
 def test_removing_a_turn_shows_its_sibling_or_parent_and_leaves_none_of_its_text(store, tmp_path):
     store.add(chat("c", "one", "two", "three"))
     store.add_turn("c", Turn("e", "0", "my password", (NOTES,)), {"n": FILES["n"]})
     store.save_answer("c", "e", said("noted"), TokenState("e", "ab12", (1,), "my password"))
-    store.remove_turn("c", "e")
+    store.remove_turn(store.read("c"), "e")
     assert (prompts(store), store.attachment("c", "n"), store.token_state("c")) == (["one", "two", "three"], None, None)
     assert not any(text in on_disk(tmp_path) for text in (b"password", b"noted", b"The tide"))
-    store.remove_turn("c", "1")
+    store.remove_turn(store.read("c"), "1")
     assert [turn.prompt for turn in store.read("c").turns] == prompts(store) == ["one"]
 
 
 def test_versions_share_an_attachment_until_the_last_is_removed(store):
     store.add(chat("c", "look", attachments=(PHOTO,)), {"p": FILES["p"]})
     store.add_turn("c", Turn("again", None, "look", (PHOTO,)))
-    store.remove_turn("c", "0")
+    store.remove_turn(store.read("c"), "0")
     assert store.attachment("c", "p") == FILES["p"]
 
 
 def test_a_running_answer_is_appended_without_reading_the_chat(store, monkeypatch):
     store.add(chat("c", "one"))
-    store.add_turn("c", Turn("t", "0", "two"))
-    before = store.header("c")
+    store.add_turn("c", Turn("t", "0", "two"), writer=(writer := Writer("page")))
+    before, listed = store.header("c"), store.list_state()
     with monkeypatch.context() as patch:
-        patch.delattr(chat_rows.ChatRows, "records")
-        store.append_answer("c", "t", Answer(reasoning=Output("Let me"), stats={"new_tokens": 2}))
-        store.append_answer("c", "t", Answer(Output("So", (("bonus", 2),)), Output(" see."), stats={"new_tokens": 5}))
+        patch.delattr(chat_rows.ChatRows, "_keys")
+        store.append_answer("c", "t", Answer(reasoning=Output("Let me"), stats={"new_tokens": 2}), writer)
+        store.append_answer("c", "t", Answer(Output("So", (("bonus", 2),)), Output(" see."), stats={"new_tokens": 5}), writer)
     arrived = Answer(Output("So", (("bonus", 2),)), Output("Let me see."), "interrupted", stats={"new_tokens": 5})
     assert store.read("c").turn("t").answer == arrived
     assert store.header("c") == replace(before, revision=before.revision + 2)
-    store.save_answer("c", "t", said("So be it."))
+    assert store.list_state() == listed, "no tab has to read the list again"
+    store.save_answer("c", "t", said("So be it."), writer=writer)
+    writer.close()
     assert store.read("c").turn("t").answer == said("So be it.")
     assert store.header("c").updated > before.updated
 
@@ -112,11 +128,11 @@ def test_a_running_answer_is_appended_without_reading_the_chat(store, monkeypatc
 def test_a_renamed_chat_keeps_its_place_and_the_revision_rises(store):
     store.add(chat("c", "old", updated=1))
     store.add(chat("d", "new", updated=2))
-    before = store.revision()
+    before = store.list_state().revision
     assert store.update("c", title="<b>%_</b>").title == "<b>%_</b>"
     assert [header.title for header in store.headers()] == ["new", "<b>%_</b>"]
     store.delete("d")
-    assert store.revision() == before + 2
+    assert store.list_state().revision == before + 2
 
 
 def test_a_deleted_chat_is_gone_from_the_files_and_never_returns(store, tmp_path):
@@ -186,7 +202,7 @@ def test_quotas_bound_each_guest_and_all_guests_but_not_the_owner(tmp_path, monk
         bob.add(chat("c", "first"), large)
     assert prompts(ada) == ["first"]
     for _ in range(10):  # A replaced answer no longer counts.
-        ada.save_answer("c", "0", said("x" * 10_000))
+        ada.save_answer("c", "0", said("re: first" + "x" * 10_000))
     ada.delete("c")
     assert bob.add(chat("c", "first"), large)
 
@@ -223,47 +239,9 @@ def test_a_long_chat_with_four_photos_takes_at_most_a_200th_of_a_guests_bound(tm
     assert ChatStore(tmp_path, ADA).add(long, {str(number): bytes(1 << 20) for number in range(4)})
 
 
-def test_search_is_literal_ignores_case_and_covers_every_version(store):
-    store.add(chat("c", "one", "Die Straße " * 30 + "ends at 100% of (a+", updated=1))
-    store.add_turn("c", Turn("e", "0", "edited"))
-    store.add(chat("d", "one more", updated=2, attachments=(NOTES,)))
-
-    def found(query, **options):
-        return [(hit.header.id, hit.turn_id) for hit in store.search(query, **options)]
-
-    assert found("STRASSE") == found("0% OF (a+") == found("re: die") == [("c", "1")]
-    assert store.search("100%")[0].excerpt.endswith("Straße ends at 100% of (a+")
-    assert (found("o_e"), found("o.e"), found("NOTES.PDF")) == ([], [], [("d", "0")])
-    assert (found("one"), found("one", limit=1)) == ([("c", None), ("d", None)], [("c", None)])
-
-
-def test_search_finds_quotes_backslashes_and_text_that_arrived_in_two_parts(store):
-    store.add(chat("c", "one", 'Say "C:\\New\tÉ"'))
-    store.add(chat("d", "two"))
-    store.append_answer("d", "0", said(" halves"))
-    assert [[hit.turn_id for hit in store.search(query)] for query in ('"c:\\new\té', "two halves", "prompt")] == [
-        ["1"],
-        ["0"],
-        [],
-    ]
-
-
-def test_a_damaged_chat_says_so_can_be_deleted_and_spares_the_others(store, tmp_path):
-    store.add(chat("c", "one"))
-    store.add(chat("d", "one more"))
-    execute(tmp_path, "UPDATE records SET body = (SELECT body FROM records WHERE chat = 2 AND kind = 'turn') WHERE chat = 1")
-    with pytest.raises(ChatDamaged):
-        store.read("c")
-    assert [hit.header.id for hit in store.search("re: one")] == ["d"]
-    execute(tmp_path, "UPDATE chats SET header = substr(header, 1, length(header) - 1) WHERE id = 'c'")
-    assert [header.title for header in store.headers()] == ["one more", DAMAGED_TITLE]
-    store.delete("c")
-    assert len(store.headers()) == 1
-
-
 def test_a_later_releases_store_and_a_foreign_file_are_left_unchanged(store, tmp_path):
     store.add(chat("c", "one"))
-    execute(tmp_path, "PRAGMA user_version = 2")
+    execute(tmp_path, "PRAGMA user_version = 3")
     for content, cause in ((on_disk(tmp_path), "later release; update DSD"), (b"no database" * 100, "is damaged")):
         (tmp_path / database.FILE_NAME).write_bytes(content)
         for use in (store.headers, lambda: store.add(chat("d", "two"))):
@@ -282,6 +260,6 @@ def test_deleting_a_chat_removes_its_messages_from_the_terminals_typed_lines(tmp
     for store in (ChatStore(tmp_path, ADA), ChatStore(tmp_path)):
         assert len(list(FileHistory(file).load_history_strings())) == 9, "a guest changes nothing"
         store.add(replace(typed, header=replace(typed.header, system="Be my doctor")))
-        store.remove_turn("c", "4")
+        store.remove_turn(store.read("c"), "4")
         store.delete("c")
     assert list(FileHistory(file).load_history_strings()) == others[::-1]

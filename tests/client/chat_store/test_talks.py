@@ -38,7 +38,7 @@ def test_a_chat_of_any_release_resumes_exactly_as_it_was_saved(tmp_path, file):
     assert (saved.manifest, list(saved.tokens), saved.text) == (old["manifest"], old["tokens"], old["text"])
     [header] = ChatStore(tmp_path).headers()
     assert (header.model, header.updated) == (old["model"], 1_000_000)
-    assert [path.name for path in tmp_path.iterdir()] == ["chats.sqlite3"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["chats.sqlite3", "chats.sqlite3-reserve"]
 
 
 def test_reasoning_empty_answers_and_the_order_of_chats_are_kept(tmp_path):

@@ -3,18 +3,22 @@
 import asyncio
 import json
 import re
-from contextlib import aclosing
+import sqlite3
+from contextlib import aclosing, closing, contextmanager
+from functools import partial
 
 import httpx
 import pytest
 import pytest_asyncio
 
+from dsd_client.chat_store import database
 from dsd_client.chat_store import store as store_module
 from dsd_client.chat_store.chat_rows import ChatRows
 from dsd_client.chat_store.records import Answer, Output, Turn
 from dsd_client.chat_store.store import ChatStore
+from dsd_client.chat_store.writers import Writer
 from dsd_client.gateway.app import create_app
-from dsd_client.gateway.chats import bodies, running_answer
+from dsd_client.gateway.chats import bodies, running_answer, watching
 from dsd_client.gateway.chats.person_chats import MAX_RUNNING
 from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.http import backlog
@@ -89,8 +93,20 @@ async def exchange(person, script, prompt, *answer, chat=None, finish="stop", **
 
 
 async def steer(person, chat, action, index=-1, **fields):
-    turn = (await person.ended(chat))["turns"][index]
-    await person.post(f"{chat}/{action}", **{"turn": turn["id"], "options": {}} | fields)
+    shown = await person.ended(chat)
+    await person.post(
+        f"{chat}/{action}", **{"turn": shown["turns"][index]["id"], "seen": shown["seen"], "options": {}} | fields
+    )
+
+
+@contextmanager
+def without_chats_and_records(reading, path):
+    """Yield a view of the store that fails a query of a header or a record."""
+    with reading(path) as connection:
+        connection.set_authorizer(
+            lambda _, table, column, *__: sqlite3.SQLITE_DENY * (table == "records" or column == "header")
+        )
+        yield connection
 
 
 async def contents(script):
@@ -226,17 +242,59 @@ async def test_an_answer_runs_without_a_watcher_and_a_late_one_gets_all_of_it_on
     assert await guest.texts(chat) == [("first", "half of it")]
 
 
-async def test_a_running_answer_is_not_appended_to_a_turn_that_a_terminal_has_added(owner, script, data_dir):
+async def test_a_running_answer_goes_on_streaming_into_its_own_turn_after_a_terminal_has_added_one(owner, script, data_dir):
     chat = await owner.send("page")
     store = ChatStore(data_dir)
     store.add_turn(chat, Turn("t", store.header(chat).head, "terminal", answer=Answer(Output("two"), finish="stop")))
     async with aclosing(owner.events(chat)) as events:
-        await anext(events)
+        shown = (await anext(events))["chat"]
+        assert shown["turn"] == shown["turns"][0]["id"]
         await script.completions[-1].send("one")
-        await eventually(lambda: store.read(chat).path[0].answer.has_output)
+        assert (await anext(events))["delta"]["content"]["text"] == "one"
         await owner.post(f"{chat}/stop")
-        assert ["delta" in event async for event in events] == [False]
     assert await owner.texts(chat) == [("page", "one"), ("terminal", "two")]
+
+
+async def test_a_terminals_running_answer_is_shown_as_such_and_cannot_be_continued_until_its_writer_is_gone(
+    owner, script, data_dir
+):
+    chat, store = await exchange(owner, script, "first", "one"), ChatStore(data_dir)
+    with closing(Writer("terminal")) as writer:
+        store.add_turn(chat, Turn("t", store.header(chat).head, "second"), writer=writer)
+        store.append_answer(chat, "t", Answer(Output("half")), writer)
+        listed = (await owner.http.get("")).json()
+        assert [(each["is_running"], each["answer"]) for each in listed["chats"]] == [(True, None)]
+        assert [turn["writer"] for turn in (await owner.ended(chat))["turns"]] == [None, "terminal"]
+        assert "still being written in a terminal" in await owner.refusal(f"{chat}/continue", turn="t", options={})
+    [dead] = (await owner.http.get("", params={"known": listed["mark"]})).json()["chats"]
+    assert (dead["is_running"], dead["revision"] == listed["chats"][0]["revision"]) == (False, False)
+    await steer(owner, chat, "continue")
+    await script.completions[-1].send(" of it", finish="stop")
+    assert await owner.texts(chat) == [("first", "one"), ("second", "half of it")]
+
+
+async def test_a_poll_that_finds_no_change_reads_no_chat(owner, script, monkeypatch):
+    await exchange(owner, script, "first", "one")
+    mark = (await owner.http.get("")).json()["mark"]
+    with monkeypatch.context() as patch:
+        patch.setattr(watching, "LIST_WAIT_SECONDS", 0)
+        patch.setattr(database, "reading", partial(without_chats_and_records, database.reading))
+        assert (await owner.http.get("", params={"known": mark})).json() == {"mark": mark, "is_owner": True}
+
+
+async def test_a_message_or_an_edit_that_is_sent_again_is_stored_and_answered_once(guest, script):
+    first, second, edit = "a" * 16, "b" * 16, "c" * 16
+    for fields in {"id": first}, {"id": second, "chat": first}:
+        assert [await guest.send("hello", **fields) for _ in range(2)] == [first, first]
+        await script.completions[-1].send("yes", finish="stop")
+        assert len(await guest.texts(await guest.send("hello", **fields))) == len(script.completions)
+    for _ in range(2):
+        await guest.post(f"{first}/edit", turn=second, id=edit, prompt="bye", options={})
+    await script.completions[-1].send("yes", finish="stop")
+    assert (await guest.ended(first))["turns"][-1]["versions"] == [second, edit]
+    await guest.post(f"{first}/delete")
+    await guest.send("hello", id=first)
+    assert (await guest.chats(), len(script.completions)) == ([], 3)
 
 
 async def test_a_person_has_four_answers_at_a_time_and_one_in_each_chat(gateway, guest, script):
@@ -276,6 +334,7 @@ async def test_the_swarms_answer_is_that_of_the_api_which_stores_nothing(client,
         assert (await guest.chats(), on_disk(tmp_path)) == ([], b"")
         chat = await guest.send("hi", options=options)
         assert await guest.texts(chat) == [("hi", expected.choices[0].message.content)]
+        assert (await guest.ended(chat))["turns"][0]["stats"]["context_length"] == await client.context_length()
 
 
 @slow
@@ -354,6 +413,33 @@ async def test_an_edit_keeps_the_attachments_and_the_earlier_version_with_what_f
     assert await guest.chats() == []
 
 
+async def test_forgetting_old_turns_affects_one_version_and_can_be_undone(guest, script):
+    chat = await exchange(guest, script, "first", "one")
+    await exchange(guest, script, "second", "two", chat=chat)
+    await exchange(guest, script, "third", "thr", chat=chat, finish="length")
+    await steer(guest, chat, "regenerate", first_turn=2)
+    await script.completions[-1].send("three", finish="stop")
+    await exchange(guest, script, "fourth", "four", chat=chat)
+    assert await contents(script) == ["third", "three", "fourth"]
+    await steer(guest, chat, "edit", 1, prompt="2nd")
+    assert await contents(script) == ["first", "one", "2nd"]
+    await script.completions[-1].send("dos", finish="stop")
+    await guest.post(f"{chat}/select", turn=(await guest.ended(chat))["turns"][1]["versions"][0])
+    assert (await guest.ended(chat))["first_turn"] == 2
+    await steer(guest, chat, "remember")
+    await exchange(guest, script, "fifth", "five", chat=chat)
+    assert (await contents(script))[::2] == ["first", "second", "third", "fourth", "fifth"]
+
+
+async def test_a_tab_that_has_missed_a_message_cannot_remove_it_with_the_one_before(guest, script):
+    chat = await exchange(guest, script, "first", "one")
+    stale = await guest.ended(chat)
+    await exchange(guest, script, "second", "two", chat=chat)
+    assert "has changed in another place" in await guest.refusal(
+        f"{chat}/remove", turn=stale["turns"][0]["id"], seen=stale["seen"]
+    )
+
+
 async def test_a_tab_that_has_missed_a_message_cannot_regenerate_the_one_before(guest, script):
     chat = await exchange(guest, script, "first", "one")
     [turn] = (await guest.ended(chat))["turns"]
@@ -406,7 +492,7 @@ async def test_a_full_quota_refuses_a_message_and_keeps_the_older_chats(guest, s
 
 @slow
 async def test_an_answer_that_a_full_disk_refuses_is_shown_exported_and_saved_later(owner, script, data_dir, monkeypatch):
-    def refuse(*_):
+    def refuse(*_, **__):
         raise StorageFull("the disk is full", "free some space")
 
     monkeypatch.setattr(running_answer, "RETRY_SECONDS", 0.01)

@@ -101,7 +101,7 @@ async def test_two_people_see_only_their_own_chats_and_the_owners_key_brings_the
         await bo.reload()
         assert await bo.texts("#conversations a") == ["okapi"]
     assert [header.title for header in ChatStore(tmp_path).headers()] == ["from the terminal", "running", "quagga"]
-    assert b"okapi" not in b"".join(path.read_bytes() for path in tmp_path.iterdir())
+    assert b"okapi" not in b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
 
 
 async def test_a_replaced_owners_key_is_named_and_the_new_link_shows_all_chats_again(browser, client):

@@ -57,6 +57,7 @@ from dsd_client.session.auditing import Auditor, pipeline_without
 from dsd_client.session.opening import SessionOpener
 from dsd_client.session.output_stream import AnswerStream
 from dsd_client.session.prefix_index import PrefixIndex
+from dsd_client.session.retrial import Retrials
 from dsd_client.session.scoring import PromptScorer
 from dsd_client.session.waiting import RequestWait
 from dsd_client.session.warm_start import WarmStartCache
@@ -187,8 +188,8 @@ class Client:
             await asyncio.to_thread(images.projector)  # A wrong name is reported now, not at the first image.
         target = await asyncio.to_thread(TargetModel.of, model)
         models.push_async_callback(asyncio.to_thread, target.close)
+        auditor = await self._start_auditor(swarm, target, cleanup) if self._audits else None
         self._context_length = await self._first_context_length(swarm, target)
-        auditor = self._start_auditor(swarm, target, cleanup) if self._audits else None
         self._opened = SessionOpener(swarm, target, images, prefixes, auditor, self._timeout, self._absence_seconds)
         await asyncio.to_thread(sweep_if_due)  # A machine without a node has caches too.
         lasting, keep = self._memory_of_answers, self._keeps
@@ -207,13 +208,19 @@ class Client:
         wait = RequestWait(swarm, target.shape, self._timeout, self._absence_seconds, _log_wait)
         return await wait.outlast(partial(swarm.advertised_context_length, target.shape))
 
-    def _start_auditor(self, swarm: Swarm, target: TargetModel, cleanup: AsyncExitStack) -> Auditor:
+    async def _start_auditor(self, swarm: Swarm, target: TargetModel, cleanup: AsyncExitStack) -> Auditor:
         audited = None if swarm.is_private else AuditedStages(self._choice.data_dir, target.shape.manifest_hash)
+        disputes = None if self._choice.has_trust_list else swarm.disputes
+        if disputes:
+            disputes.restore(self._choice.data_dir, target.shape)
         auditor = Auditor(
             partial(pipeline_without, swarm, target.shape), self._choice.banned, StruckPeers(self._choice.data_dir),
             floor=self._audit_rate, arithmetic=target.arithmetic, exclusion_of=swarm.exclusion_of, audited=audited,
+            disputes=disputes,
         )  # fmt: skip
-        cleanup.push_async_callback(cancel_all, [asyncio.create_task(auditor.run())])
+        retrials = Retrials(auditor, swarm, target)
+        await retrials.retry_all()  # A command would not live to see a later one.
+        cleanup.push_async_callback(cancel_all, [asyncio.create_task(auditor.run()), asyncio.create_task(retrials.run())])
         return auditor
 
     async def _unload_draft_model(self) -> None:

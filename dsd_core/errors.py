@@ -76,6 +76,8 @@ class Code(StrEnum):
     RESTORED_FOUNDER = auto()
     """The peer is a restored founder that still waits for its members' revocations."""
     UNTRUSTED = auto()
+    DISPUTED = auto()
+    """The request needs a suspect of an audit that is not settled."""
     DOWNSTREAM = auto()
     """A stage reports the failure of a later one, which the message names."""
     MEMORY_RECALLED = auto()

@@ -30,10 +30,12 @@ from dsd_engine.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIA
 from dsd_engine.llama_cpp.native.fallback import fallback_note
 from dsd_engine.llama_cpp.planning.dry_run import require_loadable
 from dsd_engine.loader.capabilities import compute_dtype, gguf_architecture
+from dsd_engine.loader.damage import Damage, OnRead, find_damage
 from dsd_engine.model.interface import Model
 from dsd_engine.model.load_attempt import LoadAbandoned
 from dsd_engine.weights.disk.sweeping import sweep_daily
 from dsd_engine.weights.hub.names import announced_name
+from dsd_engine.weights.retention.in_use import FileClaim
 from dsd_node.control import Leave
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.draft_head import AUTO, OFF, planned_for_head
@@ -383,7 +385,7 @@ class Node:
         await offer_memory(current.plan, span.layers, self._status)
 
     async def _serve(self, loaded: Loaded, cause: Cause) -> None:
-        """Serve until a move, a long idle spell or a stop, and then drain. Raises DsdError if the device fails for good."""
+        """Serve until a move, a long idle spell or a stop, and then drain. Raises DsdError if the device or a file fails."""
         self._service, scheduler = loaded.service, loaded.scheduler
         async with asyncio.TaskGroup() as tasks:
             jobs = [
@@ -398,7 +400,8 @@ class Node:
             watching = [tasks.create_task(job) for job in jobs]
             stop = stop_signal()
             idle = self._until_idle(loaded, was_woken=self._status.phase is NodePhase.WAKING)
-            endings = idle, self._until_failed(scheduler), self._until_memory_returns(loaded, cause)
+            faults = self._until_failed(scheduler), self._until_damaged(loaded)
+            endings = idle, *faults, self._until_memory_returns(loaded, cause)
             change = await first_of(self._stay(NodePhase.SERVING, scheduler.costs, stop), *endings)
             if isinstance(change, DsdError):  # Peers take over afterwards: meanwhile this node could only refuse requests.
                 self._status.phase = NodePhase.LEAVING
@@ -430,6 +433,19 @@ class Node:
         while not (failure := getattr(scheduler.span, "failure", None)):  # noqa: ASYNC110 - the compute thread sets it
             await asyncio.sleep(self._config.round_seconds)
         return DsdError(f"{failure.cause}, so this node has left the swarm", f"{failure.remedy}, then start it again")
+
+    async def _until_damaged(self, loaded: Loaded) -> Move | DsdError:
+        """Wait until a check after a failed audit finds damaged weights. Return their repair, or why the node leaves."""
+        sharing, spans = self._presence.sharing, FileClaim.of(loaded.scheduler.span).spans
+
+        def find(on_read: OnRead) -> Damage | None:
+            return find_damage(loaded.plan.source, spans, sharing.offered_ranges() if sharing else {}, on_read)
+
+        damage = await self._presence.weight_check.until_damaged(find)
+        if not damage.is_repairable:
+            return damage.error
+        log.warning("%s; this node repairs it, and loads it again", damage.error.cause)
+        return self._current.as_move(Cause.DAMAGE)
 
     def _go_on(self, phase: NodePhase, stop: asyncio.Event) -> None:
         """Enter `phase`, unless the node has been stopped or paused."""
@@ -551,7 +567,7 @@ class _SameModel:
 
 
 def _drain_seconds(cause: Cause) -> float:
-    return {Cause.SPLIT: MOVE_DRAIN_SECONDS, Cause.DEMAND: DRAIN_SECONDS}.get(cause, SWITCH_DRAIN_SECONDS)
+    return {Cause.SPLIT: MOVE_DRAIN_SECONDS, Cause.DEMAND: DRAIN_SECONDS, Cause.DAMAGE: 0.0}.get(cause, SWITCH_DRAIN_SECONDS)
 
 
 def _plan(

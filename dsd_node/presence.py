@@ -22,6 +22,7 @@ from dsd_node.sharing.weight_sharing import WeightSharing
 from dsd_node.span_loader import SpanLoader
 from dsd_node.span_services import Loaded
 from dsd_node.switching.participation import Planner
+from dsd_node.weight_check import WeightCheck
 
 
 class Presence:
@@ -32,6 +33,7 @@ class Presence:
         self._peer = transport.peer_id
         self._status = status
         self._port = 0
+        self.weight_check = WeightCheck()
         self.sharing: WeightSharing | None = None
         self.mover: Mover | None = None
         """Present if the swarm chooses this node's layers."""

@@ -164,7 +164,8 @@ class SwarmPresence(Presence):
         config, membership, transport = self._config, self._membership, self._transport
         relay = Relay(transport, membership.swarm, config.relay, self._metrics, membership.is_diallable)
         relay.add_to(self._late)  # type: ignore[arg-type]
-        peer_pb2_grpc.add_PeerServiceServicer_to_server(PeerService(membership.gossiper), self._late)  # type: ignore[arg-type]
+        peers = PeerService(membership.gossiper, self.weight_check.is_damaged)
+        peer_pb2_grpc.add_PeerServiceServicer_to_server(peers, self._late)  # type: ignore[arg-type]
         self.sharing.add_to(self._late)
         if self._switching:
             self._switching.add_to(self._late)

@@ -52,6 +52,7 @@ async def status(
     name = None
     try:
         name, shape = await _model_to_show(model, swarm)
+        swarm.disputes.restore(data_dir, shape)
         found, drafters = await asyncio.gather(survey(swarm, shape), swarm.roster.informants.drafters())
         if found.problem is not None:
             await swarm.explain(found.problem, shape)

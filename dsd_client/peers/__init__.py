@@ -4,6 +4,7 @@ Start at `swarm.py`, the client's entry point to a swarm. `roster.py` keeps the 
 stages, and `pipeline_choice.py` selects among them by the rules in `dsd_core/planning/routes/`. `load.py` does the
 load balancing, and `transfer.py` chooses the activation compression of each link (`dsd_core/activations/`).
 
-Every choice of a stage or a drafter asks `exclusions.py` whether that node is banned, revoked or untrusted. A session with
-images uses only stages that support them, on every lane and in audits (`pipeline_choice.py`).
+Every choice of a stage or a drafter asks `exclusions.py` whether that node is banned, revoked, untrusted, or a suspect
+of an unsettled audit (`disputes.py`). A session with images uses only stages that support them, on every lane and in
+audits (`pipeline_choice.py`).
 """

@@ -1,8 +1,9 @@
-"""The nodes that a client keeps its prompts from: banned ones, revoked ones, and those that its user does not trust."""
+"""The nodes that a client keeps its prompts from: banned, revoked, suspected and untrusted ones."""
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
+from dsd_client.peers.disputes import Dispute, Disputes
 from dsd_core.address import Address
 from dsd_core.errors import Code, DsdError, ErrorText, NotCovered, Refused, UsageError, without_codes
 from dsd_core.membership.ids import PeerId, parse_peer_id
@@ -61,9 +62,18 @@ class Exclusions:
         self._access = access
         self._record_of = record_of
         self._trusted = trusted
+        self.disputes = Disputes()
 
     def __contains__(self, peer: PeerId) -> bool:
+        return self.is_barred(peer) or self.dispute_of(peer) is not None
+
+    def is_barred(self, peer: PeerId) -> bool:
+        """Return whether a node is excluded whatever becomes of a dispute."""
         return peer in self._banned or not self._is_admitted(peer) or not self._is_trusted(peer)
+
+    def dispute_of(self, peer: PeerId) -> Dispute | None:
+        """Return the open dispute that excludes a node. The user's word clears a node on the trust list."""
+        return None if self.has_trust_list else self.disputes.involving(peer)
 
     @property
     def has_trust_list(self) -> bool:
@@ -82,7 +92,7 @@ class Exclusions:
             name = self.person_of(peer) or peer
             message = ErrorText(f"the peer at {address} ({name}) is not in --trust", "add it there, or start a trusted machine")
             return NotCovered(message, code=Code.UNTRUSTED)
-        return None
+        return dispute.error() if (dispute := self.dispute_of(peer)) else None
 
     def person_of(self, peer: PeerId) -> str | None:
         """Return the name in the invitation that a node runs under, as the founder has signed it."""

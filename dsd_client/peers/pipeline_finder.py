@@ -120,13 +120,24 @@ class PipelineFinder:
         failures = failures_of(answers)
         failures += [error for stage in described if (error := self._excluded.error_for(stage.peer, stage.address))]
         failures += exclusion_errors(stages, wishes)
-        route = select_pipeline(stages, failures, wishes)
+        try:
+            route = select_pipeline(stages, failures, wishes)
+        except DsdError as failure:
+            raise self._blocking_dispute(described, wishes) or failure from None
         for failure in failures:
             if (reason := str(failure)) not in self._left_out:
                 is_usual = isinstance(failure, Refused) and (failure.serves_another_model or failure.is_drafter)
                 log.log(logging.DEBUG if is_usual else logging.INFO, "left out: %s", reason)
                 self._left_out.add(reason)
         return Selection(route, tuple(stages))
+
+    def _blocking_dispute(self, described: Sequence[Stage], wishes: RouteConstraints) -> DsdError | None:
+        """Return the error of a dispute without which there would be a pipeline, whichever other peers have failed."""
+        if self._excluded.disputes.open:
+            with suppress(DsdError):
+                route = select_pipeline([each for each in described if not self._excluded.is_barred(each.peer)], wishes=wishes)
+                return next((dispute.error() for each in route if (dispute := self._excluded.dispute_of(each.peer))), None)
+        return None
 
     def _stated_spans(self, contacts: Iterable[Contact]) -> dict[Contact, range]:
         """Return the layer span that each contact advertises, whether it is loaded yet or not, unless it may be moving."""

@@ -11,6 +11,7 @@ from dsd_client.peers.contact import Contact, PeerName
 from dsd_client.peers.context_length import UsualContext, context_length
 from dsd_client.peers.diagnosis import advise_joining, name_outage, name_successor, name_vacancy
 from dsd_client.peers.dialler import Dialler
+from dsd_client.peers.disputes import Dispute
 from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.exclusions import Exclusions
 from dsd_client.peers.known_stages import KnownStages
@@ -21,7 +22,7 @@ from dsd_client.peers.pipeline_finder import PipelineFinder, Selection
 from dsd_client.peers.roster import Roster, is_recent
 from dsd_client.peers.stage import Stage
 from dsd_core.address import Address
-from dsd_core.errors import DsdError, NoPeers, NotCovered, ProtocolError, Refused, TimedOut
+from dsd_core.errors import Code, DsdError, NoPeers, NotCovered, ProtocolError, Refused, TimedOut
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.banned_peers import BannedPeers
@@ -54,6 +55,7 @@ class Swarm:
         self._channels = SharedChannels(transport)
         self.dialler = Dialler(transport, self._channels, seeds.code)
         self._excluded = Exclusions(banned, transport.access, self.dialler.record_of, trusted)
+        self.disputes = self._excluded.disputes
         self.roster = Roster(seeds, transport, self.dialler, self._excluded, last or LastSwarm(None))
         self.stages = KnownStages(self.roster, self.dialler, self._excluded)
         self.usual_context = UsualContext(self.stages)
@@ -172,7 +174,7 @@ class Swarm:
 
     async def explain(self, error: DsdError, model: ModelShape) -> None:
         """Reword the error of a swarm without a pipeline, if it has switched its model, or a needed machine has left."""
-        if self.roster.is_closed:
+        if self.roster.is_closed or error.code == Code.DISPUTED:
             return
         is_loading = isinstance(error, Refused) and error.is_loading
         with suppress(TimeoutError):
@@ -286,8 +288,16 @@ class Swarm:
         probed = {contact.peer or self.dialler.holders.get(contact.address) for contact in answers}
         return self.roster.directory.records, answers | {one: error for one, error in others.items() if one.peer not in probed}
 
+    async def stages_with_suspects(self, model: ModelShape, dispute: Dispute) -> list[Stage]:
+        """Probe the peers, and return the stages that are usable or only suspects of `dispute`. Raises DsdError."""
+        await self.roster.refresh(model)
+        answers = await self._finder.answers(self.roster.directory.all_contacts, model)
+        stages = (answer for answer in answers.values() if isinstance(answer, Stage))
+        allowed = (stage for stage in stages if not self._excluded.is_barred(stage.peer))
+        return [stage for stage in allowed if self._excluded.dispute_of(stage.peer) in (None, dispute)]
+
     def ban_error(self, stage: Stage | DrafterPeer) -> DsdError | None:
-        """Return the error that excludes a banned, revoked or untrusted stage or drafter, or None if it may be used."""
+        """Return the error that excludes a banned, revoked, untrusted or suspected stage or drafter, if any."""
         return self._excluded.error_for(stage.peer, stage.address) if stage.peer else None
 
     def exclusion_of(self, stages: Sequence[Stage]) -> DsdError | None:

@@ -44,6 +44,10 @@ class SwarmChoice:
         self._insecure_loopback = insecure_loopback
         self._model = model if model is None or isinstance(model, SwarmModel) else os.fspath(model)
 
+    @property
+    def has_trust_list(self) -> bool:
+        return self._trusted is not None
+
     def connect(self) -> Swarm:
         secret, invitation = self._seeds.secret, self._seeds.invitation
         ends = transport(self.data_dir, insecure_loopback=self._insecure_loopback, secret=secret, invitation=invitation)

@@ -5,5 +5,6 @@ Start at `driver.py`, which connects `dsd_core/speculation/session.py` to the st
 
 `lane_source.py` opens lanes and performs the failover that `dsd_client/failover/` decides. `queueing.py` waits for KV cache,
 and `waiting.py` for a pipeline. `prefix_index.py`, `prefix_lookup.py` and `prefix_tracker.py` are the client's side of
-prefix caching. `auditing.py` runs audits, and `relaxation.py` configures relaxed acceptance.
+prefix caching. `auditing.py` runs audits, `retrial.py` settles their disputes, and `relaxation.py` configures relaxed
+acceptance.
 """

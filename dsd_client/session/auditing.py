@@ -1,7 +1,8 @@
 """Spot-check one pipeline's output on another, in the background. The policy is in speculation/sampling/audit*.py.
 
 The client prefers auditors that are as precise as the audited pipeline. After a mismatch, it checks every answer of the peers
-involved until they have passed their probation, or it exits. The contradicted nodes get a report without any text.
+involved until they have passed their probation, or it exits. The contradicted nodes get a report without any text. A mismatch
+that no third pipeline decides becomes a dispute (`peers/disputes.py`).
 
 A new stage whose audit is cut short by the client's exit gets only random audits for the rest of the day. With images, or
 without a prefix cache, an audit skips the conversation's earlier answers. An audit can evict cached prefixes, so a long default
@@ -15,17 +16,19 @@ import random
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 
-from dsd_client.failover.timers import CAPACITY_RETRY_SECONDS, SIDE_CALL_SECONDS
+from dsd_client.failover.timers import CAPACITY_RETRY_SECONDS
+from dsd_client.peers.disputes import Dispute, Disputes
 from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.peers.stage import Stage, coarsest_dtype, names_of
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.transfer import coarsest_possible
 from dsd_client.session.audit_lane import AuditLane
+from dsd_client.session.audit_reports import report_audit
 from dsd_client.session.audited_stages import AuditedStages
 from dsd_client.session.image_frames import NO_IMAGES, SessionImages
 from dsd_client.session.lane_link import LaneLink, PrefixCaching
@@ -33,8 +36,6 @@ from dsd_client.session.prefix_index import PREFIX_TTL_SECONDS, PrefixIndex
 from dsd_core.errors import DsdError, OutOfCapacity, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
-from dsd_core.network.rpc.stubs import peer_stub
-from dsd_core.network.status import errors_of
 from dsd_core.speculation.audit import (
     FLOOR,
     AuditBook,
@@ -56,7 +57,6 @@ from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.system.tasks import first_of
 from dsd_core.wire.codec import JUDGED_TOP_COUNT
 from dsd_core.wire.hidden import DType
-from dsd_core.wire.v1 import peer_pb2
 from dsd_engine.model.shape import ModelShape
 
 log = logging.getLogger(__name__)
@@ -72,6 +72,8 @@ GROWTH_FACTOR = 1.25
 """The growth of conversations during an audit for which it leaves KV capacity."""
 MAX_POSTPONED_SECONDS = 6 * 3600.0
 """The time after which an audit runs like any other request. Otherwise a client that is never idle would never audit."""
+MAX_JUDGES = 2
+"""The third pipelines that are consulted. The first shows which side to avoid, and the second avoids it if any can."""
 GRACE_SECONDS = 2.0
 """Seconds that a closing client waits for pending audits. It is short so that commands exit promptly."""
 FIRST_GRACE_SECONDS = 15.0
@@ -145,12 +147,13 @@ class Auditor:
         arithmetic: str = "",
         exclusion_of: Callable[[Pipeline], DsdError | None] = lambda _: None,
         audited: AuditedStages | None = None,
+        disputes: Disputes | None = None,
     ) -> None:
         """Create an auditor that checks the share `floor` of the blocks, or with None spends a share of the work.
 
         `arithmetic` names the stages' numeric precision if their dtype does not determine it. `exclusion_of` says why
         stages may no longer be used, such as a ban or a revocation during a long audit. With `audited`, the first
-        answer from any other stage is always audited.
+        answer from any other stage is always audited. Without `disputes`, an unsettled audit excludes nobody.
         """
         self.book: AuditBook[PeerId] = AuditBook(floor or FLOOR)
         self.blocks_heard = 0
@@ -170,6 +173,14 @@ class Auditor:
         self._postponed: deque[_Audit] = deque(maxlen=MAX_QUEUED_AUDITS)
         self._first_audits: dict[_Audit, Pipeline] = {}
         """The queued or running audits of new stages, each with the pipeline that it checks."""
+        self._disputes = disputes
+        self.new_disputes: asyncio.Queue[Dispute] = asyncio.Queue()
+        """The open disputes that nobody pursues yet. A peer is the suspect of one at most, which bounds them."""
+        self.evidence: dict[Dispute, Claim] = {}
+        """The claims that the open disputes of this run are about."""
+        for dispute in disputes.open if disputes else ():
+            self.book.disputed(dispute.claimant, dispute.checker)
+            self.new_disputes.put_nowait(dispute)
 
     def submit_claim(self, claim: Claim) -> None:
         """Record a finished answer, and queue an audit if one is drawn. This never blocks."""
@@ -212,15 +223,23 @@ class Auditor:
 
     def report_invalid_verdict(self, peer: PeerId, at: str) -> None:
         """Record a strike against a peer that sent an impossible verdict, and ban it if the audit policy says so."""
-        self.book.restore(peer, strikes=self._struck.count(peer))
         log.warning("%s sent an impossible verdict: %s", peer, at)
+        self.strike(peer, at)
+
+    def strike(self, peer: PeerId, why: str) -> None:
+        """Record a strike, and ban the peer if the audit policy says so."""
+        self.book.restore(peer, strikes=self._struck.count(peer))
         banned = self.book.caught(peer)
         try:
-            self._struck.strike(peer, at)
+            self._struck.strike(peer, why)
             if banned:
-                self._banned.ban(peer, at)
+                self._banned.ban(peer, why)
         except UsageError as error:
             log.warning("cannot save the strike: %s", error)
+
+    def dispute_in(self, pipeline: Pipeline) -> Dispute | None:
+        """Return an open dispute that has a suspect in `pipeline`."""
+        return next(filter(None, map(self._disputes.involving, _peers(pipeline))), None) if self._disputes else None
 
     async def run(self) -> None:
         """Audit queued claims one at a time until cancelled."""
@@ -271,7 +290,7 @@ class Auditor:
     async def _audit_sample(self, claim: Claim) -> None:
         """Check the blocks of one answer that an explicit rate selects."""
         blocks = self.book.sample(claim.peers, [_RANDOM.random() for _ in range(blocks_of(len(claim.choices)))])
-        if blocks and (checker := await self._other_pipeline(claim.pipeline, claim)):
+        if blocks and not self.dispute_in(claim.pipeline) and (checker := await self._other_pipeline(claim.pipeline, claim)):
             await self._check(claim, blocks, checker)
 
     async def _audit_answers(self, audit: _Audit) -> None:
@@ -304,7 +323,7 @@ class Auditor:
         said = list(claim.choices)
         offsets = [said[position] for position in positions_of(blocks, len(said))]
         self.blocks_checked += len(blocks)
-        found = await self._compare(claim, offsets, checker)
+        found = await self.compare(claim, offsets, checker)
         if found is Severity.TIE:
             self.book.passed(claim.peers, len(blocks))
             self.blocks_passed += len(blocks)
@@ -314,27 +333,66 @@ class Auditor:
             await self._settle(claim, offsets, checker, found)
 
     async def _settle(self, claim: Claim, offsets: Sequence[int], checker: Pipeline, found: Severity) -> None:
-        """Resolve a disagreement between two pipelines by consulting a third."""
-        judge = await self._other_pipeline([*claim.pipeline, *checker], claim)
-        if judge is None:
-            return await self._dispute(claim, checker, "there is no third pipeline to decide")
-        checkers, judges = _peers(checker), _peers(judge)
-        if (by_judge := await self._compare(claim, offsets, judge)) > Severity.TIE:
-            self._penalize(claim.peers, [checkers, judges], min(found, by_judge), f"{_named(checker)} and {_named(judge)}")
-            return await _report(claim.pipeline, [*checker, *judge], is_outvoted=True)
-        # The judge's agreement speaks against the checker only if that is off by more than the judge's own rounding.
-        if self._tolerance(claim, judge) > self._tolerance(claim, checker):
-            found = await self._compare(claim, offsets, checker, judge)
-        if found is Severity.TIE:
-            return await self._dispute(claim, checker, f"{_named(judge)} computes too imprecisely to decide")
-        self._penalize(checkers, [claim.peers, judges], found, f"{_named(claim.pipeline)} and {_named(judge)}")
-        await _report(checker, [*claim.pipeline, *judge], is_outvoted=True)
+        """Resolve a disagreement between two pipelines by consulting a third, or else open a dispute."""
+        try:
+            outcome = await self._consult_judge(claim, offsets, checker, found)
+        except (DsdError, TimeoutError) as error:
+            outcome = f"no third pipeline could decide ({str(error) or 'it took too long'})"
+        except asyncio.CancelledError:
+            self._open_dispute(claim, offsets, checker, "the client closed before a third pipeline had decided")
+            raise
+        if not isinstance(outcome, str):
+            return await report_audit(outcome, is_outvoted=True)
+        dispute = self._open_dispute(claim, offsets, checker, outcome)
+        report = partial(report_audit, is_outvoted=False, on_damaged=partial(self._convict, dispute))
+        await asyncio.gather(report(_unheard(claim.pipeline, checker)), report(_unheard(checker, claim.pipeline)))
 
-    async def _dispute(self, claim: Claim, checker: Pipeline, why: str) -> None:
+    async def _consult_judge(self, claim: Claim, offsets: Sequence[int], checker: Pipeline, found: Severity) -> Pipeline | str:
+        """Penalise the pipeline that a third contradicts, and return its suspects. Or return why no third can decide.
+
+        A judge that shares a suspect with the side that it agrees with may only repeat that stage's error. Another is then
+        sought without that side's suspects.
+        """
+        shunned: Pipeline = ()
+        for _ in range(MAX_JUDGES):
+            judge = await self._other_pipeline([*claim.pipeline, *checker], claim, shunned)
+            if judge is None:
+                break
+            by_judge = await self.compare(claim, offsets, judge)
+            wrong, right = (claim.pipeline, checker) if by_judge > Severity.TIE else (checker, claim.pipeline)
+            shunned = _unheard(right, wrong)
+            if _shared(judge, shunned):
+                continue
+            if by_judge > Severity.TIE:
+                found = min(found, by_judge)
+            # The judge's agreement speaks against the checker only if that is off by more than the judge's own rounding.
+            elif self._tolerance(claim, judge) > self._tolerance(claim, checker):
+                found = await self.compare(claim, offsets, checker, judge)
+            if found is Severity.TIE:
+                return f"{_named(judge)} computes too imprecisely to decide"
+            self._penalize(_peers(wrong), [_peers(right), _peers(judge)], found, f"{_named(right)} and {_named(judge)}")
+            return _unheard(wrong, [*right, *judge])
+        return "there is no third pipeline to decide"
+
+    def _open_dispute(self, claim: Claim, offsets: Sequence[int], checker: Pipeline, why: str) -> Dispute | None:
         self.book.disputed(claim.peers, _peers(checker))
-        log.warning("%s and %s disagree, and %s", _named(claim.pipeline), _named(checker), why)
-        await _report(claim.pipeline, checker, is_outvoted=False)
-        await _report(checker, claim.pipeline, is_outvoted=False)
+        outcome = "no request uses them until that is settled" if self._disputes else "they serve on, since --trust names them"
+        log.warning("%s and %s disagree, and %s; %s", _named(claim.pipeline), _named(checker), why, outcome)
+        if self._disputes is None:
+            return None
+        differing = [*_unheard(claim.pipeline, checker), *_unheard(checker, claim.pipeline)]
+        suspects = {stage.peer: str(stage.address) for stage in differing}
+        tolerance = self.greedy_tolerance(claim.pipeline, checker)
+        dispute = Dispute(self._disputes.model, claim.peers, _peers(checker), suspects, tolerance)
+        self._disputes.add(dispute)
+        # A retrial must not find a damaged stage's KV cache again.
+        self.evidence[dispute] = replace(claim, choices={offset: claim.choices[offset] for offset in offsets}, kept=None)
+        self.new_disputes.put_nowait(dispute)
+        return dispute
+
+    def _convict(self, dispute: Dispute | None, peer: PeerId) -> None:
+        if self._disputes and dispute:
+            self._disputes.convict(dispute, peer)
 
     def _penalize(
         self, wrong: Sequence[PeerId], right: Sequence[Sequence[PeerId]], found: Severity, believed: str
@@ -348,12 +406,14 @@ class Auditor:
             log.warning("%s sent false verdicts and is banned; %s both contradict it", peer, believed)
             self._banned.ban(peer, f"false answers ({found.name.lower()}); {believed} agree otherwise")
 
-    async def _other_pipeline(self, heard: Pipeline, claim: Claim) -> Pipeline | None:
+    async def _other_pipeline(self, heard: Pipeline, claim: Claim, shunned: Pipeline = ()) -> Pipeline | None:
         """Return a pipeline with at least one peer that is not in `heard`, or None if there is none.
 
         One that is as precise as the claim goes first, unless it shares more stages with `heard`, which could spoil the audit.
+        The stages in `shunned` are the last resort.
         """
-        fastest = await self._find_pipeline(heard, claim.constraints)
+        required = replace(claim.constraints, failed=frozenset(names_of(shunned)))
+        fastest = await self._find_pipeline(heard, required)
         if not _unheard(fastest, heard):
             return None
         if self._tolerance(claim, fastest) <= self._tolerance(claim):
@@ -362,8 +422,9 @@ class Auditor:
             other = await self._find_pipeline(heard, self._more_precise(claim, _unheard(fastest, heard)))
         except DsdError:
             return fastest
-        is_as_independent = _unheard(other, heard) and _shared(other, heard) <= _shared(fastest, heard)
-        return other if is_as_independent and self._tolerance(claim, other) < self._tolerance(claim, fastest) else fastest
+        is_as_independent = all(_shared(other, each) <= _shared(fastest, each) for each in (heard, shunned))
+        is_more_precise = self._tolerance(claim, other) < self._tolerance(claim, fastest)
+        return other if _unheard(other, heard) and is_as_independent and is_more_precise else fastest
 
     def _more_precise(self, claim: Claim, stages: Pipeline) -> RouteConstraints:
         """Return the constraints for an auditor without what makes `stages` less precise than the claim."""
@@ -372,7 +433,12 @@ class Auditor:
             return replace(claim.constraints, computes_in_fp32=True)
         return replace(claim.constraints, computes_in_fp32=is_fp32, failed=frozenset(names_of(stages)))  # They compress.
 
-    async def _compare(self, claim: Claim, offsets: Sequence[int], checker: Pipeline, *others: Pipeline) -> Severity:
+    async def recomputed(self, claim: Claim) -> Claim:
+        """Return the claim with the choices that its pipeline makes now."""
+        verdicts = await self._verdicts(claim, list(claim.choices), claim.pipeline, claim.rule.params)
+        return replace(claim, choices={offset: verdict.choice for offset, verdict in verdicts.items()})
+
+    async def compare(self, claim: Claim, offsets: Sequence[int], checker: Pipeline, *others: Pipeline) -> Severity:
         """Recompute the completion at `offsets` on `checker`, and return the severity of the worst mismatch.
 
         The rounding of the claim, of the checker and of the `others` is tolerated.
@@ -420,25 +486,20 @@ class Auditor:
         return PrefixCaching(audit_tags.__getitem__, prefix, chat_label=claim.kept.chat_label)
 
     def _tolerance(self, claim: Claim, *checkers: Pipeline) -> float:
-        rounding = [self._arithmetic or coarsest_dtype(pipeline).value for pipeline in (claim.pipeline, *checkers)]
-        return tolerance_nats(rounding, claim.rule.params, map(coarsest_possible, (claim.pipeline, *checkers)))
+        return self._tolerance_at(claim.rule.params, [claim.pipeline, *checkers])
+
+    def greedy_tolerance(self, *pipelines: Pipeline) -> float:
+        """Return the audit tolerance in nats between the pipelines' greedy choices."""
+        return self._tolerance_at(SamplingParams(temperature=0.0), pipelines)
+
+    def _tolerance_at(self, params: SamplingParams, pipelines: Sequence[Pipeline]) -> float:
+        rounding = [self._arithmetic or coarsest_dtype(pipeline).value for pipeline in pipelines]
+        return tolerance_nats(rounding, params, map(coarsest_possible, pipelines))
 
 
 async def pipeline_without(swarm: Swarm, model: ModelShape, avoided: Pipeline, required: RouteConstraints) -> Pipeline:
     """Return a pipeline that meets `required`, using the stages in `avoided` only if necessary."""
     return await swarm.pipeline(model, replace(required, serving=frozenset(names_of(avoided)), is_audit=True))
-
-
-async def _report(contradicted: Pipeline, others: Pipeline, *, is_outvoted: bool) -> None:
-    """Tell the stages that may have caused a difference, so that their owners learn of it."""
-    suspects = [stage for stage in contradicted if stage.name not in names_of(others)]
-    request = peer_pb2.ReportAuditRequest(is_outvoted=is_outvoted, suspects=len(suspects))
-
-    async def tell(stage: Stage) -> None:
-        with suppress(DsdError), stage.channel as channel, errors_of(f"the peer at {stage.address}"):
-            await peer_stub(channel).ReportAudit(request, timeout=SIDE_CALL_SECONDS)
-
-    await asyncio.gather(*map(tell, suspects))
 
 
 def _caches(pipeline: Pipeline, claim: Claim) -> bool:

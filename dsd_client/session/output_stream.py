@@ -145,6 +145,7 @@ class AnswerStream:
         try:
             async for committed in answer:
                 clock.commit(len(committed))
+                self._require_undisputed()
                 self._require_grammatical(committed)
                 yield self._chunk(committed, text)
                 if text.stopped:
@@ -201,6 +202,13 @@ class AnswerStream:
             self._matcher.require_continuation(self._checked[:valid])
             cause = f"token {valid + 1} from the last stage at {self._conversation.route[-1]} breaks the grammar"
             raise ProtocolError(cause, "that node may be broken; ask its owner to restart it")
+
+    def _require_undisputed(self) -> None:
+        """Raise Refused if a stage that has chosen any of the tokens has become the suspect of an audit meanwhile."""
+        for lane, pipeline in self._conversation.heard.items():
+            dispute = self._auditor.dispute_in(pipeline) if self._auditor else None
+            if dispute and any(judge == lane for judge, _ in self._claims):
+                raise dispute.error()
 
     def _relaxed(self, asked: Relaxation) -> dict[str, Any]:
         """Return the fields of `Stats` that describe relaxed acceptance."""

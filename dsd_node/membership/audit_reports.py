@@ -1,4 +1,4 @@
-"""Tells a node's owner that clients' audits contradict its results. A report is only a claim, so nothing else follows."""
+"""Tells a node's owner that clients' audits contradict its results."""
 
 import logging
 import math
@@ -30,7 +30,7 @@ class AuditReports:
         judges = "two other pipelines" if report.is_outvoted else "another pipeline, which may itself be wrong"
         log.warning(
             "%s claims that %s differ from those of %s (claim %d since the start); "
-            "the node serves on, but if this repeats, check its model file and its GPU",
+            "the node serves on unless it finds its weights damaged, but if this repeats, check its model file and its GPU",
             f"a client of {grant.name}" if grant else f"the client {caller}",
             results,
             judges,

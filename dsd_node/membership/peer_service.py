@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, TypeAlias
 
@@ -38,7 +38,9 @@ MAX_SAMPLED_ABSENT = 2
 class PeerService(peer_pb2_grpc.PeerServiceServicer):
     """Exposes the gossiper to other peers. The interceptor has already authenticated and admitted each caller."""
 
-    def __init__(self, gossiper: Gossiper) -> None:
+    def __init__(self, gossiper: Gossiper, check_weights: Callable[[], Awaitable[bool]] | None = None) -> None:
+        """`check_weights` returns whether the node's weights are damaged. A relay has none."""
+        self._check_weights = check_weights
         self._gossiper = gossiper
         self._dial_back = DialBack()
         self._audit_reports = AuditReports(gossiper.access)
@@ -59,7 +61,7 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
 
     async def ReportAudit(self, request: peer_pb2.ReportAuditRequest, context: Context) -> peer_pb2.ReportAuditResponse:
         self._audit_reports.note(request, caller(context), dict(context.invocation_metadata() or ()), time.monotonic())
-        return peer_pb2.ReportAuditResponse()
+        return peer_pb2.ReportAuditResponse(is_damaged=self._check_weights is not None and await self._check_weights())
 
     async def Probe(self, request: peer_pb2.ProbeRequest, context: Context) -> peer_pb2.ProbeResponse:
         try:

@@ -24,6 +24,8 @@ class Cause(Enum):
     """The span is unloaded for lack of requests, and loaded again for the next."""
     MEMORY = auto()
     """Another program has returned the GPU's memory."""
+    DAMAGE = auto()
+    """A span file is damaged, and loading it again repairs it."""
 
 
 @dataclass(frozen=True, slots=True)

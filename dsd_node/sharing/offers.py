@@ -83,6 +83,11 @@ class Offers:
         offers = (entry.offer for entry in reversed(self._entries.values()) if entry.offer)
         return next((offer.items[key] for offer in offers if key in offer.items), self._templates.get(key))
 
+    def ranges(self) -> dict[bytes, FileRange]:
+        """Return everything on offer that is read from a file, by its key."""
+        offers = (entry.offer for entry in self._entries.values() if entry.offer)
+        return {key: item for offer in offers for key, item in offer.items.items() if isinstance(item, FileRange)}
+
     def withdraw(self, item: FileRange) -> bool:
         """Stop offering the file of `item`. Return whether it was on offer."""
         was_offered = False

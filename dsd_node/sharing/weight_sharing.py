@@ -23,6 +23,7 @@ from dsd_engine.loader.find import by_precedence, find_pinned, find_wanted, with
 from dsd_engine.loader.shared_models import PeerModels, root_of, served_as
 from dsd_engine.loader.siblings import AUTO
 from dsd_engine.model.interface import Model, Span
+from dsd_engine.weights.sharing.offer import FileRange
 from dsd_engine.weights.sharing.peer_weights import PeerWeights
 from dsd_node.node_config import NodeConfig
 from dsd_node.placement.last_stage import expects_head
@@ -161,6 +162,9 @@ class WeightSharing:
     async def root_of(self, model: Model) -> str:
         """Offer a model and return its root once it is hashed, or "" if it is not shared."""
         return await asyncio.wrap_future(self._offers.add(model)) if self._is_on else ""
+
+    def offered_ranges(self) -> dict[bytes, FileRange]:
+        return self._offers.ranges()
 
     def hashed_percent(self, model: Model) -> int:
         return self._offers.info(model.shape).hashed_percent

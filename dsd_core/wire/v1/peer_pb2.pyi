@@ -1255,8 +1255,14 @@ global___ReportAuditRequest = ReportAuditRequest
 class ReportAuditResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    IS_DAMAGED_FIELD_NUMBER: builtins.int
+    is_damaged: builtins.bool
+    """This peer's weights differ from their hashes. False proves nothing: it may know no hashes, or lie."""
     def __init__(
         self,
+        *,
+        is_damaged: builtins.bool = ...,
     ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["is_damaged", b"is_damaged"]) -> None: ...
 
 global___ReportAuditResponse = ReportAuditResponse

@@ -117,7 +117,7 @@ class PeerServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ReportAudit(self, request, context):
-        """Tells this peer that an audit has contradicted its results. It only logs that.
+        """Tells this peer that an audit has contradicted its results. It answers once it has checked its weights.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

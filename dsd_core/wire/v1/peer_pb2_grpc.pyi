@@ -62,7 +62,7 @@ class PeerServiceStub:
         dsd_core.wire.v1.peer_pb2.ReportAuditRequest,
         dsd_core.wire.v1.peer_pb2.ReportAuditResponse,
     ]
-    """Tells this peer that an audit has contradicted its results. It only logs that."""
+    """Tells this peer that an audit has contradicted its results. It answers once it has checked its weights."""
 
 class PeerServiceAsyncStub:
     Exchange: grpc.aio.UnaryUnaryMultiCallable[
@@ -105,7 +105,7 @@ class PeerServiceAsyncStub:
         dsd_core.wire.v1.peer_pb2.ReportAuditRequest,
         dsd_core.wire.v1.peer_pb2.ReportAuditResponse,
     ]
-    """Tells this peer that an audit has contradicted its results. It only logs that."""
+    """Tells this peer that an audit has contradicted its results. It answers once it has checked its weights."""
 
 class PeerServiceServicer(metaclass=abc.ABCMeta):
     @abc.abstractmethod
@@ -162,6 +162,6 @@ class PeerServiceServicer(metaclass=abc.ABCMeta):
         request: dsd_core.wire.v1.peer_pb2.ReportAuditRequest,
         context: _ServicerContext,
     ) -> typing.Union[dsd_core.wire.v1.peer_pb2.ReportAuditResponse, collections.abc.Awaitable[dsd_core.wire.v1.peer_pb2.ReportAuditResponse]]:
-        """Tells this peer that an audit has contradicted its results. It only logs that."""
+        """Tells this peer that an audit has contradicted its results. It answers once it has checked its weights."""
 
 def add_PeerServiceServicer_to_server(servicer: PeerServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -146,6 +146,21 @@ def is_vouched_for(file: StoredFile) -> bool:
     return is_verified and file_stamp(file.path) == file.stamp
 
 
+def distrust(path: Path) -> None:
+    """Make the next load verify a span file, and fetch its damaged tensors again. Raises OSError."""
+    with building(path), path.with_suffix(".sums").open("ab") as sums:
+        sums.write(b"# damaged\n")
+
+
+def is_intact(place: Place, checksum: str, on_read: Callable[[int], None] = lambda nbytes: None) -> bool:
+    """Return whether a stored tensor has its checksum. Raises InvalidWeights if it cannot be read."""
+    found = hashlib.sha256()
+    for piece in place.pieces():
+        found.update(piece)
+        on_read(len(piece))
+    return found.hexdigest() == checksum
+
+
 def places_in(path: Path) -> dict[str, Place]:
     """Return the tensors of a span file by their names in it. Raises InvalidWeights."""
     file = LocalFile.open(path)

@@ -4,7 +4,6 @@ They may be in the model's own file or in other span files. Only the rest is dow
 """
 
 import atexit
-import hashlib
 import os
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
@@ -83,7 +82,7 @@ def _borrow(path: Path, tensors: Mapping[str, Stored], wanted: Mapping[str, int]
                 attempt.callback(lease.close)
                 is_vouched_for = all(map(span_files.is_vouched_for, {place.file for place, _ in found.values()}))
                 # Elsewhere the builder checks the tensors of such a file, as it copies them.
-                if is_vouched_for or (_is_read_only(path) and all(starmap(_is_intact, found.values()))):
+                if is_vouched_for or (_is_read_only(path) and all(starmap(span_files.is_intact, found.values()))):
                     leases.append(lease)
                     attempt.pop_all()
                     return {name: place for name, (place, _) in found.items()}
@@ -92,13 +91,6 @@ def _borrow(path: Path, tensors: Mapping[str, Stored], wanted: Mapping[str, int]
 
 def _is_read_only(path: Path) -> bool:
     return path.parent.is_dir() and not os.access(path.parent, os.W_OK)
-
-
-def _is_intact(place: Place, checksum: str) -> bool:
-    found = hashlib.sha256()
-    for piece in place.pieces():
-        found.update(piece)
-    return found.hexdigest() == checksum
 
 
 def _link(cut: Cut, places: Mapping[str, Place]) -> LinkedFile:

@@ -66,7 +66,7 @@ def _lines(text: str) -> Iterator[tuple[str, str]]:
 
 def write_checksums(directory: Path) -> None:
     """Write a SHA256SUMS file for the safetensors files in a directory."""
-    sums = [f"{_sha256(path)}  {path.name}\n" for path in sorted(directory.glob("*.safetensors"))]
+    sums = [f"{sha256_of(path)}  {path.name}\n" for path in sorted(directory.glob("*.safetensors"))]
     (directory / CHECKSUMS).write_text("".join(sums), "utf-8")
 
 
@@ -84,14 +84,14 @@ def require_intact(path: Path, expected: str, on_read: Callable[[int], None] = l
 
     A large file that passes leaves its stamp in HF_HOME/dsd/verified, and is not read again until the stamp changes.
     """
-    record = Path(constants.HF_HOME, "dsd", "verified", hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest())
+    record = _record_of(path)
     intact = f"{expected} {file_stamp(path)}".encode()
     with suppress(OSError):
         if record.read_bytes() == intact:
             return
     try:
         status, started = path.stat(), time.time()
-        found = _sha256(path, on_read)
+        found = sha256_of(path, on_read)
     except OSError as error:
         raise InvalidWeights(f"cannot read {path}: {error.strerror or error}", "check the file") from error
     if found != expected:
@@ -103,7 +103,17 @@ def require_intact(path: Path, expected: str, on_read: Callable[[int], None] = l
             record.write_bytes(intact)
 
 
-def _sha256(path: Path, on_read: Callable[[int], None] = lambda nbytes: None) -> str:
+def forget_verification(path: Path) -> None:
+    """Make `require_intact` read a file again, although it has kept its stamp."""
+    with suppress(OSError):
+        _record_of(path).write_bytes(b"")
+
+
+def _record_of(path: Path) -> Path:
+    return Path(constants.HF_HOME, "dsd", "verified", hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest())
+
+
+def sha256_of(path: Path, on_read: Callable[[int], None] = lambda nbytes: None) -> str:
     digest, buffer = hashlib.sha256(), memoryview(bytearray(READ_BYTES))
     with path.open("rb", buffering=0) as file:
         while count := file.readinto(buffer):

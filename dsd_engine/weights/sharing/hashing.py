@@ -43,7 +43,7 @@ def hash_ranges(file: LocalFile, ranges: Sequence[range], on_progress: Callable[
         require_intact(file.path, checksum, advance)
         done = file.size
     file.require_intact()
-    record = Path(constants.HF_HOME, "dsd", "hashes", hashlib.sha256(os.fsencode(os.path.realpath(file.path))).hexdigest())
+    record = _record_of(file.path)
     wanted = f"{file.stamp} {ranges}".encode()
     with suppress(OSError):
         content = record.read_bytes()
@@ -61,6 +61,16 @@ def hash_ranges(file: LocalFile, ranges: Sequence[range], on_progress: Callable[
     if is_settled:  # Otherwise another write might have left the same stamp.
         store(record, hashlib.sha256(wanted + hashes).digest() + hashes)
     return _split(bytes(hashes), ranges)
+
+
+def forget_hashes(path: Path) -> None:
+    """Make `hash_ranges` read a file again, although it has kept its stamp."""
+    with suppress(OSError):
+        _record_of(path).write_bytes(b"")
+
+
+def _record_of(path: Path) -> Path:
+    return Path(constants.HF_HOME, "dsd", "hashes", hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest())
 
 
 def _split(hashes: bytes, ranges: Sequence[range]) -> list[bytes]:

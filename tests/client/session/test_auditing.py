@@ -177,7 +177,7 @@ async def test_a_mismatch_within_the_bf16_judges_tolerance_is_a_dispute(monkeypa
         return {0: Verdict(TreeTokenId(1), TokenId(7), 0.2, best)}
 
     monkeypatch.setattr(Auditor, "_verdicts", a_fifth_of_a_nat_behind)
-    monkeypatch.setattr("dsd_client.session.auditing._report", AsyncMock())
+    monkeypatch.setattr("dsd_client.session.auditing.report_audit", AsyncMock())
     auditor = Auditor(others, BannedPeers(None), StruckPeers(None), floor=1.0)
     await auditor._audit_sample(Claim(claimant, ChoiceRule(SamplingParams()), (5,), (8,), {0: 8}))
     assert [auditor.book.standing(chain[0].peer).strikes for chain in (claimant, checker, judge)] == [0, 0, 0]

@@ -1,13 +1,19 @@
-"""A node compares its own model file with the root that the founder has signed."""
+"""A node compares its own model file with the founder's root, and after a failed audit with any known hash."""
 
 import asyncio
 import shutil
 
 import pytest
 
+from dsd_core.address import Address
 from dsd_core.errors import DsdError
+from dsd_core.network.rpc.stubs import peer_stub
+from dsd_core.network.seeds import Seeds
+from dsd_core.network.transport import Secure
+from dsd_core.wire.v1 import peer_pb2
+from dsd_engine.weights.gguf.format import read_header
 from dsd_engine.weights.gguf.local_file import LocalFile
-from dsd_engine.weights.gguf.weights import Weights
+from dsd_engine.weights.hub.checksums import CHECKSUMS, sha256_of
 from testbed.machines.nodes import node_command, run
 from tests.faults.weights.test_transfer_swarms import NAME, complaints, expected, files, generate  # noqa: F401
 
@@ -18,13 +24,24 @@ FOUNDER = ("--private", "--model", NAME, "--layers", "0:4")
 
 
 def damaged_copy(files, home):
+    damage(shutil.copytree(files, home) / NAME, TENSOR)
+    return home
+
+
+def damage(path, name):
     """Zero the end of one tensor, which neither the manifest nor the fingerprint samples."""
-    path = shutil.copytree(files, home) / NAME
-    tensor = Weights.of([LocalFile.open(path)]).tensors[TENSOR]
+    tensor = read_header(LocalFile.open(path)).tensors[name]
     with path.open("r+b") as file:
         file.seek(tensor.start + tensor.nbytes - 64)
         file.write(bytes(64))
-    return home
+
+
+async def admits_damage(ready):
+    """Report a failed audit to a node, as a client does."""
+    seeds = Seeds.parse([ready["join"]])
+    transport = Secure.from_data_dir(None, seeds.secret, seeds.invitation)
+    async with transport.channel(Address.parse(ready["address"]), ready["peer_id"]) as channel:
+        return (await peer_stub(channel).ReportAudit(peer_pb2.ReportAuditRequest(suspects=1), timeout=60)).is_damaged
 
 
 async def test_a_damaged_file_is_never_served_and_an_intact_one_is(files, expected, tmp_path):
@@ -60,3 +77,32 @@ async def test_a_node_that_starts_while_the_founder_is_off_is_checked_when_it_re
         async with run(founder_home, *node_command(*FOUNDER, "--listen", ready["address"])):
             assert await asyncio.wait_for(joiner.process.wait(), 120) == 16
         assert f"in the tensor {TENSOR}" in joiner.log.splitlines()[-1]
+
+
+async def test_after_a_failed_audit_a_node_repairs_its_damaged_span_and_an_intact_one_serves_on(files, expected, tmp_path):
+    async with run(shutil.copytree(files, tmp_path / "founder"), *node_command(*FOUNDER)) as founder:
+        first = await founder.result()
+        async with run(tmp_path / "joiner", *node_command("--join", first["join"], "--layers", "4:6")) as joiner:
+            second = await joiner.result()
+            [span] = joiner.home.glob("cache/dsd/spans/*/4-6.gguf")
+            intact = span.read_bytes()
+            damage(span, "blk.0.ffn_down.weight")
+            assert (await admits_damage(first), await admits_damage(second)) == (False, True)
+            assert (await joiner.result())["layers"] == [4, 6]
+            assert (await generate(tmp_path / "client", first["join"]))["text"] == expected
+            assert (span.read_bytes() == intact, await admits_damage(second)) == (True, False)
+
+
+@pytest.mark.parametrize("hashes", ["published", "offered to peers"])
+async def test_after_a_failed_audit_a_node_with_a_damaged_model_file_leaves(files, tmp_path, hashes):
+    home = shutil.copytree(files, tmp_path / "node")
+    if hashes == "published":
+        (home / CHECKSUMS).write_text(f"{sha256_of(home / NAME)}  {NAME}\n")
+    async with run(home, *node_command("--model", NAME, *["--private"] * (hashes != "published"))) as node:
+        ready = await node.result()
+        if hashes != "published":
+            await generate(tmp_path / "client", ready["join"])  # It needs the hash list, so that is complete.
+        damage(home / NAME, TENSOR)
+        assert await admits_damage(ready)
+        assert await asyncio.wait_for(node.process.wait(), 60) == 16
+        assert f"{NAME} is damaged" in node.log.splitlines()[-1]

@@ -258,10 +258,10 @@ def test_a_verified_source_is_hashed_again_only_after_a_change(tmp_path: Path, m
     monkeypatch.setattr(checksums, "MIN_REMEMBERED_BYTES", 0)
     path = write_model(tmp_path / "model.gguf")
     os.utime(path, (0, 0))
-    expected = checksums._sha256(path)
+    expected = checksums.sha256_of(path)
     checksums.require_intact(path, expected)
     with monkeypatch.context() as patch:
-        patch.delattr(checksums, "_sha256")
+        patch.delattr(checksums, "sha256_of")
         checksums.require_intact(path, expected)
     with pytest.raises(InvalidWeights, match="is damaged"):
         checksums.require_intact(write_model(path, seed=1), expected)

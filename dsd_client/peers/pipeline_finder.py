@@ -122,8 +122,8 @@ class PipelineFinder:
         failures += exclusion_errors(stages, wishes)
         try:
             route = select_pipeline(stages, failures, wishes)
-        except DsdError as failure:
-            raise self._blocking_dispute(described, wishes) or failure from None
+        except DsdError as no_route:
+            raise self._blocking_dispute(described, wishes) or no_route from None
         for failure in failures:
             if (reason := str(failure)) not in self._left_out:
                 is_usual = isinstance(failure, Refused) and (failure.serves_another_model or failure.is_drafter)

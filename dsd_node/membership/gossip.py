@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from dsd_core.address import Address
-from dsd_core.errors import DsdError, PeerLost, Refused, TimedOut
+from dsd_core.errors import Code, DsdError, PeerLost, Refused, TimedOut
 from dsd_core.membership.departures import MAX_DEPARTURES, Departure
 from dsd_core.membership.events import (
     Action,
@@ -72,6 +72,8 @@ MIN_CALL_SECONDS = 2.0
 """The least timeout. A calm node first has to connect, and shorter rounds do not shorten a handshake."""
 REVIEW_ROUNDS = 4
 """The interval at which changed measurements are published. A larger swarm takes one round for each member."""
+QUIET_REFUSALS = 3
+"""The refusals of a restored founder that are not logged. It admits a member as soon as that has sent its revocations."""
 
 
 class Gossiper:
@@ -101,6 +103,7 @@ class Gossiper:
         self._enforced_sequence = self.access.revocations.sequence
         self._tasks = TaskSet()
         self._is_closed = False
+        self._founders_refusals = 0
         self.activations: Callable[[], str | None] = lambda: None
         """Returns the activation format that every record of this node names."""
         self.sharing: Callable[[Holding], SharingInfo] = lambda _: SharingInfo()
@@ -437,6 +440,9 @@ class Gossiper:
         except Refused as refusal:
             if self.access.is_private and not refusal.is_impostor:  # This node may be the revoked one.
                 self._start(self._exchange_revocations(shared))
+            if refusal.code == Code.RESTORED_FOUNDER:
+                self._founders_refusals += 1
+                log.log(logging.WARNING if self._founders_refusals == QUIET_REFUSALS + 1 else logging.DEBUG, AWAITS_MEMBERS)
             raise
         self._round_trips.add(handle_of(peer), _now() - asked_at)
         if answer.HasField("revocations_sequence") and answer.revocations_sequence != self.access.revocations.sequence:

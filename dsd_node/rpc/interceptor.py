@@ -33,6 +33,7 @@ _HANDLER_MAKERS = {
 }
 _RIGHTS = {
     "/dsd.v1.PeerService/ExchangeRevocations": Right.LEARN,
+    "/dsd.v1.PeerService/DialBack": Right.MEET,
     "/dsd.v1.PeerService/Exchange": Right.SERVE,
     "/dsd.v1.PeerService/Probe": Right.SERVE,
     "/dsd.v1.RelayService/Register": Right.SERVE,
@@ -175,9 +176,9 @@ def _banned() -> Refused:
     return Refused("this node has banned you", "ask its operator, or use another node")
 
 
-def _refusal_by(authenticate: Callable[[], PeerId]) -> Refused | None:
+def _refusal_by(authenticate: Callable[[], PeerId]) -> DsdError | None:
     try:
         authenticate()
-    except Refused as refusal:
+    except DsdError as refusal:
         return refusal
     return None

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from dsd_core.errors import Refused
+from dsd_core.errors import NoPeers, Refused
 from dsd_core.network.access.exchange import exchange_revocations
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.joining.last_swarm import LastSwarm
@@ -127,7 +127,7 @@ async def test_a_founder_without_other_nodes_learns_later_revocations_from_a_gue
     await world.until_calm()
     await bob_asks()
     await restore_alone(world, backup)
-    with pytest.raises(Refused, match="run `dsd admit` on the founder"):
+    with pytest.raises(NoPeers, match="run `dsd admit` on the founder"):
         await bob_asks()
     Invitations(north.data_dir).admit()
     await asyncio.sleep(2)
@@ -148,7 +148,7 @@ async def test_a_revoked_node_that_is_the_first_to_answer_stays_out(world, is_in
     await restore_alone(world, backup)
     south.start()
     await asyncio.sleep(90)
-    with pytest.raises(Refused, match="admits nobody"):
+    with pytest.raises(NoPeers, match="admits nobody"):
         await world.records(at=north)
     assert [event["reason"] for event in north.events if event["event"] == "problem"][-1] == "restored"
     world.network.heal()
@@ -160,7 +160,7 @@ async def test_a_revoked_node_that_is_the_first_to_answer_stays_out(world, is_in
 
 
 @simulated
-async def test_a_new_machine_with_the_shared_code_waits_until_the_owner_admits_it(world):
+async def test_a_new_machine_with_the_shared_code_waits_until_the_owner_admits_it(world, caplog):
     north = world.add("north")
     north.start(FIRST, sizing=SIZING)
     await world.until_served()
@@ -170,15 +170,32 @@ async def test_a_new_machine_with_the_shared_code_waits_until_the_owner_admits_i
     north.start()
     await world.until(lambda: north.served)
     west = world.add("west")
-    west.start(join=[token], sizing=SIZING)
+    west.start(join=[token], sizing=SIZING, wait=True)
     await asyncio.sleep(90)
     assert not west.served
-    assert "run `dsd admit` on the founder" in f"{west.error} {west.events}"
+    assert sum("run `dsd admit`" in each.getMessage() for each in caplog.records if each.name.endswith("gossip")) == 1
     Invitations(north.data_dir).admit()
-    await asyncio.sleep(2)
-    west.kill()
-    west.start(join=[token])
     await world.until(lambda: west.served)
+
+
+@simulated
+async def test_a_member_that_has_only_the_code_and_the_founders_new_address_ends_the_wait(world):
+    north, west = world.add("north"), world.add("west")
+    north.start(FIRST, sizing=SIZING)
+    await world.until_served()
+    await world.until_calm()
+    backup = Backup.of_node(north.data_dir)
+    west.start(join=[await world.join_token()], sizing=SIZING)
+    await world.until(lambda: west.served)
+    await world.until_calm()
+    north.restore(backup.encode())
+    north.change_address()
+    north.start()
+    await world.until(lambda: north.served)
+    west.kill()
+    west.start(join=[f"{backup.code.encode()}@{north.address}"])
+    assert await switch(world, SECOND) == Step.DONE
+    await until_all_serve(world, SECOND, north, west)
 
 
 @simulated

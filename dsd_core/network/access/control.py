@@ -14,7 +14,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
 
-from dsd_core.errors import Code, ErrorText, Refused, StorageFull, UsageError
+from dsd_core.errors import Code, ErrorText, NoPeers, Refused, StorageFull, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network import private_file
@@ -62,6 +62,8 @@ class Right(Enum):
 
     LEARN = auto()
     """To read the revocations. A revoked caller still may, so that it need not take a peer's word for its revocation."""
+    MEET = auto()
+    """To make first contact. It needs what USE does, but a member must be able to meet a restored founder that waits for it."""
     USE = auto()
     SERVE = auto()
 
@@ -120,7 +122,7 @@ class AccessControl:
     # -- checks --------------------------------------------------------------------------------------------------------
 
     def require_caller(self, caller: PeerId, metadata: Mapping[str, str | bytes], right: Right) -> None:
-        """Raise Refused unless the metadata of a call in a private swarm gives its caller this right."""
+        """Raise Refused, or NoPeers during a wait, unless a call's metadata gives its caller this right in a private swarm."""
         grant = None
         if CREDENTIAL_KEY in metadata:
             if (grant := self.grant_of(caller, metadata[CREDENTIAL_KEY])) is None:
@@ -131,8 +133,11 @@ class AccessControl:
             raise not_a_member()
         if objection := self._objection(grant, right):
             raise Refused(objection)
-        if self.roll_call.is_waiting and right is not Right.LEARN and not _is_founders(grant):
-            raise Refused(AWAITS_MEMBERS, code=Code.RESTORED_FOUNDER)
+        if self.roll_call.is_waiting and not _is_founders(grant):
+            if right is Right.SERVE:  # A refused node sends its revocations.
+                raise Refused(AWAITS_MEMBERS, code=Code.RESTORED_FOUNDER)
+            if right is Right.USE:  # A refused client would give up, and the wait may end in a moment.
+                raise NoPeers(AWAITS_MEMBERS)
 
     def is_invited(self, caller: PeerId, metadata: Mapping[str, str | bytes]) -> bool:
         """Return whether an admitted caller shows another invitation than that of the founder's own programs."""

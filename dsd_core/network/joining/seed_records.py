@@ -3,9 +3,8 @@
 import grpc.aio
 
 from dsd_core.address import Address
-from dsd_core.errors import Code, ErrorText, Refused
+from dsd_core.errors import ErrorText, Refused
 from dsd_core.membership.record import PeerRecord
-from dsd_core.network.access.control import AWAITS_MEMBERS
 from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
 from dsd_core.wire.records import signed_from_wire
@@ -33,7 +32,5 @@ async def seed_records(channel: grpc.aio.Channel, address: Address, swarm: bytes
 
 
 def stale_token_message(refusal: Refused) -> str:
-    if refusal.code == Code.RESTORED_FOUNDER:
-        return AWAITS_MEMBERS
     cause = f"what --join names is wrong or out of date: {refusal.cause}"
     return ErrorText(cause, "ask a member of the swarm for its join token or code")

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from dsd_core.address import Address
-from dsd_core.errors import Refused, UsageError
+from dsd_core.errors import NoPeers, Refused, UsageError
 from dsd_core.membership.ids import handle_of
 from dsd_core.network.access.control import AccessControl, Right
 from dsd_core.network.access.founder import create_swarm
@@ -42,7 +42,7 @@ def refusal(server, right, secret=None, invitation=None, shown_by=CALLER):
     metadata = AccessControl(CALLER.peer_id, secret, invitation).metadata_for(SERVER.peer_id)
     try:
         server.require_caller(shown_by.peer_id, dict(metadata), right)
-    except Refused as error:
+    except (Refused, NoPeers) as error:
         return str(error)
     return ""
 

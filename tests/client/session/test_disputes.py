@@ -75,7 +75,7 @@ async def test_a_request_that_needs_a_suspect_fails_at_once_with_the_suspects_an
     await start(world, liar=WHOLE, honest=WHOLE)
     async with world.client(audit=1.0) as client:
         assert not await ask(client)
-        for pause in 0, 3600:  # Neither finds damage in its weights, which clears nobody.
+        for pause in 0, RETRIAL_SECONDS:  # Neither finds damage in its weights, which clears nobody.
             await asyncio.sleep(pause)
             with pytest.raises(Refused, match=r"start another node with the same layers, or .* --trust") as refusal:
                 async with asyncio.timeout(AUDIT_SECONDS):

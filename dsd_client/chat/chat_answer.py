@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from typing import Any, Generic, cast
 
-from pydantic_core import PydanticSerializationError, to_json
 from typing_extensions import TypeVar
 
 from dsd_client.capacity import reduced_capacity
@@ -19,6 +18,7 @@ from dsd_client.chat.output_parser import OutputPart, ReasoningDelta
 from dsd_client.chat.request import prepare_chat
 from dsd_client.chat.tools.functions import PythonTool
 from dsd_client.chat.tools.parser import ToolCallFragment
+from dsd_client.chat.tools.results import result_text
 from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions, Schema, definition_of
 from dsd_client.message_types import Message
 from dsd_client.results import Result, Stats
@@ -53,12 +53,11 @@ class Call:
         return self._tool.run(self.arguments)
 
     def reply(self, result: Any) -> Message:
-        """Return the message that gives the model this call's result. Anything but a string becomes JSON, if it can."""
-        try:
-            content = result if isinstance(result, str) else to_json(result, serialize_unknown=True).decode()
-        except PydanticSerializationError:  # It contains itself, or bytes that are no text.
-            content = repr(result)
-        return {"role": "tool", "tool_call_id": self.id, "content": content}
+        """Return the message that gives the model this call's result. Anything but a string becomes JSON.
+
+        An iterator is read to its end. Raises UsageError if JSON cannot hold the whole result.
+        """
+        return {"role": "tool", "tool_call_id": self.id, "content": result_text(result, self.name)}
 
     @property
     def values(self) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from dsd_client.chat.messages import FunctionTool, Message
 from dsd_client.chat.request import ToolChoice
-from dsd_client.chat.tools.functions import PythonTool
+from dsd_client.chat.tools.functions import PythonTool, tool_name
 from dsd_client.message_types import MessageObject
 from dsd_core.errors import UsageError
 
@@ -50,8 +50,8 @@ def _name_of(tool: Any) -> str:
     match tool:
         case {"type": "function", "function": {"name": str(name)}} | {"type": "function", "name": str(name)}:
             return name
-        case _ if callable(tool) and hasattr(tool, "__name__"):
-            return str(tool.__name__)
+        case _ if callable(tool):
+            return tool_name(tool)
     forms = '"auto", "none", "required", a name, a function, or {"type": "function", "function": {"name": ...}}'
     raise UsageError("tool_choice names no tool", f"it must be {forms}")
 

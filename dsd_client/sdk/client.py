@@ -214,8 +214,9 @@ class Client:
         - `on_call(call)` comes before each call, on the event loop. It must not block, but may be async. If it raises, the
           request ends without that call.
 
-        Calls run one after the other: an async function on the client's event loop, and a plain one in a thread of its own. A
-        timeout or a cancellation cancels an async tool. A plain one runs on, but does not delay the program's exit.
+        Calls run one after the other. An async function runs on the client's event loop, and a timeout or a cancellation
+        cancels it. A `SyncClient` runs a plain one on its caller's thread, so even a timeout waits until that returns. A
+        `Client` gives it a thread of its own, where it runs on, but does not delay the program's exit.
 
         The answer has the `text`, `thoughts`, `calls`, `value`, `result` and `stats` of the last round, the earlier rounds in
         `steps`, `warnings`, and the `message` to append to a conversation.

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
+from contextvars import ContextVar, copy_context
 from queue import Empty, SimpleQueue
 from typing import Any, ClassVar, Generic, TypeVar
 
@@ -15,6 +16,8 @@ from dsd_core.system.event_loop import new_event_loop
 Value = TypeVar("Value")
 Errands = SimpleQueue[Callable[[], None]]
 """Functions that the event loop wants a waiting thread to run."""
+ERRANDS: ContextVar[Errands | None] = ContextVar("errands", default=None)
+"""Those of the thread that waits for the current task, or None outside a `Job`."""
 
 THREAD_NAME = "dsd-client"
 INTERRUPT_POLL_SECONDS = 0.1 if sys.platform == "win32" else None
@@ -79,7 +82,9 @@ class Job(Generic[Value]):
 
     def start(self) -> None:
         """Start the coroutine as a task. This must be called on the loop's thread."""
-        self._task = asyncio.ensure_future(self._coroutine)
+        context = copy_context()
+        context.run(ERRANDS.set, self._errands)
+        self._task = asyncio.create_task(self._coroutine, context=context)
         self._task.add_done_callback(self._finish)
 
     def cancel(self) -> None:

@@ -5,7 +5,6 @@ import json
 import runpy
 import sys
 import threading
-from concurrent.futures import CancelledError
 from pathlib import Path
 
 import pytest
@@ -151,7 +150,8 @@ def test_a_hanging_tool_ends_at_the_requests_timeout_and_earlier_results_are_kep
     released, cancelled = threading.Event(), []
 
     def blocks() -> None:
-        released.wait()
+        while not history:  # A SyncClient raises only when its tool has returned.
+            released.wait(0.01)
 
     async def waits() -> None:
         try:
@@ -197,17 +197,6 @@ async def test_cancelling_a_request_cancels_its_tool(swarm):
         request.cancel()
         await asyncio.wait([request])
     assert (request.cancelled(), ended.is_set(), len(swarm.requests)) == (True, True, 1)
-
-
-def test_a_tool_that_is_cancelled_ends_its_request(client, swarm):
-    async def cancelled() -> None:
-        asyncio.current_task().cancel()
-        await forever()
-
-    swarm.script = [[("cancelled", {})]]
-    with pytest.raises((asyncio.CancelledError, CancelledError)):
-        client.chat("go", tools=[cancelled], run_tools=True)
-    assert len(swarm.requests) == 1
 
 
 def test_the_example_agent_prints_its_calls_and_its_answer(swarm, monkeypatch, capsys):

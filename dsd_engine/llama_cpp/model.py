@@ -26,6 +26,7 @@ from dsd_engine.weights.gguf.local_file import LocalFile
 from dsd_engine.weights.gguf.quantisation import quantisation_name
 from dsd_engine.weights.gguf.rope_scaling import max_positions, require_yarn
 from dsd_engine.weights.gguf.weights import Weights
+from dsd_engine.weights.hub.checkpoint_files import missing_tokenizer
 from dsd_engine.weights.hub.checksums import blob_checksum
 from dsd_engine.weights.hub.file_stamp import file_stamp
 from dsd_engine.weights.hub.fingerprint import sample_range, sampled_tensors
@@ -113,6 +114,8 @@ class GgufModel:
 
     def _own_tokenizer(self) -> Tokenizer:
         if self.weights.header.value("tokenizer.ggml.model") in (None, "none"):
+            if isinstance(self.weights.file, ConvertedFile):
+                raise missing_tokenizer(self.name)
             raise ModelNotFound(f"{self.name} comes without a tokenizer", "choose another conversion of the model")
         from dsd_engine.llama_cpp.tokenizer.vocabulary import TEMPLATE, load_vocabulary
 

@@ -13,14 +13,14 @@ from dataclasses import dataclass
 
 import torch
 
-from dsd_core.errors import InvalidWeights
+from dsd_core.errors import InvalidWeights, UnsupportedModel
 from dsd_engine.pytorch.families import family_of
 from dsd_engine.pytorch.stored_model import StoredModel
 from dsd_engine.pytorch.weight_file import DTYPES, WeightFile
 from dsd_engine.weights.hub.checksums import require_intact
 from dsd_engine.weights.hub.file_stamp import require_unchanged
 from dsd_engine.weights.hub.repair import how_to_repair
-from dsd_engine.weights.hub.tensor_names import BASE, HEAD, standard_names
+from dsd_engine.weights.hub.tensor_names import BASE, HEAD, decoder_names, standard_names, unused_tensor
 
 Progress = Callable[[int, int], None]
 """A progress callback, called with the bytes loaded so far and the total bytes to load."""
@@ -33,11 +33,14 @@ class Checkpoint:
     """The names of a checkpoint's tensors, by the part of the model that they belong to. Only headers are read."""
 
     def __init__(self, source: StoredModel) -> None:
-        """Raises InvalidWeights if there is no token embedding or no LM head."""
+        """Raises InvalidWeights if there is no token embedding or no LM head, and UnsupportedModel for a tensor of no span."""
         self._source, self._family = source, family_of(source.config)
         is_tied, embedding = bool(source.config.tie_word_embeddings), self._family.embedding
-        self._stored = standard_names(source.tensors, str(source.repository), is_tied=is_tied, embedding=embedding)
+        names = standard_names(source.tensors, str(source.repository), is_tied=is_tied, embedding=embedding)
+        self._stored = decoder_names(names, source.num_layers, str(source.repository))
         self.embedding, self.head = self._stored[f"{BASE}{embedding}.weight"], self._stored[HEAD]
+        if unused := set(self._stored.values()) - self.of_span(range(source.num_layers)):
+            raise unused_tensor(str(source.repository), min(unused))
 
     def of_layers(self, layers: Iterable[int]) -> list[str]:
         return list(self._starting_with(f"layers.{layer}." for layer in layers).values())
@@ -57,6 +60,10 @@ class Checkpoint:
         """Return the error for a missing tensor, given its name within the base model."""
         repository = self._source.repository
         return InvalidWeights(f"{repository} lacks the tensor {BASE}{name}", how_to_repair(repository))
+
+    def unused(self, name: str) -> UnsupportedModel:
+        """Return the error for a tensor that transformers has no place for, given its name within the base model."""
+        return unused_tensor(str(self._source.repository), self._stored.get(BASE + name, name))
 
     def state_dict(self, layers: range, reader: "WeightReader") -> dict[str, "LazyWeight"]:
         """Return the base model's weights of a span. Raises InvalidWeights if an expert lacks a matrix.

@@ -193,6 +193,8 @@ def _load_base(
     # transformers has filled these tensors with random values.
     if report["missing_keys"]:
         raise checkpoint.lacks(min(report["missing_keys"]))
+    if report["unexpected_keys"]:
+        raise checkpoint.unused(min(report["unexpected_keys"]))
     if report["mismatched_keys"]:
         name, stored, wanted = min(report["mismatched_keys"])
         raise _wrong_shape(source, BASE + name, stored, wanted)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from dsd_core.errors import UnsupportedModel
+from dsd_engine.weights.hub.decoder_config import TEXT_DECODERS
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,14 +58,6 @@ FAMILIES: dict[str, Family] = {
     "smollm3": Family(),
     "starcoder2": Family(),
 }
-
-TEXT_DECODERS = {
-    "gemma3": "gemma3_text",
-    "gemma4": "gemma4_text",
-    "gemma4_unified": "gemma4_unified_text",
-    "mistral3": "mistral",
-}
-"""Maps multimodal model types to the family of their text decoder, unless its config names another."""
 
 YARN_FAMILIES = ("granite", "llama", "mistral", "qwen2", "qwen3", "qwen3_moe", "smollm3")
 """The families to which YaRN may be added. transformers cannot build a Mixtral with it."""

@@ -24,6 +24,7 @@ from dsd_engine.pytorch.stored_model import StoredModel
 from dsd_engine.pytorch.tokenizer import load_tokenizer
 from dsd_engine.weights import toy_model
 from dsd_engine.weights.hub.checkpoint_files import MERGE_ADAPTER, read_config, read_generation_config
+from dsd_engine.weights.hub.decoder_config import decoder_settings
 from dsd_engine.weights.hub.file_stamp import file_stamp
 from dsd_engine.weights.hub.fingerprint import fingerprint, sample_range
 from dsd_engine.weights.hub.names import is_hub_id
@@ -128,11 +129,9 @@ def _is_pinned(repository: Repository, file: str) -> bool:
 
 def _text_config(settings: dict[str, Any], repository: Repository) -> "PretrainedConfig":
     """Build the text decoder's config. The architecture is checked first, so that unsupported ones never reach transformers."""
-    model_type, text_settings = settings.get("model_type"), settings
-    if str(model_type) in families.TEXT_DECODERS and isinstance(inner := settings.get("text_config"), dict):
-        tied = {"tie_word_embeddings": True} if settings.get("tie_word_embeddings") else {}
-        model_type, text_settings = inner.get("model_type", model_type), inner | tied
-    family = families.require_supported(model_type)
+    families.require_supported(settings.get("model_type"))
+    text_settings = decoder_settings(settings, str(repository))
+    family = families.require_supported(text_settings["model_type"])
     if not has_torch():  # Checked this late so that nobody installs it for a misspelt or unsupported model.
         raise TorchMissing.for_model(str(repository))
     with IMPORT_LOCK:

@@ -6,7 +6,7 @@ from dsd_core.errors import ModelNotFound
 from dsd_core.system.written_text import SAVE_AS_UTF_8
 from dsd_engine.pytorch.import_lock import IMPORT_LOCK
 from dsd_engine.pytorch.stored_model import StoredModel
-from dsd_engine.weights.hub.checkpoint_files import TEMPLATE_FILES, has_optional, read_templates
+from dsd_engine.weights.hub.checkpoint_files import TEMPLATE_FILES, has_optional, missing_tokenizer, read_templates
 from dsd_engine.weights.hub.repository import one_line
 
 if TYPE_CHECKING:
@@ -24,6 +24,8 @@ TOKENIZER_FILES = (
     "generation_config.json",
 )
 """All files that a tokenizer may need, plus the sampling defaults. A repository usually has only some of them."""
+VOCABULARIES = (("tokenizer.json",), ("tokenizer.model",), ("tekken.json",), ("vocab.json", "merges.txt"))
+"""The sets of files that hold a whole vocabulary. Without one, transformers builds a tokenizer that drops or splits text."""
 
 
 def load_tokenizer(source: StoredModel) -> "PreTrainedTokenizerBase":
@@ -33,6 +35,8 @@ def load_tokenizer(source: StoredModel) -> "PreTrainedTokenizerBase":
             has_optional(source.repository, file)
         else:
             source.repository.fetch(file)
+    if not any(all((source.repository.directory / file).exists() for file in files) for files in VOCABULARIES):
+        raise missing_tokenizer(source.repository)
     try:
         with IMPORT_LOCK:
             from transformers import AutoTokenizer
@@ -49,6 +53,8 @@ def load_tokenizer(source: StoredModel) -> "PreTrainedTokenizerBase":
         raise ModelNotFound(
             f"{source.repository} has no usable tokenizer ({one_line(error)})", "choose a model that comes with one"
         ) from error
+    if tokenizer.get_vocab().keys() <= {*tokenizer.get_added_vocab(), *tokenizer.all_special_tokens}:
+        raise missing_tokenizer(source.repository)  # The tokenizer's class reads none of the files that are here.
     # transformers keeps a template's BOM, and leaves chat_template.json to the processor.
     templates = read_templates(source.repository)
     if isinstance(tokenizer.chat_template, dict):

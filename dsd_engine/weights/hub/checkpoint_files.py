@@ -68,6 +68,12 @@ def _warn_of_remote_code(place: str) -> None:
     log.warning("%s brings its own code (auto_map), which DSD never runs; the standard code for its model_type does", place)
 
 
+def missing_tokenizer(place: object) -> ModelNotFound:
+    """Return the error for a checkpoint that was copied or saved without its vocabulary."""
+    remedy = "copy tokenizer.json and tokenizer_config.json from the original model"
+    return ModelNotFound(f"{place} has no usable tokenizer, since the file with its vocabulary is missing", remedy)
+
+
 def read_generation_config(repository: Repository) -> dict[str, Any]:
     """Return generation_config.json. As in transformers, config.json stands in for it, or for its end tokens."""
     config, stated = read_json(repository, CONFIG) or {}, read_json(repository, "generation_config.json")

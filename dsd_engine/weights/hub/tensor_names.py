@@ -1,9 +1,9 @@
 """The one rule by which PyTorch and the conversion to GGUF find a decoder's tensors in a safetensors checkpoint."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
-from dsd_core.errors import InvalidWeights
+from dsd_core.errors import InvalidWeights, UnsupportedModel
 from dsd_engine.weights.hub.repair import how_to_repair
 
 BASE, HEAD = "model.", "lm_head.weight"
@@ -14,6 +14,15 @@ HEAD_NAMES = (HEAD, "embed_out.weight")
 
 _WRAPPERS = re.compile(r"^(module\.)+|(?<![^.])(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.")
 """What DistributedDataParallel, torch.compile, activation checkpointing and FSDP add to the names of a model in training."""
+_LAYER = re.compile(r"model\.layers\.(\d{1,6})\.")
+_HARMLESS = re.compile(
+    r"(^|\.)rotary_emb\.(original_)?inv_freq$|\.attention\.(masked_)?bias$"
+    r"|^(model\.)?((vision|audio)_\w+|embed_(vision|audio)|multi_modal_projector|connector|mtp)\."
+)
+"""What does not change a decoder's logits for text: buffers that follow from the config, such as GPT-NeoX's causal mask, the
+encoders of images and sound, and a draft head."""
+_DRAFT_LAYER_MARK = "eh_proj.weight"
+"""The tensor by which a layer after the last is known as a draft head for multi-token prediction."""
 
 
 def unwrapped(name: str) -> str:
@@ -53,6 +62,25 @@ def standard_names(stored: Iterable[str], place: str, *, is_tied: bool, embeddin
             raise _missing_end(place, end, plain, has_other_end=bool(stored_ends))
         names[end] = stored_ends[0]
     return names
+
+
+def decoder_names(names: Mapping[str, str], num_layers: int, place: str) -> dict[str, str]:
+    """Return those of the `standard_names` that a backend must use. Raises UnsupportedModel for a layer beyond `num_layers`."""
+    needed = {}
+    for name, stored_name in names.items():
+        layer = _LAYER.match(name)
+        if layer and int(layer[1]) >= num_layers:
+            if layer[0] + _DRAFT_LAYER_MARK not in names:
+                raise unused_tensor(place, stored_name)
+        elif not _HARMLESS.search(name):
+            needed[name] = stored_name
+    return needed
+
+
+def unused_tensor(place: str, name: str) -> UnsupportedModel:
+    """Return the error for a stored weight that would be left out, which could make it another model."""
+    cause = f"{place} has the tensor {name[:100]}, which the language model in its config.json does not use"
+    return UnsupportedModel(cause, "correct config.json", "save the model without that tensor")
 
 
 def _prefix_of(names: Iterable[str], embedding: str) -> str:

@@ -1,7 +1,7 @@
 """Map config.json settings and tensor names to their GGUF equivalents, for each convertible architecture."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,6 +12,7 @@ from dsd_core.errors import DsdError, InvalidWeights, UnsupportedModel
 from dsd_engine.weights.gguf.format import Value
 from dsd_engine.weights.gguf.hyperparameters import MAX_NUMBER
 from dsd_engine.weights.gguf.rope_scaling import FACTOR, ORIGINAL_LENGTH, TYPE
+from dsd_engine.weights.hub.decoder_config import SMOLVLM_TYPES, decoder_settings
 from dsd_engine.weights.hub.repair import how_to_repair
 from dsd_engine.weights.hub.tensor_names import HEAD
 
@@ -36,8 +37,6 @@ LAYER_TENSORS = {
 FUSED_EXPERTS, EXPERT_HALVES = "ffn_gate_up_exps.weight", ("ffn_gate_exps.weight", "ffn_up_exps.weight")
 """A tensor in which each expert's gate rows precede its up rows, and the two tensors that llama.cpp reads instead."""
 ROUTER = "ffn_gate_inp.weight"
-DERIVED = ".rotary_emb.inv_freq"
-"""The ending of tensors that old checkpoints store although they follow from the config."""
 MAX_FLOAT_SETTING = 1e30
 """Sanity limit for the floating-point settings of a config.json."""
 MAX_VOCAB_SIZE, MAX_HEAD_DIM = 1 << 21, 1 << 16
@@ -63,6 +62,8 @@ class Architecture:
     """Every n-th layer has no RoPE; 0 if all layers have it. llama.cpp hard-codes this for each architecture."""
     rope_base: float = 10_000.0
     """The RoPE base frequency used when the config has no `rope_theta`."""
+    norm_epsilon: float = 1e-6
+    """The same for `rms_norm_eps`."""
     counts: Mapping[str, str] = field(default_factory=dict)
     """The config's keys of further integer hyperparameters, by their GGUF names."""
     scales: Mapping[str, str] = field(default_factory=dict)
@@ -79,7 +80,8 @@ ARCHITECTURES = {
             **{f"self_attn.{part}_norm.weight": f"attn_{part}_norm.weight" for part in "qk"},
             "post_attention_layernorm.weight": "post_attention_norm.weight",
             "post_feedforward_layernorm.weight": "post_ffw_norm.weight",
-        }
+        },
+        norm_epsilon=1e-5,
     ),
     "granitemoe": Architecture(
         {
@@ -105,17 +107,18 @@ class Config:
 
     def __init__(self, settings: Mapping[str, Any], place: str) -> None:
         """Validate the settings. Raises UnsupportedModel if the architecture or one of its options cannot be converted."""
-        self._settings = settings
         self._place = place
-        self._rope = settings.get("rope_parameters") or settings.get("rope_scaling") or {}
-        self.name = str(settings.get("model_type"))
-        if self.name not in ARCHITECTURES:
-            raise self._unsupported(f"the architecture {self.name[:100]!r}")
+        self._require_architecture(str(settings.get("model_type")), [*ARCHITECTURES, *SMOLVLM_TYPES])
+        self._settings = decoder_settings(settings, place)
+        self._rope: Mapping[str, Any] = self._settings.get("rope_parameters", {})
+        self.name = str(self._settings["model_type"])
+        self._require_architecture(self.name, ARCHITECTURES)
         self._architecture = ARCHITECTURES[self.name]
         self._require_convertible()
-        self.is_tied: bool | None = settings.get("tie_word_embeddings")
+        self.is_tied: bool | None = self._settings.get("tie_word_embeddings")
         """Whether the embedding is also the LM head, or None if the config does not say."""
         self.vocab_size = self._number("vocab_size", maximum=MAX_VOCAB_SIZE)
+        self.num_layers = self._number("num_hidden_layers")
         self.heads = self._number("num_attention_heads")
         self.key_heads = self._number("num_key_value_heads", self.heads)
         self.head_size = self._number("head_dim", self._number("hidden_size") // self.heads, maximum=MAX_HEAD_DIM)
@@ -126,13 +129,13 @@ class Config:
             "vocab_size": self.vocab_size,
             "context_length": self._number("max_position_embeddings"),
             "embedding_length": self._number("hidden_size"),
-            "block_count": self._number("num_hidden_layers"),
+            "block_count": self.num_layers,
             "feed_forward_length": self._number("intermediate_size"),
             "attention.head_count": self.heads,
             "attention.head_count_kv": self.key_heads,
             "attention.key_length": self.head_size,
             "attention.value_length": self.head_size,
-            "attention.layer_norm_rms_epsilon": self._fraction(self._settings, "rms_norm_eps", 1e-6),
+            "attention.layer_norm_rms_epsilon": self._fraction(self._settings, "rms_norm_eps", self._architecture.norm_epsilon),
             "rope.dimension_count": self.head_size,
             "rope.freq_base": self._rope_base(),
             **self._rope_scaling(),
@@ -141,10 +144,8 @@ class Config:
         }
         return {f"{self.name}.{key}": value for key, value in values.items()}
 
-    def name_of(self, tensor: str) -> str | None:
-        """Return the GGUF name for a standard name, or None if it is omitted. Raises UnsupportedModel if it is unknown."""
-        if tensor.endswith(DERIVED):
-            return None
+    def name_of(self, tensor: str) -> str:
+        """Return the GGUF name for a standard name. Raises UnsupportedModel if it is unknown."""
         if tensor in GLOBAL_TENSORS:
             return GLOBAL_TENSORS[tensor]
         match = _LAYER.fullmatch(tensor)
@@ -170,24 +171,30 @@ class Config:
         if self._rope_kind() != "llama3":
             return None
         factor, low, high = (self._fraction(self._rope, key) for key in ("factor", "low_freq_factor", "high_freq_factor"))
-        original = self._fraction(self._rope, "original_max_position_embeddings")
+        original = self._original_length()
         if not 0 < low < high or factor <= 0:
             raise self._damaged("its RoPE scaling factors are invalid")
         wavelengths = 2 * np.pi * self._rope_base() ** (np.arange(0, self.head_size, 2) / self.head_size)
         share = np.clip((original / wavelengths - low) / (high - low), 0, 1)
         return (1 / ((1 - share) / factor + share)).astype(np.float32)
 
+    def _require_architecture(self, name: str, known: Container[str]) -> None:
+        if name not in known:
+            raise self._unsupported(f"the architecture {name[:100]!r}")
+
     def _require_convertible(self) -> None:
         """Raise UnsupportedModel for settings that GGUF cannot express, or whose conversion is untested."""
         settings = self._settings
-        if settings.get("use_sliding_window"):
+        if settings.get("use_sliding_window") or "sliding_attention" in str(settings.get("layer_types")):
             raise self._unsupported("a model with a sliding window")
+        if settings.get("is_causal") is False or settings.get("use_bidirectional_attention"):
+            raise self._unsupported("a model that attends to later tokens")
+        if settings.get("per_layer_config"):
+            raise self._unsupported("a model with a per_layer_config")
         if settings.get("hidden_act", "silu") != "silu":
             raise self._unsupported(f"the activation function {str(settings['hidden_act'])[:100]}")
         if self._architecture.ropeless and not self._has_standard_nope_pattern():
             raise self._unsupported("a model with a non-standard no_rope_layers pattern")
-        if not isinstance(self._rope, Mapping) or any(isinstance(value, Mapping) for value in self._rope.values()):
-            raise self._unsupported("a model with several RoPE configurations")
         if self._rope_kind() not in ("default", "llama3", "linear", "yarn"):
             raise self._unsupported(f"the RoPE type {self._rope_kind()[:100]!r}")
         for name, fixed in FIXED_ROPE_SETTINGS.items():
@@ -205,15 +212,17 @@ class Config:
         """Return the metadata of linear scaling or YaRN."""
         if self._rope_kind() not in ("linear", "yarn"):
             return {}
-        lengths = {"original_max_position_embeddings": self._number("max_position_embeddings"), **self._settings, **self._rope}
-        original = min(int(self._fraction(lengths, "original_max_position_embeddings")), MAX_NUMBER)
+        original = min(int(self._original_length()), MAX_NUMBER)
         return {TYPE: self._rope_kind(), FACTOR: self._fraction(self._rope, "factor"), ORIGINAL_LENGTH: original}
 
+    def _original_length(self) -> float:
+        return self._fraction(self._rope, "original_max_position_embeddings", self._number("max_position_embeddings"))
+
     def _rope_kind(self) -> str:
-        return str(self._rope.get("rope_type", self._rope.get("type", "default")))
+        return str(self._rope.get("rope_type", "default"))
 
     def _rope_base(self) -> float:
-        return self._fraction({**self._settings, **self._rope}, "rope_theta", self._architecture.rope_base)
+        return self._fraction(self._rope, "rope_theta", self._architecture.rope_base)
 
     def _number(self, key: str, default: int | None = None, maximum: int = (1 << 32) - 1) -> int:
         value = self._settings.get(key)

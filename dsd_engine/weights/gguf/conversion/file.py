@@ -32,7 +32,7 @@ from dsd_engine.weights.hub.checkpoint_files import (
     read_templates,
 )
 from dsd_engine.weights.hub.repository import Repository, read_json, weight_files
-from dsd_engine.weights.hub.tensor_names import HEAD, standard_names, unwrapped
+from dsd_engine.weights.hub.tensor_names import HEAD, decoder_names, standard_names, unwrapped
 
 SPECIAL_TOKENS = "special_tokens_map.json"
 ROPE_FACTORS = "rope_freqs.weight"
@@ -195,17 +195,16 @@ def convert(repository: Repository, open_file: Callable[[str], StoredFile], quan
     place = str(repository)
     settings = read_config(repository)
     has_projector = vision.has_projector(settings)
-    config = Config(vision.text_settings(settings) if has_projector else settings, place)
+    config = Config(settings, place)
     sources: dict[str, Source] = {}
     for standard_name, (file, stored) in _decoder_tensors(repository, open_file, config).items():
-        is_projectors = has_projector and standard_name.startswith(vision.VISION_PREFIXES)
-        if not is_projectors and (name := config.name_of(standard_name)) is not None:
-            require_convertible(file, standard_name, stored, ranks=(3,) if name.endswith("_exps.weight") else (1, 2))
-            if name.endswith(FUSED_EXPERTS):
-                for half, ending in enumerate(EXPERT_HALVES):
-                    sources[name.replace(FUSED_EXPERTS, ending)] = Source(file, stored, 1, half)
-            else:
-                sources[name] = Source(file, stored, config.permuted_head_rows(name, stored.shape))
+        name = config.name_of(standard_name)
+        require_convertible(file, standard_name, stored, ranks=(3,) if name.endswith("_exps.weight") else (1, 2))
+        if name.endswith(FUSED_EXPERTS):
+            for half, ending in enumerate(EXPERT_HALVES):
+                sources[name.replace(FUSED_EXPERTS, ending)] = Source(file, stored, 1, half)
+        else:
+            sources[name] = Source(file, stored, config.permuted_head_rows(name, stored.shape))
     # Routers stay exact, since a rounding error there selects another expert.
     shapes = {
         name: TensorShape(F32 if name.endswith(ROUTER) else type_for(quantisation, source.shape), source.shape[::-1])
@@ -224,9 +223,10 @@ def convert(repository: Repository, open_file: Callable[[str], StoredFile], quan
 
 
 def _decoder_tensors(repository: Repository, open_file: Callable[[str], StoredFile], config: Config) -> dict[str, Located]:
-    """Return the tensors by their standard names, in storage order. A head that is the embedding is left out."""
+    """Return the decoder's tensors by standard name, in storage order. A head that is the embedding is left out."""
     located = {name: (file, stored) for file, name, stored in stored_tensors(repository, open_file)}
     names = standard_names(located, str(repository), is_tied=config.is_tied is not False)
+    names = decoder_names(names, config.num_layers, str(repository))
     head, embedding = names[HEAD], names[EMBEDDING]
     is_from_hub = bool(repository.commit)
     if head == embedding or (config.is_tied and is_copy(located[head], located[embedding], is_from_hub=is_from_hub)):

@@ -8,10 +8,9 @@ import numpy as np
 
 from dsd_core.errors import InvalidWeights, UnsupportedModel
 from dsd_engine.weights.gguf.format import Value
+from dsd_engine.weights.hub.decoder_config import SMOLVLM_TYPES
 from dsd_engine.weights.hub.repair import how_to_repair
 
-MODEL_TYPES = ("idefics3", "smolvlm")
-"""The `model_type` of the checkpoints that have a text model and a projector."""
 PREPROCESSOR = "preprocessor_config.json"
 VISION_PREFIXES = ("model.vision_model.", "model.connector.")
 MODULES = {
@@ -40,15 +39,7 @@ _LAYER = re.compile(r"model\.vision_model\.encoder\.layers\.(\d{1,6})\.(.+)")
 
 
 def has_projector(settings: Mapping[str, Any]) -> bool:
-    return settings.get("model_type") in MODEL_TYPES and isinstance(settings.get("text_config"), Mapping)
-
-
-def text_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the config.json of the text half, as if that were a checkpoint of its own."""
-    shared = {key: settings[key] for key in ("vocab_size", "quantization_config") if key in settings}
-    is_tied = settings.get("tie_word_embeddings")
-    defaults = {"model_type": "llama", "num_attention_heads": 32}
-    return {**defaults, **shared, **settings["text_config"], "tie_word_embeddings": is_tied}
+    return settings.get("model_type") in SMOLVLM_TYPES and isinstance(settings.get("text_config"), Mapping)
 
 
 def projector_tensor(tensor: str, place: str) -> str | None:

@@ -9,7 +9,7 @@ import pytest
 from huggingface_hub import constants
 from safetensors.numpy import load_file, save_file
 
-from dsd_core.errors import InvalidWeights, ModelUnavailable
+from dsd_core.errors import InvalidWeights, ModelNotFound, ModelUnavailable, UnsupportedModel
 from dsd_engine.loader.find import find_model
 from dsd_engine.model.interface import TreeRows, compute_alone
 from dsd_engine.pytorch.checkpoint import Checkpoint
@@ -170,6 +170,87 @@ def test_a_cut_file_of_ones_own_needs_no_download(save, suffix):
     file = save("cut") / SINGLE_FILE
     file.write_bytes(file.read_bytes()[:-100])
     assert refusal(f"{file.parent}{suffix}").endswith(SAVE_AGAIN)
+
+
+def with_tensor(name):
+    return lambda tensors: tensors | {name: np.ones(32, np.float32)}
+
+
+@BOTH
+@pytest.mark.parametrize(
+    "name", ["score.weight", "lm_head.bias", "model.layers.1.self_attn.o_proj.bias", "model.layers.4.input_layernorm.weight"]
+)
+def test_a_stored_weight_that_the_model_does_not_use_is_refused(save, suffix, name):
+    with pytest.raises(UnsupportedModel, match=f"the tensor {name}"):
+        logits(f"{save('unused', with_tensor(name))}{suffix}")
+
+
+@BOTH
+@pytest.mark.faults("gguf")
+def test_buffers_encoders_and_draft_heads_are_left_out(save, suffix):
+    buffers = ["model.rotary_emb.inv_freq", "model.layers.0.self_attn.rotary_emb.inv_freq"]
+    heads = ["model.layers.4.eh_proj.weight", "model.layers.4.input_layernorm.weight", "mtp.fc.weight"]
+    harmless = {name: np.ones(32, np.float32) for name in [*buffers, *heads, "vision_tower.norm.weight"]}
+    found = logits(f"{save('harmless', lambda tensors: tensors | harmless)}{suffix}")
+    np.testing.assert_array_equal(found, logits(f"{save('plain')}{suffix}"))
+
+
+YARN = {"factor": 4.0, "original_max_position_embeddings": 8}
+
+
+@pytest.mark.faults("gguf")
+def test_every_spelling_of_a_rope_scaling_gives_the_logits_of_transformers_on_both_backends(save):
+    import torch
+    from transformers import AutoModelForCausalLM
+
+    saved, scaling = {"rope_type": "default", "rope_theta": 50.0}, {"type": "yarn", **YARN}
+    meant = save("meant")
+    change(meant / "config.json", rope_parameters=saved | {"rope_type": "yarn", **YARN})
+    with torch.no_grad():
+        expected = AutoModelForCausalLM.from_pretrained(meant)(7 * torch.arange(1, 6)[None]).logits[0, -1:].numpy()
+    spellings = {
+        "added": {"rope_parameters": saved, "rope_scaling": scaling},
+        "edited": {"rope_parameters": saved | scaling},
+        "old": {"rope_parameters": None, "rope_theta": 50.0, "rope_scaling": scaling},
+    }
+    for name, settings in spellings.items():
+        change((directory := save(name)) / "config.json", max_position_embeddings=8, **settings)
+        for model in (str(directory), f"{directory}:F32"):
+            np.testing.assert_allclose(logits(model), expected, atol=0.03, err_msg=model)
+            assert find_model(model).shape.max_positions == 32
+
+
+@BOTH
+def test_spellings_that_disagree_are_refused(save, suffix):
+    change((directory := save("two bases")) / "config.json", rope_theta=5.0)
+    with pytest.raises(UnsupportedModel, match=r"for rope_parameters\.rope_theta, but 5\.0 for rope_theta; remove the one"):
+        find_model(f"{directory}{suffix}")
+
+
+@BOTH
+@pytest.mark.parametrize("tokenizer_class", ["Qwen2Tokenizer", "GemmaTokenizer", None])
+@pytest.mark.parametrize("left", [None, "vocab.json"])
+def test_a_checkpoint_without_its_vocabulary_is_refused(save, suffix, tokenizer_class, left):
+    directory = save("no vocabulary")
+    vocabulary = json.loads((directory / "tokenizer.json").read_text())["model"]["vocab"]
+    (directory / "tokenizer.json").unlink()
+    change(directory / "tokenizer_config.json", tokenizer_class=tokenizer_class)
+    if tokenizer_class is None:
+        (directory / "tokenizer_config.json").unlink()
+    if left:
+        change(directory / left, **vocabulary)
+    with pytest.raises(ModelNotFound, match=r"vocabulary is missing; copy tokenizer\.json"):
+        find_model(f"{directory}{suffix}").tokenizer()
+
+
+def test_a_vocabulary_that_the_tokenizers_class_does_not_read_is_refused(save):
+    directory = save("other class")
+    change(directory / "vocab.json", **json.loads((directory / "tokenizer.json").read_text())["model"]["vocab"])
+    (directory / "merges.txt").touch()
+    (directory / "tokenizer.json").unlink()
+    change(directory / "tokenizer_config.json", tokenizer_class="GemmaTokenizer")
+    with pytest.raises(ModelNotFound, match="no usable tokenizer"):
+        find_model(str(directory)).tokenizer()
 
 
 def test_files_from_the_hub_are_downloaded_again(tmp_path, monkeypatch):

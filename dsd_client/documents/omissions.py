@@ -14,6 +14,7 @@ class Omission(Enum):
     PICTURE = "[This page has pictures or drawings, which cannot be shown.]", "pictures or drawings"
     TICKS = "[This page has printed tick boxes or symbols, whose state cannot be read.]", "printed tick boxes or symbols"
     FONT = "[Some characters on this page cannot be read, and are missing or wrong.]", "some characters in an undecodable font"
+    FORMULA = "[Formulas that are marked as unclear may lack signs, or have them out of place.]", "parts of some formulas"
     FILES = "[Files are embedded here, which cannot be shown.]", "embedded files"
     XFA = "[This PDF is an XFA form, whose fields cannot be read.]", "the fields of an XFA form"
 

@@ -1,5 +1,6 @@
 """The positioned text of a page. Lengths are in points, x grows to the right, and y upwards."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
@@ -13,6 +14,11 @@ class Box(NamedTuple):
     bottom: float
     right: float
     top: float
+
+    @staticmethod
+    def around(boxes: "Iterable[Box]") -> "Box":
+        lefts, bottoms, rights, tops = zip(*boxes, strict=True)
+        return Box(min(lefts), min(bottoms), max(rights), max(tops))
 
     @property
     def width(self) -> float:

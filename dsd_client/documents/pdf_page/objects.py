@@ -42,6 +42,12 @@ def read_graphics(page: pdfium.PdfPage, quarters: int) -> Graphics:
     return graphics
 
 
+def text_boxes(page: pdfium.PdfPage, quarters: int) -> list[Box]:
+    """Return the ink of each text object, turned clockwise by this many right angles."""
+    texts = ((handle, matrix) for kind, handle, matrix in _objects(page.raw) if kind == pdfium_c.FPDF_PAGEOBJ_TEXT)
+    return [_bounds(handle, matrix).turned(quarters) for handle, matrix in texts]
+
+
 def cluster_boxes(page: pdfium.PdfPage) -> dict[bytes, Box]:
     """Return the box of each ActualText, by the addresses of its text objects. PDFium's own covers only the first of them."""
     clusters = defaultdict[bytes, dict[bytes, Box]](dict)
@@ -54,8 +60,7 @@ def cluster_boxes(page: pdfium.PdfPage) -> dict[bytes, Box]:
                 clusters[bytes(mark)][bytes(handle)] = _bounds(handle, matrix)
     boxes = dict[bytes, Box]()
     for parts in clusters.values():
-        lefts, bottoms, rights, tops = zip(*parts.values(), strict=True)
-        boxes |= dict.fromkeys(parts, Box(min(lefts), min(bottoms), max(rights), max(tops)))
+        boxes |= dict.fromkeys(parts, Box.around(parts.values()))
     return boxes
 
 

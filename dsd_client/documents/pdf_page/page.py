@@ -3,6 +3,7 @@
 The text keeps the order in which it is drawn, so columns of prose follow each other. What only position carries is added:
 
 - Each row of a table is a line, with spaces that keep each cell in its column. Code and nested lists keep their indentation.
+- Fractions, roots and matrices are written as in LaTeX.
 - A form field's value stands on its label's line, or below a label above it. A field without a label has its name.
 - Tick boxes and radio buttons become `[x]` or `[ ]`, and a list shows only its chosen options.
 - A comment or a highlight stands below its line, as `[Comment by Ada on "the text": Why?]` or `[Marked: "the text"]`.
@@ -19,8 +20,10 @@ from dsd_client.documents.files import too_much_text
 from dsd_client.documents.omissions import Omission
 from dsd_client.documents.pdf_page.annotations import Annotations, take_annotations
 from dsd_client.documents.pdf_page.characters import UNKNOWN, Characters
+from dsd_client.documents.pdf_page.formulas.folding import Folded, fold_formulas
+from dsd_client.documents.pdf_page.formulas.matrices import has_brackets
 from dsd_client.documents.pdf_page.lines import Box, Line, Style
-from dsd_client.documents.pdf_page.objects import MAX_PATHS, Graphics, read_graphics
+from dsd_client.documents.pdf_page.objects import MAX_PATHS, Graphics, read_graphics, text_boxes
 from dsd_client.documents.pdf_page.placement import MAX_RULE_POINTS, join_rows, place_comment, place_entries, strike_out
 from dsd_client.documents.pdf_page.writing import write_page
 
@@ -66,18 +69,21 @@ def read_page(pdf: pdfium.PdfDocument, index: int, max_characters: int) -> Page:
         if characters.count > max_characters:
             raise too_much_text()
         lines, graphics = characters.lines(), read_graphics(page, characters.quarters)
+        glyphs = text_boxes(page, characters.quarters) if has_brackets(lines) else []
     annotations = annotations.turned(characters.quarters)
     omissions = _unread_graphics(lines, graphics, annotations, bounds.turned(characters.quarters))
     omissions += [Omission.FONT] * characters.has_unknown + [Omission.FILES] * annotations.has_files
-    text = UNKNOWN_RUN.sub(UNKNOWN, _text(lines, graphics, annotations))
+    folded = fold_formulas(lines, graphics, glyphs)
+    omissions += [Omission.FORMULA] * folded.has_unclear
+    text = UNKNOWN_RUN.sub(UNKNOWN, _text(folded, graphics, annotations))
     is_stamp = Omission.SCAN in omissions and len(" ".join(text.split())) <= MAX_STAMP_CHARACTERS
     is_filled_in = bool(annotations.entries or annotations.comments)
     return Page(text, omissions, is_filled_in or (bool(text.replace(UNKNOWN, "").strip()) and not is_stamp))
 
 
-def _text(lines: list[Line], graphics: Graphics, annotations: Annotations) -> str:
-    lines = join_rows(lines)
-    strike_out(lines, graphics.paths, annotations.struck)
+def _text(folded: Folded, graphics: Graphics, annotations: Annotations) -> str:
+    lines = join_rows(folded.lines)
+    strike_out(lines, [path for path in graphics.paths if path not in folded.drawings], annotations.struck)
     place_entries(lines, annotations.entries)
     for comment in annotations.comments:
         place_comment(lines, comment)

@@ -13,7 +13,7 @@ from testbed.pdfs import pdf, placed
 FOLDER = Path(__file__).parent / "typeset"
 DIGIT_POINTS = 6
 """The width of a digit of `placed`."""
-ROOT_SIGN = b"106 494 m 107 490 l 108 500 l 110 500 l 112 500 l 116 500 l S "
+ROOT_SIGN = b"106 494 m 107 493 l 108 500 l 110 500 l 112 500 l 116 500 l S "
 FORMULAS = [
     r"Add \frac{1}{2} cup of milk and 2\frac{3}{4} cups of flour",
     r"= \frac{1}{1 + \frac{2}{3}} + \frac{12}{35}",

@@ -58,9 +58,9 @@ class Strokes:
         return sorted(bars, key=lambda bar: (bar.width, bar))
 
     def _is_met(self, bar: Box) -> bool:
-        ends = [Box(x - TOUCH_POINTS, bar.bottom, x + TOUCH_POINTS, bar.top) for x in (bar.left, bar.right)]
         nearest_first = reversed(self.between(bar.bottom - SEARCH_POINTS, bar.top))
-        return any(stroke is not bar and stroke.overlaps(end) for stroke in nearest_first for end in ends)
+        level = (stroke for stroke in nearest_first if stroke.top >= bar.bottom and stroke is not bar)
+        return any(each.left - TOUCH_POINTS <= x <= each.right + TOUCH_POINTS for each in level for x in (bar.left, bar.right))
 
 
 class _Stack(NamedTuple):
@@ -95,7 +95,7 @@ def fold_root(parts: Parts, bar: Box) -> bool:
     sign = next((part for part in reversed(near) if _is_root_sign(part.span, bar)), None)
     if sign is None:
         return False
-    radicand = _row_at(bar, [part for part in near if part.box.bottom < bar.bottom and part is not sign])
+    radicand = _row_at(bar, [part for part in _in_column(near, bar) if part.box.bottom < bar.bottom and part is not sign])
     if not radicand or not _is_within(radicand, bar):
         return False
     box, main = Box(sign.box.left, extent(radicand).bottom, bar.right, bar.top), largest(radicand)
@@ -138,20 +138,25 @@ def _is_root_sign(span: Span, bar: Box) -> bool:
 def _stack_at(parts: Parts, bar: Box) -> _Stack | None:
     """Return the rows at a bar, or None unless it has one on each side that it spans, and strikes neither out."""
     near = parts.between(bar.bottom - SEARCH_POINTS, bar.top + SEARCH_POINTS)
-    upper = _row_at(bar, [part for part in near if part.box.bottom >= bar.bottom])
+    column = _in_column(near, bar)
+    upper = _row_at(bar, [part for part in column if part.box.bottom >= bar.bottom])
     if not upper or not _is_within(upper, bar):
         return None
-    lower = _row_at(bar, [part for part in near if part.box.bottom < bar.bottom])
+    lower = _row_at(bar, [part for part in column if part.box.bottom < bar.bottom])
     if not lower or not _is_within(lower, bar) or is_on_axis(largest(lower), bar.bottom):
         return None
     members = {*upper, *lower}
     return _Stack(bar, upper, lower, [part.span for part in near if part not in members])
 
 
+def _in_column(parts: Sequence[Part], bar: Box) -> list[Part]:
+    left, right = bar.left + TOUCH_POINTS, bar.right - TOUCH_POINTS
+    return [part for part in parts if part.span.left < right and left < part.span.right]
+
+
 def _row_at(bar: Box, side: Sequence[Part]) -> list[Part]:
     """Return the row of `side`, which lies all above a bar or all below it, that is next to the bar, or [] if none is near."""
-    left, right = bar.left + TOUCH_POINTS, bar.right - TOUCH_POINTS
-    rows = rows_of(part for part in side if part.box.left < right and left < part.box.right)
+    rows = rows_of(side)
     if not rows:
         return []
     row = rows[-1] if side[0].box.bottom >= bar.bottom else rows[0]

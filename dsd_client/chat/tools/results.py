@@ -16,6 +16,8 @@ from dsd_core.errors import UsageError
 
 MAX_ITEMS = 1_000_000
 """The most items that are read from an iterator, which may be endless. Each takes at least two tokens of the context."""
+AS_TEXT = "mMgG"
+"""NumPy's codes of times and long doubles. `tolist` gives a bare count of nanoseconds for the one, and leaves the other."""
 CONVERT_IT = "return a string, or data that JSON can hold"
 
 
@@ -54,7 +56,7 @@ def _expanded(value: Any) -> Any:
             return value
         case bytes():
             return value if _is_utf_8(value) else repr(value)
-        case Fraction() | np.longdouble() | np.clongdouble():
+        case Fraction():
             return str(value)
         case np.ndarray() | np.generic():
             return _expanded(_from_numpy(value))
@@ -93,8 +95,7 @@ def _json(expanded: Any) -> str:
 def _from_numpy(value: Any) -> Any:
     if value.dtype.names:
         return {name: value[name] for name in value.dtype.names}
-    is_time = value.dtype.kind in "mM"  # `tolist` may give a bare count of nanoseconds.
-    return value.astype(str).tolist() if is_time else value.tolist()
+    return value.astype(str).tolist() if value.dtype.char in AS_TEXT else value.tolist()
 
 
 def _from_row(row: sqlite3.Row) -> Any:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from dsd_client.documents.pdf_page.formulas.bars import Strokes, fold_fraction, fold_root, fold_unclear_fraction
 from dsd_client.documents.pdf_page.formulas.matrices import bracket_pairs, fold_matrix, is_narrow, small_brackets
-from dsd_client.documents.pdf_page.formulas.parts import EDGE_EMS, TOUCH_POINTS, UNCLEAR, Part, Parts
+from dsd_client.documents.pdf_page.formulas.parts import EDGE_EMS, UNCLEAR, Part, Parts
 from dsd_client.documents.pdf_page.lines import Box, Line
 from dsd_client.documents.pdf_page.objects import Graphics
 
@@ -49,7 +49,7 @@ def _starts_in(drawing: Box, formula: Part) -> bool:
     """Return whether a drawing, such as an arrow, belongs to a formula. KaTeX's root signs are far wider than they show."""
     left, bottom, right, top = formula.box
     margin = EDGE_EMS * formula.span.size
-    return left - TOUCH_POINTS < drawing.left < right and bottom - margin < drawing.bottom and drawing.top < top + margin
+    return left - margin < drawing.left < right and bottom - margin < drawing.bottom and drawing.top < top + margin
 
 
 def _finite(boxes: Iterable[Box]) -> list[Box]:

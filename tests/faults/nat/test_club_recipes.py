@@ -80,11 +80,12 @@ def test_a_paused_founder_relays_and_after_a_power_cut_invites_and_revokes(inter
 
     assert "the swarm has been told" in first.dsd("revoke", "east").stdout
     assert member.process.wait(SECONDS) == 2
-    secret_only = replace(JoinToken.decode(code), invitation=None).encode()
+    assert JoinToken.decode(code).secret is None
+    without_invitation = replace(JoinToken.decode(code), invitation=None).encode()
     east.program = [sys.executable, "-m", "dsd_client"]
-    refused = east.dsd("generate", "--join", secret_only, "--model", MODEL, "Hello")
+    refused = east.dsd("generate", "--join", without_invitation, "--model", MODEL, "Hello")
     assert refused.returncode != 0
-    assert "the founder has retired this swarm's shared code" in refused.stderr
+    assert "this swarm is private" in refused.stderr
 
 
 def test_a_running_guest_that_is_revoked_after_the_founder_has_paused_is_told_so(internet, machine, programs):

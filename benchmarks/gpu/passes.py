@@ -15,6 +15,7 @@ from dsd_engine.gpu_check.serving_check import check_serving
 from dsd_engine.loader.find import find_model
 from dsd_engine.model.interface import Runtime, Span, compute_alone
 from dsd_engine.model.output_error import TOLERANCE, relative_error
+from dsd_engine.pytorch.span import Span as TorchSpan
 
 PROMPT_TOKENS = 1100, 300, 40
 """Of the sessions that are compared. Attention kernels change at 1,024 slots."""
@@ -70,10 +71,19 @@ def pytorch_passes(rig: Rig) -> None:
         model = find_model(str(rig.checkpoint(checkpoint)))
         with closing(model.runtime(rig.card.device).load(range(model.shape.num_layers))) as span:
             _time_passes(rig, name, span)
-            if graphs := getattr(span, "graphs", None):
-                rig.report(Check(f"The {name}'s CUDA graphs", f"{graphs.describe()}; rows: {list(graphs.row_counts)}"))
-        del span, graphs
+            rig.report(_graphs(name, span))
+        del span
         rig.card.release()
+
+
+def _graphs(name: str, span: Span) -> Check:
+    """A graph that was dropped costs only speed, so it is a missed goal."""
+    assert isinstance(span, TorchSpan), "the model is a checkpoint"
+    graphs, subject = span.graphs, f"The {name}'s decode frames replay CUDA graphs"
+    if not (status := graphs.describe()):
+        return Check(subject, "this device has none")
+    captured = ", ".join(map(str, graphs.row_counts)) or "no"
+    return Check.goal(subject, f"captured for {captured} rows; {status}", is_met=bool(graphs.row_counts) and not graphs.dropped)
 
 
 def _time_passes(rig: Rig, name: str, span: Span) -> None:

@@ -83,3 +83,10 @@ async def test_a_rival_that_does_not_start_fails_the_command_but_leaves_dsd_its_
     text = (folder / "report.md").read_text()
     assert re.search(r"\| RPC with 2 drafts \| .*no such option.* \| FAILED \|", text)
     assert re.search(r"\| DSD \| TPOT \d", text)
+
+
+async def test_without_the_rivals_programs_dsd_runs_alone_and_the_report_says_how_to_get_them(folder, tmp_path):
+    await command.main(["llama_two_pcs", "--tiny", "--folder", str(folder), "--rpc", str(tmp_path)])
+    text = (folder / "report.md").read_text()
+    assert re.search(r"has no llama-server and no ggml-rpc-server; build them .* \| skipped \|", text)
+    assert re.search(r"\| DSD \| TPOT \d", text)

@@ -94,6 +94,11 @@ class TreeRows:
     feeds: LinkedSession | None = None
     """The link for the hidden states of late rows, or for the last span's next tokens. The span may ignore it."""
 
+    def may_be_skipped(self, index: int) -> bool:
+        """Return whether a row is a draft that needs no verdict if the choice for its parent refutes it."""
+        skips_refuted = self.sampling is not None and self.sampling.skips_refuted
+        return skips_refuted and self.keep is not None and self.ids.item(index) > self.keep
+
     @classmethod
     def placed(
         cls,
@@ -261,8 +266,7 @@ def sample_rows(rows: TreeRows, logits_of: Callable[[int], NDArray[np.float32]])
     samples, choices = [], dict[int, int | None]()
     for number, (index, history) in enumerate(zip(rows.asked, request.histories, strict=True)):
         row, token = rows.ids.item(index), rows.tokens.item(index)
-        may_skip = request.skips_refuted and rows.keep is not None and row > rows.keep
-        if may_skip and choices.get(rows.parents.item(index), token) != token:
+        if rows.may_be_skipped(index) and choices.get(rows.parents.item(index), token) != token:
             choices[row] = None
             continue
         position = rows.positions.item(index) + 1

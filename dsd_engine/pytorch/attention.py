@@ -11,6 +11,8 @@ import torch
 from numpy.typing import NDArray
 from torch.nn.functional import pad, scaled_dot_product_attention
 
+from dsd_engine.pytorch.device_errors import is_out_of_memory
+
 MAX_FOLDED_ROWS = 512
 """Maximum rows (tokens times heads per KV head) for attending with one query matrix per KV head. Up to this size, repeating the
 mask for each head costs less than reading the keys once per head.
@@ -112,7 +114,9 @@ def splits_attention(device: torch.device, dtype: torch.dtype) -> bool:
     expected = scaled_dot_product_attention(query, key, value, mask.within(used // 2, 2), scale=0.5).float()
     try:
         found = _attend_in_chunks(query, key, value, mask.in_chunks(used // 2, 2), 0.5).float()
-    except (RuntimeError, TypeError):
+    except (RuntimeError, TypeError) as error:
+        if is_out_of_memory(error):
+            raise
         return False
     return bool((found - expected).norm() <= MAX_SPLIT_ERROR * expected.norm())
 
@@ -156,10 +160,12 @@ def attend(
     if is_small:
         output = scaled_dot_product_attention(query, key, value, attn_mask=additive, scale=scaling)
     else:
-        query = query.view(kv_heads, mask.rows, group, -1).transpose(1, 2)
-        key, value = (shared[0].unsqueeze(1).expand(-1, group, -1, -1) for shared in (key, value))
+        # The group is the batch. If its heads had a stride of 0 instead, CUDA's kernel would give a lone last row of a tile the
+        # mask of the first row (pytorch#191937).
+        query = query.view(kv_heads, mask.rows, group, -1).permute(2, 0, 1, 3)
+        key, value = (shared.expand(group, -1, -1, -1) for shared in (key, value))
         output = scaled_dot_product_attention(query, key, value, attn_mask=additive, scale=scaling)
-        output = output.transpose(1, 2).reshape(1, kv_heads, folded_rows, -1)
+        output = output.permute(1, 2, 0, 3).reshape(1, kv_heads, folded_rows, -1)
     return output if sinks is None else output[..., :value_dim]
 
 

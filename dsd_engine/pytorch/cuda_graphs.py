@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
+from weakref import WeakSet
 
 import numpy as np
 import torch
@@ -51,18 +52,18 @@ class PiecewiseGraph:
     def __init__(self, decoder: Decoder, example: Batch, pool: Any) -> None:
         """Capture a pass with as many rows as `example`, on the current stream. Raises RuntimeError if that fails."""
         self.rows = example.rows
-        self.pool = pool
+        self.has_matched = False
+        self._pool = pool
         self._inputs, self._positions = (torch.zeros_like(each, device=decoder.device) for each in example.inputs())
         self._pieces: list[torch.cuda.CUDAGraph] = []
         self._breaks: list[_Break] = []
         self._begin_piece()
         try:
             self._hidden = decoder.run(self._inputs, self._positions, self)
+            self._pieces[-1].capture_end()
         except BaseException:
-            with suppress(RuntimeError):  # The stream must leave its capture, but the first error is the cause.
-                self._pieces[-1].capture_end()
+            self._abandon_capture()
             raise
-        self._pieces[-1].capture_end()
 
     def attend(self, call: AttentionCall) -> torch.Tensor:
         """Break the graph that is being captured."""
@@ -83,69 +84,89 @@ class PiecewiseGraph:
         self._pieces[-1].replay()
         return self._hidden[: batch.rows].clone()
 
+    def _abandon_capture(self) -> None:
+        """Take the stream and the allocator out of a failed capture. Up to PyTorch 2.12, `capture_end` forgets the latter."""
+        with suppress(RuntimeError):
+            self._pieces[-1].capture_end()
+        with suppress(RuntimeError, AttributeError):
+            torch._C._cuda_endAllocateToPool(self._inputs.get_device(), self._pool)
+
     def _begin_piece(self) -> None:
         self._pieces.append(torch.cuda.CUDAGraph())
         # Other threads may compute meanwhile.
-        self._pieces[-1].capture_begin(self.pool, capture_error_mode="thread_local")
+        self._pieces[-1].capture_begin(self._pool, capture_error_mode="thread_local")
 
 
 class DecodeGraphs:
-    """The graphs of one span, captured and checked when it loads. A pass that has none is eager."""
+    """The graphs of one span, captured and checked when it loads. A pass that has none is eager.
+
+    They share a memory pool, and cuBLAS's workspace for their capturing stream. PyTorch frees that workspace with any graph of
+    the stream. So all graphs of a span end together, and no two spans have the same stream.
+    """
 
     def __init__(self, decoder: Decoder, config: Any, kv_layout: KvLayout) -> None:
         self._decoder = decoder
         self._config = config
         self._kv_layout = kv_layout
         self._graphs: list[PiecewiseGraph] = []
-        """The smallest comes first."""
-        self.dropped: dict[int, str] = {}
-        """Why each planned size has no graph."""
-        if graph_plan.has_graphs(decoder.device):
-            self._capture_all(graph_plan.row_counts(config, decoder.dtype))
+        """Also those that differ from the eager pass, and never serve."""
+        self._stream: torch.cuda.Stream | None = None
+        self.problem = ""
+        """Why a planned graph does not serve."""
+        self.idle_bytes = 0
+        """The memory of the pool that PyTorch reports as reusable, although only the graphs can use it."""
+        if graph_plan.has_graphs(decoder.device) and (row_counts := graph_plan.row_counts(config, decoder.dtype)):
+            self._capture_all(row_counts)
 
     @property
     def row_counts(self) -> list[int]:
-        return [graph.rows for graph in self._graphs]
-
-    def for_rows(self, rows: int) -> PiecewiseGraph | None:
-        """Return the smallest graph that holds so many rows."""
-        return next((graph for graph in self._graphs if graph.rows >= rows), None)
+        return sorted(graph.rows for graph in self._graphs if graph.has_matched)
 
     def describe(self) -> str:
         """Return one line on which passes replay a graph, and why others do not; "" on a device without graphs."""
-        if not self.dropped:
-            return graph_plan.describe(self._config, self._decoder.dtype, self._decoder.device)
-        sizes = ", ".join(map(str, sorted(self.dropped)))
-        return f"the graphs of {sizes} rows are dropped, which slows decoding: {self.dropped[min(self.dropped)]}"
+        return self.problem or graph_plan.describe(self._config, self._decoder.dtype, self._decoder.device)
+
+    def run(self, batch: Batch) -> torch.Tensor:
+        """Return the hidden states [rows, hidden_size] of a batch, from the smallest graph that holds it or else eagerly."""
+        for graph in reversed(self._graphs):
+            if graph.has_matched and graph.rows >= batch.rows:
+                try:
+                    return graph.replay(batch)
+                except RuntimeError as error:  # Older releases refuse a replay during any capture. A true fault recurs below.
+                    log.debug("a replay failed, so the pass is eager: %s", one_line(error))
+                    break
+        return self._decoder.eager(batch)
 
     @torch.inference_mode()
     def _capture_all(self, row_counts: Sequence[int]) -> None:
-        stream = torch.cuda.Stream(self._decoder.device)  # type: ignore[no-untyped-call]
         with _capturing:
-            for rows in sorted(row_counts, reverse=True):  # The smaller graphs then fit into the pool of the largest.
-                try:
-                    self._add(rows, stream)
-                except (RuntimeError, MemoryError, OutOfCapacity) as error:
-                    self.dropped[rows] = f"the capture failed ({one_line(error)})"
-            torch.cuda.empty_cache()  # No other stream could use what the capturing one has freed.
-        if self.dropped:
-            log.warning("CUDA graphs: %s", self.describe())
+            try:
+                self._stream, pool = _unused_stream(self._decoder.device), torch.cuda.graph_pool_handle()
+                _with_streams.add(self)
+                for rows in sorted(row_counts, reverse=True):  # The smaller graphs then fit into the memory of the largest.
+                    self._add(rows, self._stream, pool)
+                self.idle_bytes = _idle_bytes(pool)
+            except (RuntimeError, MemoryError, OutOfCapacity) as error:
+                self._graphs = []
+                self.problem = f"the capture failed ({one_line(error)}), which slows decoding"
+            with suppress(RuntimeError):
+                torch.cuda.empty_cache()  # No other stream could use what the capturing one has freed.
+        if differing := [str(graph.rows) for graph in reversed(self._graphs) if not graph.has_matched]:
+            sizes = ", ".join(differing)
+            self.problem = f"those of {sizes} rows differ from the eager pass and are dropped, which slows decoding"
+        if self.problem:
+            log.warning("CUDA graphs: %s", self.problem)
 
-    def _add(self, rows: int, stream: torch.cuda.Stream) -> None:
-        """Capture the graph of so many rows, and keep it if it matches the eager pass."""
-        pool = self._graphs[0].pool if self._graphs else torch.cuda.graph_pool_handle()  # A pool ends with its last graph.
-        current = torch.cuda.current_stream(self._decoder.device)
-        stream.wait_stream(current)
+    def _add(self, rows: int, stream: torch.cuda.Stream, pool: Any) -> None:
+        """Capture the graph of so many rows, and compare it with the eager pass."""
+        stream.wait_stream(torch.cuda.current_stream(self._decoder.device))
         with torch.cuda.stream(stream):
             trial = self._decoder.batch(self._trial_sessions(rows))
-            expected = self._decoder.eager(trial)  # It also loads the kernels and cuBLAS's workspace, as no capture can.
+            expected = self._decoder.eager(trial).float().cpu()  # It also loads the kernels, as no capture can.
             graph = PiecewiseGraph(self._decoder, trial, pool)
-            found = graph.replay(self._decoder.batch(self._trial_sessions(rows)))
-            found, expected = found.float().cpu(), expected.float().cpu()
-        if ((found - expected).norm(dim=1) <= MAX_ERROR * expected.norm(dim=1)).all():
-            self._graphs.insert(0, graph)
-        else:
-            self.dropped[rows] = "a replay differed from the eager pass"
+            found = graph.replay(self._decoder.batch(self._trial_sessions(rows))).float().cpu()
+        graph.has_matched = bool(((found - expected).norm(dim=1) <= MAX_ERROR * expected.norm(dim=1)).all())
+        self._graphs.append(graph)
 
     def _trial_sessions(self, rows: int) -> list[SpanInput]:
         """Return up to two sessions with random contexts and so many rows in all. They are the same at every call."""
@@ -165,3 +186,20 @@ class DecodeGraphs:
         else:
             hidden = torch.from_numpy(random.standard_normal((rows, self._config.hidden_size), np.float32))
         return SpanInput(kv, slots, slot_positions[slots], np.arange(used) <= slots[:, None], slot_positions, tokens, hidden)
+
+
+_with_streams: WeakSet[DecodeGraphs] = WeakSet()
+
+
+def _unused_stream(device: torch.device) -> torch.cuda.Stream:
+    """Return a stream on which no other span has captured. Raises OutOfCapacity."""
+    taken = [graphs._stream for graphs in _with_streams]
+    for _ in range(len(taken) + 1):  # PyTorch hands out the streams of a fixed pool in turn.
+        if (stream := torch.cuda.Stream(device)) not in taken:  # type: ignore[no-untyped-call]
+            return stream
+    raise OutOfCapacity("all CUDA streams have graphs", "load fewer models in one process")
+
+
+def _idle_bytes(pool: Any) -> int:
+    segments = [each for each in torch.cuda.memory_snapshot() if each["segment_pool_id"] == pool]  # type: ignore[no-untyped-call]
+    return sum(each["total_size"] - each["allocated_size"] for each in segments)

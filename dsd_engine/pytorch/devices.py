@@ -30,8 +30,9 @@ DTYPE_NAMES = {
 }
 
 CHECKED_HEAD_DIMS = (64, 128, 256)
-CHECKED_PASSES = ((1, 40), (4, 40), (1, 1100), (4, 1100), (MAX_FOLDED_ROWS // 4 + 8, 300))
-"""The rows and used KV slots of each pass. Metal changes its attention kernel at 8 query rows and at 1,024 slots."""
+CHECKED_PASSES = ((1, 40), (4, 40), (1, 1100), (4, 1100), (MAX_FOLDED_ROWS // 4 + 1, 300))
+"""The rows and used KV slots of each pass. Metal changes its attention kernel at 8 query rows and at 1,024 slots. The
+last pass is not folded, and leaves one row for the last of CUDA's tiles."""
 MAX_ERROR = 0.1
 """The largest relative error of a row that counts as rounding. That of bfloat16 is about 0.01, and a wrong kernel's about 1."""
 

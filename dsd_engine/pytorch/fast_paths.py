@@ -69,7 +69,8 @@ class FusedNorm(nn.Module):
 
     def __init__(self, norm: Any, epsilon: float) -> None:
         super().__init__()
-        self.weight = norm.weight
+        # A large constant row normalises to ones, which leaves the true factors. Gemma 3's are its weights plus one.
+        self.weight: torch.Tensor = norm(torch.full_like(norm.weight, 1024.0)).detach()
         self._epsilon = epsilon
 
     def forward(self, rows: torch.Tensor) -> torch.Tensor:

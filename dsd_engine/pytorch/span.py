@@ -121,7 +121,8 @@ class Span:
 
     def free_bytes(self) -> int | None:
         """Return the bytes of memory available on the span's device, or None if unknown."""
-        return available_bytes(self.device)
+        available = available_bytes(self.device)
+        return available and max(0, available - self.graphs.idle_bytes)
 
     def reserve(self, slots: int) -> KvStore:
         """Allocate one session's KV cache for `slots` tree tokens. Raises OutOfCapacity if it does not fit."""
@@ -277,9 +278,7 @@ class Span:
         """
         for rows in batch:
             self._check(rows)
-        joined = self._decoder.batch(batch)
-        graph = self.graphs.for_rows(joined.rows)
-        hidden = self._decoder.eager(joined) if graph is None else graph.replay(joined)
+        hidden = self.graphs.run(self._decoder.batch(batch))
         if not _is_finite(hidden):
             for rows in batch:
                 rows.kv.erase(rows.slots)

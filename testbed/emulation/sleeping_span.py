@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
+from dsd_engine.model.host_memory import available_bytes
 from dsd_engine.model.interface import Model, Output, TreeRows
 from dsd_engine.pytorch.kv_cache import KvLayout, KvStore
 from dsd_engine.pytorch.span import Span, SpanInput
@@ -48,6 +49,9 @@ class SleepingSpan(Span):
         self._kv_layout = KvLayout(((1, 1, 1),), torch.float32)
         self._model = model
         self._stage_time = stage_time
+
+    def free_bytes(self) -> int | None:
+        return available_bytes()
 
     def reserve(self, slots: int) -> "PathStore":
         return PathStore(self._kv_layout, slots, self.device)

@@ -80,7 +80,7 @@ class BatchSampling:
             session, history = frame.session, frame.request.histories[frame.rows.asked.index(index)]
             kept, added = _advance(session, History.of(history)) if session.sampler.rule.params.counts_tokens else (0, [])
             row_id, position = frame.rows.ids.item(index), frame.rows.positions.item(index) + 1
-            may_skip = frame.request.skips_refuted and frame.rows.keep is not None and row_id > frame.rows.keep
+            may_skip = frame.rows.may_be_skipped(index)
             plan += [session.id, row_id, frame.rows.parents.item(index) if may_skip else ROOT, frame.rows.tokens.item(index)]
             plan += [position, _mask_number(frame, history, masks), kept, len(added), *added]
         parts, taps = self._drafting.parts(rows) if self._drafting is not None else ([], [])

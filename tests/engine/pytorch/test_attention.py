@@ -1,6 +1,7 @@
 """Tree masks with sliding windows, and tree attention against a naive reference."""
 
 import functools
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -120,3 +121,14 @@ def test_a_kernel_that_is_missing_or_differs_leaves_attention_unsplit(thread_blo
     for broken in (in_base_2, missing):
         monkeypatch.setattr(torch.ops.aten, "_scaled_dot_product_efficient_attention", broken)
         assert not attention.splits_attention.__wrapped__(CPU, torch.float32)
+
+
+def test_a_prefill_chunk_gives_the_kernel_no_heads_with_a_stride_of_zero(monkeypatch) -> None:
+    """With them, CUDA's memory-efficient kernel masks the last of 64 k + 1 rows like the first (pytorch#191937)."""
+    kernel = Mock(wraps=attention.scaled_dot_product_attention)
+    monkeypatch.setattr(attention, "scaled_dot_product_attention", kernel)
+    positions = np.arange(193)
+    masks = TreeMask(positions <= positions[:, None], positions, positions, torch.float32, CPU)
+    attend(torch.randn(1, 2, 193 * 4, 8), *torch.randn(2, 1, 2, 193, 8), masks)
+    assert [each.shape[2] for each in kernel.call_args.args] == [193] * 3
+    assert all(each.stride(1) for each in kernel.call_args.args)

@@ -1,6 +1,8 @@
 """Capture, check and replay of CUDA graphs, with the stand-in of `recorded_graphs.py`."""
 
+import gc
 import logging
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -59,7 +61,7 @@ def test_decode_frames_of_every_family_replay_graphs_or_stay_eager(family, tiny,
 @pytest.mark.faults("core")
 @pytest.mark.parametrize("dtype", ["bf16", "fp16"])
 def test_graphs_pass_their_check_in_16_bits(family, tiny, dtype):
-    assert [span.graphs.dropped for span in halves(tiny, dtype=dtype)] == [{}, {}]
+    assert [span.graphs.problem for span in halves(tiny, dtype=dtype)] == ["", ""]
 
 
 @pytest.mark.faults("core")
@@ -145,7 +147,7 @@ def test_a_value_that_python_has_baked_into_a_graph_is_caught(llama, tokens, mon
     plant(monkeypatch, modeling_llama.LlamaRotaryEmbedding, with_the_position_as_a_constant)
     spans = [Span.load(llama.source, range(LAYERS))]
     assert spans[0].graphs.row_counts == [8]
-    expected = "CUDA graphs: the graphs of 1 rows are dropped, which slows decoding: a replay differed from the eager pass"
+    expected = "CUDA graphs: those of 1 rows differ from the eager pass and are dropped, which slows decoding"
     assert warnings_of(caplog) == [expected]
     assert check_decoding(llama, spans, tokens) == 3 * (LAYERS + 1)
 
@@ -155,19 +157,42 @@ def read_back(forward, module, hidden):
 
 
 def run_out_of_memory(forward, module, hidden):
-    if hidden.shape[1] == 8 and recorded_graphs.is_capturing():
+    if hidden.shape[1] == 1 and recorded_graphs.is_capturing():
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB.")
     return forward(module, hidden)
 
 
-@pytest.mark.parametrize(("fault", "left", "cause"), [(read_back, [], "capturing"), (run_out_of_memory, [1], "memory")])
-def test_a_capture_that_fails_costs_only_speed(llama, tokens, monkeypatch, caplog, fault, left, cause):
+@pytest.mark.parametrize(("fault", "cause"), [(read_back, "is capturing"), (run_out_of_memory, "out of memory")])
+def test_a_capture_that_fails_costs_only_speed(llama, tokens, monkeypatch, caplog, fault, cause):
     plant(monkeypatch, modeling_llama.LlamaMLP, fault)
     spans = [Span.load(llama.source, range(LAYERS))]
-    assert spans[0].graphs.row_counts == left
+    assert spans[0].graphs.row_counts == []
     [warning] = warnings_of(caplog)
     assert cause in warning
-    assert check_decoding(llama, spans, tokens) == len(left) * (LAYERS + 1)
+    assert check_decoding(llama, spans, tokens) == 0
+
+
+def test_a_replay_that_is_refused_costs_only_speed(llama, tokens, monkeypatch):
+    spans = [Span.load(llama.source, range(LAYERS))]
+    monkeypatch.setattr(recorded_graphs.RecordedGraph, "replay", Mock(side_effect=RuntimeError("Offset increment outside")))
+    assert check_decoding(llama, spans, tokens) == 0
+
+
+@pytest.mark.faults("core")
+def test_graphs_outlast_the_other_spans_that_a_process_loads_and_unloads(llama, tokens):
+    spans = [Span.load(llama.source, range(LAYERS))]
+    for _ in range(recorded_graphs.POOL_STREAMS):
+        assert Span.load(llama.source, range(1)).graphs.row_counts == [1, 8]
+        gc.collect()
+    assert check_decoding(llama, spans, tokens) == 3 * (LAYERS + 1)
+
+
+def test_the_idle_memory_of_the_graphs_pool_is_not_offered_to_kv_caches(llama, monkeypatch):
+    segments = [{"segment_pool_id": pool, "total_size": 500, "allocated_size": 200} for pool in ("own", "default")]
+    monkeypatch.setattr(torch.cuda, "graph_pool_handle", lambda: "own")
+    monkeypatch.setattr(torch.cuda, "memory_snapshot", lambda: segments)
+    monkeypatch.setattr("dsd_engine.pytorch.span.available_bytes", lambda device: 1000)
+    assert Span.load(llama.source, range(1)).free_bytes() == 700
 
 
 def test_a_rope_that_depends_on_the_length_stays_eager(make_tiny, caplog):
@@ -185,7 +210,7 @@ def test_a_mixture_gets_exactly_the_graphs_whose_experts_need_no_host(tiny, toke
     for rows, expected in ((3, [1, 2]), (4, [1, 2, 4])):
         monkeypatch.setattr(experts, "MAX_COPIED_BYTES", rows * 2 * gate_up[0].nbytes)
         graphs = Span.load(tiny.source, range(LAYERS)).graphs
-        assert (graphs.row_counts, graphs.dropped) == (expected, {})
+        assert (graphs.row_counts, graphs.problem) == (expected, "")
 
 
 @pytest.mark.sampled("core")

@@ -48,18 +48,19 @@ def test_a_half_precision_norm_is_not_replaced_on_a_cpu(dtype: torch.dtype) -> N
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32])
-def test_on_cuda_a_plain_norm_becomes_one_operator(dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("kind", [Qwen3RMSNorm, Gemma3RMSNorm])
+def test_on_cuda_a_norm_becomes_one_operator(kind: type, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fast_paths, "has_fused_norm", lambda device: True)
-    plain, gemma, wider = (Base(random(kind(48, 1e-6)).to(dtype)) for kind in (Qwen3RMSNorm, Gemma3RMSNorm, Qwen3RMSNorm))
+    plain, wider = (Base(random(kind(48, 1e-6)).to(dtype)) for _ in range(2))
     rows = (torch.randn(9, 48) * 7).to(dtype)
-    expected, others = plain.norm(rows), [gemma.norm, wider.norm.double()]
-    for base in (plain, gemma, wider):
+    expected, other = plain.norm(rows), wider.norm.double()
+    for base in (plain, wider):
         fast_paths.apply_fast_paths(base, dtype, CPU)
     with torch.inference_mode(), counted_calls() as calls:
         found = plain.norm(rows)
     assert calls == {"rms_norm": 1}
     torch.testing.assert_close(found, expected, rtol=4 * torch.finfo(dtype).eps, atol=1e-4)
-    assert [gemma.norm, wider.norm] == others
+    assert wider.norm is other
 
 
 def test_a_gemma_norm_is_not_replaced() -> None:

@@ -175,7 +175,7 @@ async def test_incompatible_libraries_fail_the_compute_check_with_an_install_com
     [
         ((graph_plan, "ROW_COUNTS", (1, 2)), "note", "passes of up to 2 rows replay a graph"),
         ((graph_plan, "fixed_positions", lambda config: 256), "note", "stays eager"),
-        ((cuda_graphs, "MAX_ERROR", -1.0), "warning", "a replay differed from the eager pass"),
+        ((cuda_graphs, "MAX_ERROR", -1.0), "warning", "differ from the eager pass"),
     ],
 )
 async def test_the_doctor_says_whether_passes_replay_cuda_graphs(config, capsys, monkeypatch, change, level, says) -> None:

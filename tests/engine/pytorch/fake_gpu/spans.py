@@ -1,6 +1,7 @@
 """Spans on the fake device: their logits, what a pass costs, and the device's errors."""
 
 import logging
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -8,12 +9,16 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from dsd_core.errors import OutOfCapacity, PeerLost, UsageError
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import NO_HISTORY, ChoiceRule
 from dsd_core.wire.hidden import DType
 from dsd_engine.model.interface import TreeRows, compute_alone
+from dsd_engine.model.sampler import Sampler, SampleRequest
 from dsd_engine.pytorch import devices, experts
 from dsd_engine.pytorch.span import Span
-from tests.engine.pytorch.conftest import LAYERS, assert_same_scores
+from tests.engine.pytorch.conftest import LAYERS, VOCABULARY, assert_same_scores
 from tests.engine.pytorch.fake_gpu.device import DEVICE, counts
+from tests.engine.pytorch.sessions import ChainSession
 
 ATTENTION = "scaled_dot_product_attention"
 ADVICE = "\nCUDA kernel errors might be asynchronously reported at some other API call.\nFor debugging consider ..."
@@ -84,6 +89,21 @@ def test_a_decode_pass_has_at_most_a_tenth_more_operations_than_generate(tiny, t
             model.generate(torch.tensor([tokens[:9]]).to(DEVICE), max_new_tokens=length, do_sample=False, eos_token_id=None)
         totals.append(counts["operations"])
     assert 0 < ours <= 1.1 * (totals[1] - totals[0])
+
+
+@pytest.mark.parametrize("draft_vocab_size", [None, VOCABULARY])
+def test_sessions_that_share_the_hosts_row_of_logits_get_their_own_samples(llama, tokens, draft_vocab_size):
+    span, prompts = Span.load(llama.source, range(LAYERS), device="fake"), [tokens[:3], tokens[3:6], tokens[6:9]]
+    request = SampleRequest(Sampler(ChoiceRule(SamplingParams()), draft_vocab_size), [NO_HISTORY] * 3)
+    span._host_row.fill_(torch.nan)
+    batch = [ChainSession([span]).rows(0, each, None, range(3)) for each in prompts]
+    [outputs] = span.compute([replace(rows, sampling=request) for rows in batch])
+    span._host_row.fill_(torch.nan)
+    for prompt, output in zip(prompts, outputs, strict=True):
+        best = llama.logits(prompt).max(1)
+        assert [each.tokens[0] if draft_vocab_size else each.choice for each in output.samples] == best.indices.tolist()
+        if draft_vocab_size:
+            assert_same_scores(torch.tensor([each.scores[0] for each in output.samples]), best.values)
 
 
 def test_a_pass_of_many_rows_does_not_copy_experts(saved_families, tokens, hooks, monkeypatch):
@@ -179,8 +199,7 @@ def ignore_strides(name, args):
     """Read the KV cache as if it were contiguous, as Metal's attention has done."""
     if name == ATTENTION:
         query, key, value, *mask = args
-        if key.stride(1):
-            key = key.as_strided(key.shape, key.contiguous().stride())
+        key = key.as_strided(key.shape, (0, *key.contiguous().stride()[1:]))  # A batch shares its keys.
         return torch.nn.functional.scaled_dot_product_attention(query, key, value, *mask)
     return None
 

@@ -7,6 +7,8 @@ system that runs out of space could ruin all chats.
 import os
 from pathlib import Path
 
+from dsd_core.network import private_file
+
 SUFFIX = "-reserve"
 BYTES_PER_CHAT_BYTE = 3
 """The journal gets a chat's pages, as many that move into their place from the file's end, and the pages that name them."""
@@ -28,8 +30,10 @@ def size(path: Path) -> int:
 
 
 def resize(path: Path, nbytes: int) -> None:
-    """Make the reserve `nbytes` large. Raises OSError, and then keeps what it has got."""
-    with open(path, "ab", buffering=0, opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+    """Make the reserve `nbytes` large. Raises OSError, and then keeps what it has got, or UsageError for another's file."""
+    if not private_file.exists(path):
+        private_file.create(path, b"")
+    with path.open("ab", buffering=0) as file:
         while (missing := nbytes - file.tell()) > 0:
             file.write(os.urandom(min(missing, STEP_BYTES)))  # Zeros would take no space on a file system that compresses.
         file.truncate(nbytes)

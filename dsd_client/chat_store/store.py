@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, TypedDict, Unpack
@@ -37,6 +38,8 @@ MAX_GUEST_BYTES = 8 << 30
 """The bound on the chats of all guests together. The owner's have none."""
 MAX_HITS = 50
 """The default number of chats that a search returns."""
+SEARCH_BATCH = 32
+"""The chats that a search reads in one transaction. Opening one costs more than a short chat, but writers wait for its end."""
 DAMAGED_TITLE = "(damaged)"
 MISSING_ID = "_missing"
 """The id of the entry that stands for chats which damage has taken from the list. Deleting it gives them up."""
@@ -121,19 +124,14 @@ class ChatStore:
     def search(self, text: str, limit: int = MAX_HITS) -> list[SearchHit]:
         """Return the newest chats that have all words of `text` in their title, messages, answers or documents' names."""
         query = Query(text)
+        headers = self.headers()
         hits: list[SearchHit] = []
-        for header in self.headers():
+        for start in range(0, len(headers), SEARCH_BATCH):
+            with database.reading(self._path) as connection:
+                found = (self._search_chat(connection, header, query) for header in headers[start : start + SEARCH_BATCH])
+                hits += islice(filter(None, found), limit - len(hits))
             if len(hits) >= limit:
                 break
-            try:
-                # Each chat is a transaction, so that no writer waits for long.
-                with suppress(ChatNotFound), self._reading(header.id) as rows:
-                    texts = rows.unparsed_texts()
-                    may_match = texts is None or query.may_be_in([rows.header().title, *texts])
-                    if may_match and (hit := query.find(rows.chat())):
-                        hits.append(hit)
-            except ChatDamaged:
-                hits.append(SearchHit(header, None, NOT_SEARCHED))
         return hits
 
     # -- answers -----------------------------------------------------------------------------------------------------
@@ -337,6 +335,19 @@ class ChatStore:
             yield rows, self._writers(connection)
             if rows.added_bytes > 0:
                 self._require_quota(connection)
+
+    def _search_chat(self, connection: sqlite3.Connection, header: ChatHeader, query: Query) -> SearchHit | None:
+        try:
+            rows = ChatRows.find(connection, self._seal, header.id)
+            texts = rows.unparsed_texts()
+            is_damaged = header.head is None
+            if is_damaged or texts is None or query.may_be_in([header.title, *texts]):
+                return query.find(rows.chat())
+        except ChatDamaged:
+            return SearchHit(header, None, NOT_SEARCHED)
+        except ChatNotFound:  # It has just been deleted.
+            pass
+        return None
 
     def _deleting(self, chat_id: str, work: Callable[[ChatRows, Writers], None]) -> None:
         def run(connection: sqlite3.Connection) -> None:

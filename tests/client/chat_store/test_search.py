@@ -38,6 +38,13 @@ def test_search_has_no_wildcards_ignores_case_and_covers_every_version(tmp_path,
     assert (found("one"), found("one", limit=1), found("renamed")) == ([("c", "0"), ("d", "0")], [("c", "0")], [("d", None)])
 
 
+def test_a_search_returns_the_newest_hits_across_its_transactions(store, monkeypatch):
+    monkeypatch.setattr("dsd_client.chat_store.store.SEARCH_BATCH", 2)
+    for number in range(6):
+        store.add(chat(str(number), "salt" if number == 4 else "paprika", updated=number))
+    assert [hit.header.id for hit in store.search("paprika", limit=4)] == ["5", "3", "2", "1"]
+
+
 def test_search_finds_quotes_backslashes_and_text_that_arrived_in_two_parts(store):
     store.add(chat("c", "one", 'Say "C:\\New\tÉ"'))
     store.add(chat("d", "two"))

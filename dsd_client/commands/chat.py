@@ -181,6 +181,8 @@ class _Chat:
         self._answers: SyncAnswers | None = None
         self._positions = 0
         """Context length of the open session, in tokens."""
+        self._context_length = 0
+        """The swarm's context length when the session was opened, in tokens."""
         self._tiles: tuple[Tile, ...] = ()
         """The images of the open session."""
         self._grammar: str | None = None
@@ -513,8 +515,7 @@ class _Chat:
         self.history.add_completion(result.text, result.token_ids, OutputParser(form).read_whole(result.tokens))
         finish = STOPPED if result.finish_reason is FinishReason.CANCELLED else result.finish_reason.value
         stats = {name: getattr(result.stats, name) for name in SAVED_STATS}
-        if result.finish_reason is FinishReason.LENGTH:
-            stats["context_length"] = self._client.context_length()
+        stats["context_length"] = self._context_length
         answer = replace(answer_of(self.history.messages[-1], finish), stats=stats)
         if answer.has_output or finish != STOPPED:  # Otherwise the turn is dropped, and an earlier version returns.
             self._finish(answer)
@@ -606,6 +607,7 @@ class _Chat:
         if self._answers is not None and needed <= self._positions:
             return self._answers  # Without asking for the context length, which may take a round trip.
         max_context = self._client.context_length()
+        self._context_length = max_context
         if len(prompt) >= max_context:
             raise prompt_too_long(len(prompt), max_context, self._client.target.shape.max_positions)
         enough = min(len(prompt) + self.options.max_new_tokens, max_context)

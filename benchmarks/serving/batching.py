@@ -76,7 +76,9 @@ async def pipeline(folder: Path, layers: int, nodes: int) -> AsyncIterator[str]:
 async def race(client: Client, reference: Reference, prompts: Sequence[Tokens], given: argparse.Namespace) -> list[str]:
     """Return a row of the table. Raises SystemExit if an answer differs from transformers' own."""
     expected = [reference.generate([prompt], given.tokens)[0] for prompt in prompts]
-    options: dict[str, Any] = {"max_tokens": given.tokens, "temperature": 0, "speculation": "auto" if given.drafter else "off"}
+    options: dict[str, Any] = {"max_tokens": given.tokens, "temperature": 0}
+    if not given.drafter:
+        options["speculation"] = "off"
     ours, theirs = [], []
     for _ in range(1 + given.turns):  # The first turn warms both up.
         started = time.perf_counter()

@@ -8,7 +8,8 @@ import pytest
 
 from benchmarks.eviction import replay
 from benchmarks.papers import communication, table1
-from benchmarks.serving import memory
+from benchmarks.serving import batching, memory
+from dsd_engine.weights import toy_model
 
 pytestmark = pytest.mark.faults("benchmarks")
 
@@ -78,3 +79,11 @@ async def test_memory_benchmark_finds_resident_memory_close_to_the_plan(capsys: 
         assert abs(resident - planned) < allowed
     assert rows["default"][-1] < 1 / 3
     assert rows["q8_0"][-1] < 1 / 5
+
+
+async def test_batching_benchmark_gives_each_user_the_tokens_of_transformers(capsys: pytest.CaptureFixture[str]) -> None:
+    target, drafter = (str(toy_model.DIRECTORIES[name]) for name in (toy_model.TARGET_NAME, toy_model.DRAFTER_NAME))
+    await batching.main(["--model", target, "--drafter", drafter, "--nodes", "2", "--tokens", "12", "--turns", "1"])
+    rows = [line.split("│")[1:-1] for line in capsys.readouterr().out.splitlines() if line.startswith("│")]
+    assert [int(users) for users, *_ in rows] == [1, 8]
+    assert all(float(ours) > 0 and float(theirs) > 0 for _, ours, theirs, _ in rows)

@@ -106,7 +106,7 @@ def restore(home: Home, source: Path) -> None:
     _note_advised(home, setup)
 
     show("restored: this machine is the founder; `dsd up` starts it, and members tell it of later revocations and switches")
-    show("It admits nobody until members have told it. If there is none, or none will answer, run `dsd admit`.")
+    show("It admits nobody until members have told it. If too few of them will answer, run `dsd admit`.")
     _show_options(setup)
     if announced := setup.options.get("announce"):
         show(f"It announces {printable(announced)}: lead that to this machine, or run `dsd up --announce HOST:PORT`.")

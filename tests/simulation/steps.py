@@ -10,7 +10,9 @@ from dsd_client.client import Client
 from dsd_core.errors import DsdError
 from dsd_core.network.access.control import AccessControl
 from dsd_core.network.joining.last_swarm import LastSwarm
+from dsd_launcher.backup_file import Backup
 from dsd_node import control
+from dsd_node.commands.invitations import Invitations
 from testbed.simulation.machine import Computer, Machine
 from tests.simulation.household import INTRUDER, MEMORIES, MODELS, Household
 from tests.simulation.invariants import CLEANUP_SECONDS, DAY, REVOCATION_SECONDS
@@ -404,6 +406,9 @@ async def restore(home, user, machine):
     """Replace the founder's disk, unless it has the only copy of a revocation, or a revoked machine is yet to be invited."""
     if home.is_private and not home.revoked_at and _all_know_each_other(home):
         home.founder.restore(home.backup)
+        token = Backup.decode(home.backup, home.founder.data_dir).token
+        if len(home.machines) == 2 and {peer for _, peer in token.seeds} == {home.founder.peer_id}:
+            Invitations(home.founder.data_dir).admit()  # The only member is not in the backup.
         home.restores += 1
         home.note_fault()
         return home.founder

@@ -136,12 +136,22 @@ async def test_a_founder_without_other_nodes_learns_later_revocations_from_a_gue
     assert north.served
 
 
-@pytest.mark.parametrize("is_in_backup", [True, False])
+@pytest.mark.parametrize(("backed_up_members", "knows_a_revocation"), [(0, False), (1, False), (2, False), (2, True)])
 @simulated
-async def test_a_revoked_node_that_is_the_first_to_answer_stays_out(world, is_in_backup):
-    north, east, backup = await club(world)
-    south = await member(world, "south")
-    backup = Backup.of_node(north.data_dir).encode() if is_in_backup else backup
+async def test_a_revoked_node_that_is_the_first_to_answer_stays_out(world, backed_up_members, knows_a_revocation):
+    north = world.add("north")
+    north.start(FIRST, sizing=SIZING)
+    await world.until_served()
+    await world.until_calm()
+    backups = [Backup.of_node(north.data_dir).encode()]
+    for name in ("east", "south"):
+        await member(world, name)
+        backups.append(Backup.of_node(north.data_dir).encode())
+    east, south, backup = world.machines["east"], world.machines["south"], backups[backed_up_members]
+    if knows_a_revocation:
+        invite(world, "guest", may_serve=False)
+        await revoke(world, "guest")
+        await asyncio.sleep(60)
     south.kill()
     await revoke(world, "south")
     await world.until_calm()

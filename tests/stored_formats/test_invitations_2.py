@@ -11,6 +11,7 @@ import pytest
 from dsd_core.network import private_file
 from dsd_core.network.access.control import DIRECTORY, AccessControl, Right
 from dsd_core.network.access.founder import founders_key
+from dsd_core.network.access.revocations import Revocations
 from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
 from dsd_launcher.backup import read_backup
@@ -42,5 +43,6 @@ def test_a_waiting_founder_still_awaits_the_peer_of_its_backup(tmp_path):
     [frozen] = FROZEN.glob("*.awaited")
     private_file.replace(tmp_path / DIRECTORY / frozen.name, frozen.read_bytes())
     roll_call = AccessControl.of_founder(*founders_key(tmp_path, SHARED.secret), SHARED.secret, tmp_path).roll_call
-    answers = [roll_call.is_enough_with(peer, "ann") for peer in (Identity.ephemeral().peer_id, frozen.read_text().strip())]
+    peers = Identity.ephemeral().peer_id, frozen.read_text().strip()
+    answers = [roll_call.is_enough_with(peer, ANN.invitation.grant, Revocations()) for peer in peers]
     assert (roll_call.is_waiting, answers) == (True, [False, True])

@@ -212,7 +212,7 @@ class AccessControl:
         """Note that a peer has told this restored founder its revocations, and return whether that ends the wait."""
         grant = self.grant_of(peer, member_proof)
         is_member = self.may_serve(peer, member_proof) and not _is_founders(grant)
-        return is_member and self.roll_call.is_enough_with(peer, grant.name if grant else None)
+        return is_member and self.roll_call.is_enough_with(peer, grant, self.revocations)
 
     def try_to_end_wait(self) -> None:
         """The list is saved first, or a restart would admit those whom it revokes."""

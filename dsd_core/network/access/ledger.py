@@ -114,7 +114,8 @@ class Ledger:
     def add_from_backup(self, entries: Sequence[Entry], signed_revocations: bytes, peers: Iterable[PeerId]) -> None:
         """Add what a backup knew, and admit nobody until members have said what was revoked since. `peers` are its nodes."""
         with self._locked():
-            self.access.roll_call.begin(peer for peer in peers if peer != self._founder.peer_id)
+            servers = [entry.invitation.grant for entry in entries if entry.invitation.grant.may_serve]
+            self.access.roll_call.begin((peer for peer in peers if peer != self._founder.peer_id), servers)
             self._write(list(dict.fromkeys([*entries, *self.entries()])))
             if self.access.learn(signed_revocations):
                 self.access.save()

@@ -1,23 +1,30 @@
 """A restored founder's wait for its members, who know the revocations since its backup. It admits nobody meanwhile.
 
-The first node that answers may be a revoked one that has missed the news, so one invited node's word is not always enough:
+The first node that answers may be a revoked one that has missed the news, or part of it. So of the answers from nodes that are
+not known to be revoked, it takes one of these to end the wait:
 
-    the answer is from a node that is not known to be revoked, and              the wait ends
-    it has the shared code, which no person's revocation concerns               at once
-    somebody has sent revocations that the backup lacks                         at once
-    it has an invitation                                                        with a second person's answer, or once
-                                                                                all peers of the backup have answered
+- that of a node with the shared code, which no person's revocation concerns;
+- those of two invited people;
+- those of all peers of the backup, if it has any;
+- one, if somebody has sent later revocations, and these leave nobody else whom the backup had invited to serve.
 """
 
 from collections.abc import Iterable
 from pathlib import Path
 
 from dsd_core.errors import UsageError
-from dsd_core.membership.ids import PeerId
+from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.network import private_file
+from dsd_core.network.access.invitation import Grant
+from dsd_core.network.access.revocations import MAX_INVITATIONS, Revocations
 
 SUFFIX = ".awaited"
-"""That of the file beside a swarm's revocations which exists during the wait. It has the backup's peers, one on each line."""
+"""That of the file beside a swarm's revocations which exists during the wait.
+
+Each line has a peer of the backup, or INVITATION and the hex handle of one of its invitations to serve.
+"""
+INVITATION = "invitation:"
+MAX_FILE_BYTES = 64 * MAX_INVITATIONS
 
 
 class RollCall:
@@ -25,33 +32,41 @@ class RollCall:
 
     def __init__(self, path: Path | None = None) -> None:
         self._path = path
-        self._awaited: frozenset[str] = frozenset()
-        self._answered: dict[PeerId, str | None] = {}
+        self._peers: set[str] = set()
+        self._invitations: set[str] = set()
+        self._answered: dict[PeerId, str] = {}
         self.is_waiting = False
         self.has_news = False
         """Whether a peer has sent revocations that this founder lacked."""
         self.load()
 
-    def begin(self, peers: Iterable[PeerId]) -> None:
+    def begin(self, peers: Iterable[PeerId], servers: Iterable[Grant]) -> None:
         """Wait from now on, also after a restart. Raises StorageFull or UsageError."""
         assert self._path, "only a founder with a data directory is restored"
-        private_file.replace(self._path, "".join(f"{peer}\n" for peer in sorted(set(peers))).encode())
+        lines = {*peers, *(_line_of(handle_of(grant.key)) for grant in servers)}
+        private_file.replace(self._path, "".join(f"{line}\n" for line in sorted(lines)).encode())
         self.load()
 
     def load(self) -> None:
         """Read the file, which another process may have removed."""
         try:
-            saved = private_file.read_text(self._path) if self._path else None
+            saved = private_file.read_text(self._path, MAX_FILE_BYTES) if self._path else None
         except UsageError:  # An unreadable file must not end the wait.
-            saved = b"unknown"
+            saved = f"unknown {INVITATION}unknown".encode()
         self.is_waiting = saved is not None
-        self._awaited = frozenset((saved or b"").decode(errors="replace").split())
+        lines = set((saved or b"").decode(errors="replace").split())
+        self._invitations = {line for line in lines if line.startswith(INVITATION)}
+        self._peers = lines - self._invitations
 
-    def is_enough_with(self, peer: PeerId, person: str | None) -> bool:
-        """Note the answer of a member, with the name of its invitation if it has one. Return whether the wait can end."""
-        self._answered[peer] = person
+    def is_enough_with(self, peer: PeerId, grant: Grant | None, revocations: Revocations) -> bool:
+        """Note the answer of a member, with the grant of its invitation if it has one. Return whether the wait can end."""
+        if grant is None:
+            return True
+        self._answered[peer] = grant.name
         has_second_person = len(set(self._answered.values())) > 1
-        return person is None or self.has_news or has_second_person or self._awaited <= self._answered.keys()
+        have_all_answered = bool(self._peers) and self._peers <= self._answered.keys()
+        others = self._invitations - set(map(_line_of, (handle_of(grant.key), *revocations.invitations)))
+        return has_second_person or have_all_answered or (self.has_news and not others)
 
     def end(self) -> None:
         """Stop waiting. Raises UsageError."""
@@ -61,3 +76,7 @@ class RollCall:
             except OSError as error:
                 raise UsageError(f"cannot delete {self._path}: {error.strerror}", "delete it by hand") from None
         self.is_waiting = False
+
+
+def _line_of(invitation: Handle) -> str:
+    return f"{INVITATION}{invitation.hex()}"

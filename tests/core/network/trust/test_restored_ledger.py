@@ -93,3 +93,15 @@ def test_one_invited_persons_word_ends_the_wait_only_with_news_while_other_peers
     restored.access.roll_call.has_news = has_news
     proofs = {name: AccessControl(peers[name], CODE.secret, invitations[name]).own_proof for name in answers}
     assert [restored.access.ends_wait(peers[name], proof) for name, proof in proofs.items()][-1] == ends
+
+
+@pytest.mark.parametrize(("revoked", "ends"), [("guest", False), ("cy", True)])
+def test_later_revocations_end_the_wait_only_if_they_leave_nobody_else_to_ask(lost, restored, revoked, ends):
+    ann = lost.invite("ann", may_serve=True)
+    lost.invite("cy", may_serve=True)
+    lost.invite("guest", may_serve=False)
+    anns, cys = Identity.ephemeral().peer_id, Identity.ephemeral().peer_id
+    restored.add_from_backup(lost.entries(), b"", [anns, cys])
+    lost.revoke([revoked])
+    restored.access.roll_call.has_news = restored.access.learn(lost.access.signed_revocations)
+    assert restored.access.ends_wait(anns, ann.credential_for(anns)) == ends

@@ -263,6 +263,22 @@ async def test_a_frozen_conversation_opens_with_its_reasoning_and_can_be_continu
     assert await stored_keys(page) == []
 
 
+async def test_a_conversation_beyond_the_bounds_of_an_upload_keeps_all_text_and_the_latest_colours(browser, client, tmp_path):
+    tokens, count = 100_000, 8
+    frozen = json.loads((FORMATS / "a438dea2" / "browser.json").read_text("utf-8"))
+    (chat, header), (_, turn) = (frozen["dsd.conversations"][name][0] for name in ("headers", "turns"))
+    turn["content"] = {"text": "x" * tokens, "origins": [["", 1]] * tokens}
+    stores = {"headers": [[chat, header | {"turnCount": count}]], "turns": [[[chat, index], turn] for index in range(count)]}
+    async with served(client, data_dir=tmp_path) as gateway, ready_page(browser, gateway) as page:
+        await page.evaluate(f"location.hash = 'owner={OWNER_KEY}'")
+        await restore(page, {"dsd.conversations": stores})
+        await page.reload()
+        assert (await stored_keys(page), page.complaints) == ([], [])
+    outputs = [each.answer.content for each in ChatStore(tmp_path).read(chat).path]
+    assert [output.text for output in outputs] == ["x" * tokens] * count
+    assert [sum(length for _, length in output.origins) for output in outputs] == [0] * 3 + [tokens] * 5
+
+
 async def test_a_conversation_that_the_gateway_cannot_store_stays_in_the_browser_until_it_can(page, monkeypatch):
     frozen = json.loads(VERSION_2.read_text("utf-8"))
     await restore(page, frozen)

@@ -14,7 +14,7 @@ from tests.faults.home.machines import MODEL, lan  # noqa: F401
 from tests.faults.nat.programs import SECONDS
 from tests.releases import QUESTION, ROOT
 
-PREVIOUS, PREVIOUS_COMMIT = "0.12.0", "a438dea2"
+PREVIOUS, PREVIOUS_COMMIT = "0.13.0", "5de97c0c"
 """The last release of another protocol."""
 HALF_UPGRADED_SECONDS = 45
 """It includes the 30 gossip rounds after which a swarm is calm. tests/node/test_other_protocols.py simulates longer waits."""
@@ -32,6 +32,15 @@ def ask(machine, join):
     done = machine.dsd("generate", "--json", "--drafter=none", "--max-new-tokens=12", "--join", join, QUESTION)
     machine.program[-1] = launcher
     return done
+
+
+def assert_request_says(machine, join, words):
+    """Start a request, and end it once it has printed `words`. It may go on waiting for a machine that it has used."""
+    launcher, machine.program[-1] = machine.program[-1], "dsd_client"
+    request = machine.up("--drafter=none", "--join", join, QUESTION, command="generate")
+    machine.program[-1] = launcher
+    request.wait_for(words)
+    request.kill()
 
 
 def answer(machine, join):
@@ -119,9 +128,9 @@ def test_two_pcs_keep_their_model_split_and_invitations_through_an_upgrade(lan, 
         assert done.returncode != 0
         assert all(words in said for words in (order[1], f"runs DSD {PREVIOUS}", "upgrade"))
         assert "add a machine" not in said
-    assert "update DSD on this machine" in ask(guest, welcome).stderr
+    assert_request_says(guest, welcome, f"{order[0]} runs DSD .*, which is too new for this machine; upgrade DSD here")
     guest.install(ROOT)
-    assert too_old in ask(guest, welcome).stderr
+    assert_request_says(guest, welcome, too_old)
     time.sleep(max(0.0, began_at + HALF_UPGRADED_SECONDS - time.monotonic()))
     assert {name: stored_layers(machines[name]) for name in order} == stored
     assert upgraded.output.count("serving: ") == 1

@@ -15,6 +15,8 @@ MAX_PATHS = 5000
 """A page with more paths is a drawing, and the rest of them is not measured."""
 MAX_PLAIN_SEGMENTS = 5
 """The segments of a rectangle. Rules, borders and backgrounds have no more."""
+BEND_SEGMENTS = 4
+"""The segments of one curve, or of three joined lines."""
 
 
 @dataclass(slots=True)
@@ -25,6 +27,8 @@ class Graphics:
     paths: list[Box] = field(default_factory=list)
     shapes: list[tuple[Box, int]] = field(default_factory=list)
     """The paths that are neither lines nor rectangles, each with its number of segments."""
+    bends: list[Box] = field(default_factory=list)
+    """The paths that may be a bracket in one stroke."""
 
 
 def read_graphics(page: pdfium.PdfPage, quarters: int) -> Graphics:
@@ -39,6 +43,8 @@ def read_graphics(page: pdfium.PdfPage, quarters: int) -> Graphics:
             graphics.paths.append(_bounds(handle, matrix).turned(quarters))
             if (segments := pdfium_c.FPDFPath_CountSegments(handle)) > MAX_PLAIN_SEGMENTS:
                 graphics.shapes.append((graphics.paths[-1], segments))
+            elif segments == BEND_SEGMENTS and not _is_filled(handle):
+                graphics.bends.append(graphics.paths[-1])
     return graphics
 
 
@@ -79,6 +85,12 @@ def _objects(parent: Any, matrix: pdfium.PdfMatrix | None = None) -> Iterator[tu
             yield from _objects(handle, pdfium.PdfMatrix.from_raw(inner).multiply(matrix or pdfium.PdfMatrix()))
         else:
             yield kind, handle, matrix
+
+
+def _is_filled(path: Any) -> bool:
+    fill_mode, is_stroked = ctypes.c_int(), ctypes.c_int()
+    pdfium_c.FPDFPath_GetDrawMode(path, fill_mode, is_stroked)
+    return bool(fill_mode.value != pdfium_c.FPDF_FILLMODE_NONE)
 
 
 def _bounds(handle: Any, matrix: pdfium.PdfMatrix | None) -> Box:

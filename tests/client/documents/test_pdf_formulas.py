@@ -1,6 +1,7 @@
 """Fractions and matrices keep their structure or are marked, and other rules and brackets do not become formulas."""
 
 import random
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -76,6 +77,45 @@ def test_a_fraction_that_is_understood_in_part_is_marked_and_warned_of(content, 
     assert rf"x = \frac{{1}}{{2}} {UNCLEAR}" in squeezed(document.text)
     assert document.text.endswith(Omission.FORMULA.note)
     assert document.warnings == ("Not read on page 1: parts of some formulas.",)
+
+
+def line(*points):
+    return b"%g %g m " % points[0] + b"".join(b"%g %g l " % point for point in points[1:]) + b"S "
+
+
+CELLS = placed(112, 508, "1") + placed(132, 508, "2") + placed(112, 492, "3") + placed(132, 492, "4")
+CORNERS = [[(x + serif, 520), (x, 520), (x, 488), (x + serif, 488)] for x, serif in ((105, 4), (145, -4))]
+BENDS = b"".join(line(*corners) for corners in CORNERS)
+SERIFED = b"".join(line(*ends) for corners in CORNERS for ends in pairwise(corners))
+BARS = b"".join(line((x, y), (x, y + 16)) for x in (105, 145) for y in (488, 504))
+
+
+@pytest.mark.parametrize(
+    ("content", "name"),
+    [
+        (BENDS, "pmatrix"),
+        (SERIFED, "pmatrix"),
+        (SERIFED + line((125, 488), (125, 520)), "pmatrix"),
+        (b"109 520 m 103 510 103 498 109 488 c S 141 520 m 147 510 147 498 141 488 c S ", "pmatrix"),
+        (BARS + placed(80, 500, "A ="), "vmatrix"),
+    ],
+    ids=["bent lines", "single lines", "augmented", "curves", "bars"],
+)
+def test_a_matrix_within_drawn_lines_becomes_latex(content, name):
+    assert rf"\begin{{{name}}}1 & 2 \\ 3 & 4\end{{{name}}}" in extract_pdf(pdf([CELLS + content])).text
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        BARS,
+        BARS + rule(105, 488, 40) + rule(105, 520, 40) + placed(80, 500, "A ="),
+        b"".join(b"%d 488 m %d 488 l %d 520 l %d 520 l f " % (x, x + 4, x + 4, x) for x in (102, 143)),
+    ],
+    ids=["rules of columns", "frame", "coloured margins"],
+)
+def test_a_table_within_drawn_lines_stays_a_table(content):
+    assert "1 2\n3 4" in squeezed(extract_pdf(pdf([CELLS + content])).text)
 
 
 @pytest.mark.parametrize("seed", range(10))

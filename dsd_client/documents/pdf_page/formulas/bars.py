@@ -52,6 +52,9 @@ class Strokes:
     def between(self, bottom: float, top: float) -> list[Box]:
         return self._strokes[bisect_left(self._strokes, bottom, key=_bottom) : bisect_right(self._strokes, top, key=_bottom)]
 
+    def uprights(self) -> list[Box]:
+        return [stroke for stroke in self._strokes if stroke.height > MAX_RULE_POINTS]
+
     def free_bars(self) -> list[Box]:
         """Return the horizontal strokes whose ends meet no other, as they would in a table, from the narrowest on."""
         bars = (stroke for stroke in self._strokes if stroke.width > MAX_RULE_POINTS and not self._is_met(stroke))

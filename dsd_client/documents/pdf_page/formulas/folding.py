@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from dsd_client.documents.pdf_page.formulas.bars import Strokes, fold_fraction, fold_root, fold_unclear_fraction
+from dsd_client.documents.pdf_page.formulas.drawn_brackets import drawn_brackets, drawn_pairs
 from dsd_client.documents.pdf_page.formulas.matrices import bracket_pairs, fold_matrix, is_narrow, small_brackets
 from dsd_client.documents.pdf_page.formulas.parts import EDGE_EMS, UNCLEAR, Part, Parts
 from dsd_client.documents.pdf_page.lines import Box, Line
@@ -24,14 +25,15 @@ def fold_formulas(lines: list[Line], graphics: Graphics, glyphs: Sequence[Box]) 
     shapes = _finite(box for box, _ in graphics.shapes)
     bars = strokes.free_bars()
     pairs = [*bracket_pairs(_finite(glyphs) + shapes), *bracket_pairs(_finite(small_brackets(lines)))]
-    if not (bars or pairs):
+    drawn = drawn_brackets(strokes, _finite(graphics.bends))
+    if not (bars or pairs or drawn):
         return Folded(lines, set(), has_unclear=False)
 
     parts = Parts(lines)
     used = {bar for bar in bars if fold_root(parts, bar) or fold_fraction(parts, bar, strokes)}
     used |= {bar for bar in bars if bar not in used and fold_unclear_fraction(parts, bar)}
     closed = set[Box]()
-    for opening, closing in pairs:
+    for opening, closing in [*pairs, *drawn_pairs(drawn, parts)]:
         if opening not in closed and fold_matrix(parts, opening, closing):
             closed.add(closing)
 

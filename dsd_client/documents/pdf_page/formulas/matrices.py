@@ -60,7 +60,7 @@ def bracket_pairs(shapes: Sequence[Box]) -> Iterator[tuple[Box, Box]]:
     def level(box: Box) -> tuple[int, int]:
         return round(box.height), round(box.bottom)
 
-    brackets = _assembled([shape for shape in shapes if is_narrow(shape)])
+    brackets = assembled([shape for shape in shapes if is_narrow(shape)])
     for _, row in groupby(sorted(brackets, key=lambda box: (level(box), box.left)), key=level):
         yield from pairwise(row)
 
@@ -83,7 +83,7 @@ def fold_matrix(parts: Parts, opening: Box, closing: Box) -> bool:
     return True
 
 
-def _assembled(pieces: Sequence[Box]) -> list[Box]:
+def assembled(pieces: Sequence[Box]) -> list[Box]:
     """Join the pieces that stand on each other, from which a tall bracket is built."""
     stacks, growing = list[Box](), list[int]()
     for piece in sorted(pieces, key=lambda piece: piece.bottom):

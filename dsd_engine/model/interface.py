@@ -94,10 +94,12 @@ class TreeRows:
     feeds: LinkedSession | None = None
     """The link for the hidden states of late rows, or for the last span's next tokens. The span may ignore it."""
 
+    def is_draft(self, index: int) -> bool:
+        return self.keep is not None and self.ids.item(index) > self.keep
+
     def may_be_skipped(self, index: int) -> bool:
         """Return whether a row is a draft that needs no verdict if the choice for its parent refutes it."""
-        skips_refuted = self.sampling is not None and self.sampling.skips_refuted
-        return skips_refuted and self.keep is not None and self.ids.item(index) > self.keep
+        return self.sampling is not None and self.sampling.skips_refuted and self.is_draft(index)
 
     @classmethod
     def placed(
@@ -270,7 +272,8 @@ def sample_rows(rows: TreeRows, logits_of: Callable[[int], NDArray[np.float32]])
             choices[row] = None
             continue
         position = rows.positions.item(index) + 1
-        samples.append(request.sampler.sample(row, logits_of(number), position, history, request.mask_after(history)))
+        mask = request.mask_after(history, is_draft=rows.is_draft(index))
+        samples.append(request.sampler.sample(row, logits_of(number), position, history, mask))
         if isinstance(samples[-1], Verdict):
             choices[row] = samples[-1].choice
     return samples

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from dsd_core.errors import UsageError
 from dsd_core.speculation.drafting.shortlist import Shortlist, shortlist
 from dsd_core.speculation.frames import HeadDrafts, Verdict
 from dsd_core.speculation.ids import TreeTokenId
@@ -71,9 +72,18 @@ class SampleRequest:
     on_drafts: Callable[[HeadDrafts], object] = lambda _: None
     """Receives those drafts before `Span.compute` ends, and usually after it has yielded the frame's samples."""
 
-    def mask_after(self, history: HistoryLike) -> TokenMask | None:
-        """Return the tokens allowed after `history`, or None if all are, as within the prompt."""
+    def mask_after(self, history: HistoryLike, *, is_draft: bool) -> TokenMask | None:
+        """Return the tokens allowed after `history`, or None if all are, as within the prompt.
+
+        A mask beyond the grammar's limits raises UsageError, except after a draft, where the target may never go. If it does go
+        there, the client checks its choice against the grammar.
+        """
         answer_at = self.sampler.rule.answer_at
         if self.grammar_mask is None or len(history) < answer_at:
             return None
-        return self.grammar_mask(History.of(history).since(answer_at))
+        try:
+            return self.grammar_mask(History.of(history).since(answer_at))
+        except UsageError:
+            if is_draft:
+                return None
+            raise

@@ -2,6 +2,7 @@
 
 import random
 from dataclasses import dataclass
+from functools import partial
 from string import ascii_lowercase
 
 import numpy as np
@@ -19,6 +20,7 @@ from dsd_engine.grammar.matcher import Matcher
 from dsd_engine.grammar.schema import joined_grammar
 from dsd_engine.grammar.vocabulary import read_vocabulary
 from dsd_engine.model.compute_thread import ComputeThread
+from dsd_engine.model.sampler import SampleRequest
 from tests.client.gateway.scripted import scripted_model
 from tests.conftest import swarm_of
 from tests.engine.grammar.masks import allowed_ids
@@ -164,3 +166,29 @@ async def test_a_mask_beyond_the_limits_is_blamed_on_the_grammar(hostile, mode, 
     grammar = joined_grammar({"lark_grammar": f"start: /[a-z]{{12}}/ ({choices})"})
     with pytest.raises(UsageError, match=r"cannot be enforced.*change it"):
         await client.generate("Go.", grammar=grammar, **mode)
+
+
+async def test_a_rejected_draft_whose_mask_is_beyond_the_limits_does_not_fail_the_request(hostile, monkeypatch):
+    (client, drafts), refused = hostile, []
+    chosen, other = client.target.tokenizer.convert_tokens_to_ids(["a", "b"])
+    grammar = joined_grammar({"lark_grammar": "start: /[0-9]{4}[ab][0-9]{4}/"})
+    request = {"grammar": grammar, "sampling": SamplingParams(logit_bias=((other, -100.0),))}
+    plain = await client.generate("Go.", speculation="off", **request)
+    drafts.answer = [other if token.id == chosen else token.id for token in plain.tokens]
+
+    def limited_mask(matcher, path):
+        if other in path[:]:
+            refused.append(path)
+            raise UsageError("the schema cannot be enforced")
+        return matcher.mask(path)
+
+    def request_of(sampler, histories, mask, skips_refuted, head_depth):
+        """Sample the refuted drafts too, as a stage must if their parent came in an earlier frame."""
+        return SampleRequest(sampler, histories, partial(limited_mask, mask.__self__), False, head_depth)
+
+    monkeypatch.setattr("dsd_node.stage.batch.SampleRequest", request_of)
+    for seed in range(4):
+        drafts.chance = random.Random(seed)
+        drafted = await client.generate("Go.", **MODES[1], **request)
+        assert (drafted.text, drafted.stats.reroutes) == (plain.text, 0)
+    assert refused

@@ -1,13 +1,11 @@
 """The parent's side of drafting with the head (`worker/sampler.py`, which describes the messages)."""
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 from numpy.typing import NDArray
 
-from dsd_core.errors import UsageError
 from dsd_core.speculation.frames import HeadDrafts
 from dsd_core.speculation.ids import ROOT
 from dsd_core.speculation.sampling.history import History
@@ -92,9 +90,8 @@ class BatchDrafting:
 
     def _mask(self, session: int, after: int, tokens: Sequence[int]) -> Message:
         """Return the grammar's mask for the tree token `after` followed by `tokens`, or no array if drafting must stop."""
-        frame, mask = self._complete[session], None
+        frame = self._complete[session]
         asked_ids = [frame.rows.ids.item(index) for index in frame.rows.asked]
         history = History.of(frame.request.histories[asked_ids.index(after)]).with_drafts(tokens)
-        with suppress(UsageError):  # The grammar may fail the request only where the target goes.
-            mask = frame.request.mask_after(history)
+        mask = frame.request.mask_after(history, is_draft=True)
         return Message("mask", {}, [] if mask is None else [mask])

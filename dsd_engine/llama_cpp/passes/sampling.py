@@ -82,7 +82,7 @@ class BatchSampling:
             row_id, position = frame.rows.ids.item(index), frame.rows.positions.item(index) + 1
             may_skip = frame.rows.may_be_skipped(index)
             plan += [session.id, row_id, frame.rows.parents.item(index) if may_skip else ROOT, frame.rows.tokens.item(index)]
-            plan += [position, _mask_number(frame, history, masks), kept, len(added), *added]
+            plan += [position, _mask_number(frame, index, history, masks), kept, len(added), *added]
         parts, taps = self._drafting.parts(rows) if self._drafting is not None else ([], [])
         if parts:
             fields["tapped"] = parts
@@ -148,10 +148,10 @@ def sampler_fields(sampler: Sampler) -> dict[str, Any]:
     return {"params": asdict(rule.params), "rule": own, **drafting}
 
 
-def _mask_number(frame: _Frame, history: HistoryLike, masks: dict[bytes, int]) -> int:
+def _mask_number(frame: _Frame, index: int, history: HistoryLike, masks: dict[bytes, int]) -> int:
     """Add a row's mask to the distinct `masks`, and return its number, or -1. A grammar fails only its own frame."""
     try:
-        mask = None if frame.error else frame.request.mask_after(history)
+        mask = None if frame.error else frame.request.mask_after(history, is_draft=frame.rows.is_draft(index))
     except UsageError as error:
         mask, frame.error = None, error
     return -1 if mask is None else masks.setdefault(mask.tobytes(), len(masks))

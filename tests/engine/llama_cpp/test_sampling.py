@@ -55,7 +55,8 @@ def frame(kv_cache, start, stop, sampler, mask=None, tokens=TOKENS):
 
 
 def some_tokens(completion):
-    return None if len(completion) == 2 else np.packbits(np.arange(VOCABULARY) % 3 == completion.sum() % 3, bitorder="little")
+    allowed = np.arange(VOCABULARY) % 3 == completion[:].sum() % 3
+    return None if len(completion) == 2 else np.packbits(allowed, bitorder="little")
 
 
 @pytest.mark.parametrize(
@@ -105,6 +106,22 @@ def test_masks_are_computed_after_the_pass_has_left_and_sent_once(span, monkeypa
 
 def too_complex(completion):
     raise UsageError("the schema cannot be enforced")
+
+
+@pytest.mark.parametrize("in_worker", [True, False])
+def test_a_mask_beyond_the_limits_fails_a_committed_row_but_no_draft(span, in_worker):
+    def mask(completion):
+        return too_complex(completion) if len(completion) == 4 else some_tokens(completion)
+
+    def choices(mask, keep):
+        with closing(span.reserve(20)) as kv_cache:
+            rows = replace(frame(kv_cache, 0, 4, GREEDY, mask), keep=keep)
+            output = compute_alone(span, rows if in_worker else replace(rows, sampling=None))
+            return [verdict.choice for verdict in samples_of(rows, output)]
+
+    assert choices(mask, keep=3)[:2] == choices(some_tokens, keep=3)[:2]
+    with pytest.raises(UsageError, match="cannot be enforced"):
+        choices(mask, keep=4)
 
 
 @pytest.mark.parametrize(

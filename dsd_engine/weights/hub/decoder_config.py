@@ -25,6 +25,9 @@ UNSCALED = "default"
 STRETCHING_TYPES = ("llama3", "yarn", "longrope")
 """The types of RoPE scaling that depend on the original context length."""
 
+SCALED_BY_DEFAULT = ("gpt_oss", "ministral3")
+"""The families whose class assumes YaRN, unless the config has `rope_parameters` or `rope_scaling`."""
+
 OUTER_SPELLINGS = {THETA: THETA, ROTATED_SHARE: ROTATED_SHARE}
 """The keys that transformers 4 has at the top of a config, each with its key within `rope_parameters`."""
 FAMILY_SPELLINGS = {"gpt_neox": OUTER_SPELLINGS | {"rotary_emb_base": THETA, "rotary_pct": ROTATED_SHARE}}
@@ -69,6 +72,8 @@ def _text_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _with_one_rope(settings: Mapping[str, Any], family: str) -> dict[str, Any]:
+    if family in SCALED_BY_DEFAULT and not (settings.get(PARAMETERS) or settings.get(SCALING)):
+        return dict(settings)
     spellings = FAMILY_SPELLINGS.get(family, OUTER_SPELLINGS)
     statements = [*_within(settings, PARAMETERS), *_within(settings, SCALING), *_outer(settings, spellings)]
     if any(isinstance(value, Mapping) for _, _, value in statements):

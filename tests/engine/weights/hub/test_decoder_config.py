@@ -51,6 +51,14 @@ def test_a_config_of_transformers_4_keeps_its_meaning(settings):
     assert built(decoder_settings(settings, "acme/Kelp")).rope_parameters == expected
 
 
+@pytest.mark.faults("core")
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_stated_base_keeps_the_scaling_that_a_family_has_by_default(family):
+    settings = {"model_type": family, "rope_theta": 5e5}
+    resolved = built(decoder_settings(settings, "acme/Kelp"))
+    assert resolved.rope_parameters.get("rope_type") == built(settings).rope_parameters.get("rope_type")
+
+
 @pytest.mark.parametrize("family", FAMILIES)
 def test_an_added_scaling_keeps_the_saved_base(family):
     has_layer_types = family in LAYER_TYPE_SPELLINGS

@@ -3,7 +3,9 @@
 import asyncio
 import contextvars
 import inspect
+import signal
 import threading
+import traceback
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future
 from typing import Any
@@ -81,7 +83,7 @@ async def _off_loop(function: Callable[[], Any], tool: str) -> Any:
         except UnfitResult as error:
             outcome.set_exception(error)
         except BaseException as error:
-            if isinstance(error, KeyboardInterrupt) and errands is not None:
+            if errands is not None and _ends_program(error):
                 raise
             outcome.set_result(error_text(error))
 
@@ -90,3 +92,11 @@ async def _off_loop(function: Callable[[], Any], tool: str) -> Any:
     else:
         threading.Thread(target=contextvars.copy_context().run, args=[run], name="dsd-tool", daemon=True).start()
     return await asyncio.wrap_future(outcome)
+
+
+def _ends_program(error: BaseException) -> bool:
+    """Return whether an exception is Ctrl-C, or the exit of a signal handler that has interrupted a tool on the main thread."""
+    if not isinstance(error, SystemExit):
+        return isinstance(error, KeyboardInterrupt)
+    handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
+    return any(frame.f_code in handlers for frame, _ in traceback.walk_tb(error.__traceback__))

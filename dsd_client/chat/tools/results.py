@@ -58,6 +58,8 @@ def _expanded(value: Any) -> Any:
             return value if _is_utf_8(value) else repr(value)
         case Fraction():
             return str(value)
+        case BaseException():  # as from `asyncio.gather` with `return_exceptions`
+            return error_text(value)
         case np.ndarray() | np.generic():
             return _expanded(_from_numpy(value))
         case sqlite3.Row():

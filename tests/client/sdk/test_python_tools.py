@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import json
+import signal
 import sqlite3
 import sys
 import threading
@@ -76,6 +77,7 @@ def told(client, swarm, tool, name=None, **arguments):
         (rows("select 1 as id, 2 as id"), [[["id", 1], ["id", 2]]]),
         ([range(2), deque([1]), {"a": 2}.values(), {"a": 2}.items(), map(str, [3])], [[0, 1], [1], [2], [["a", 2]], ["3"]]),
         (MappingProxyType({"on": date(2030, 1, 2), "share": Fraction(1, 3)}), {"on": "2030-01-02", "share": "1/3"}),
+        ([3, KeyError("Kiel")], [3, "Error: KeyError: 'Kiel'"]),
         ([b"text", b"\xff"], ["text", "b'\\xff'"]),
     ],
 )
@@ -296,6 +298,19 @@ def test_ctrl_c_in_a_sync_clients_tool_ends_the_request(swarm):
         with pytest.raises(KeyboardInterrupt):
             client.chat("go", tools=[interrupted], run_tools=1, history=history)
         assert (history[-1]["content"], client.chat("again").text) == (INTERRUPTED, "again")
+
+
+def test_a_signal_handlers_exit_during_a_sync_clients_tool_ends_the_program(swarm):
+    def terminated():
+        signal.raise_signal(signal.SIGTERM)
+
+    before = signal.signal(signal.SIGTERM, lambda *_: sys.exit("shutting down"))
+    try:
+        with SyncClient() as client, pytest.raises(SystemExit, match="shutting down"):
+            told(client, swarm, terminated)
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert len(swarm.requests) == 1
 
 
 async def test_a_clients_timeout_leaves_a_hung_tool_behind(swarm):

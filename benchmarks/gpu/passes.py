@@ -83,7 +83,7 @@ def _graphs(name: str, span: Span) -> Check:
     if not (status := graphs.describe()):
         return Check(subject, "this device has none")
     captured = ", ".join(map(str, graphs.row_counts)) or "no"
-    return Check.goal(subject, f"captured for {captured} rows; {status}", is_met=bool(graphs.row_counts) and not graphs.dropped)
+    return Check.goal(subject, f"captured for {captured} rows; {status}", is_met=bool(graphs.row_counts) and not graphs.problem)
 
 
 def _time_passes(rig: Rig, name: str, span: Span) -> None:

@@ -22,7 +22,9 @@ from benchmarks.two_machines.requests import Timing
 from dsd_core.errors import UsageError
 from dsd_engine.llama_cpp.native import library
 from dsd_engine.loader.find import find_model
+from dsd_engine.pytorch import cuda_graphs, graph_plan
 from testbed.emulation.virtual_gpu.vocabulary import words
+from tests.engine.pytorch import recorded_graphs
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="not applicable: `make gpu` needs Linux")
 long = pytest.mark.faults("benchmarks")
@@ -185,3 +187,14 @@ def greedy_words(path, prompt, count):
             new = [int(logits[-1].argmax())]
             written += new
     return tokenizer.decode(written).split()
+
+
+@long
+@pytest.mark.parametrize(("max_error", "verdict"), [(cuda_graphs.MAX_ERROR, Verdict.MET), (-1.0, Verdict.MISSED)])
+def test_graphs_that_replay_meet_their_goal_and_dropped_ones_miss_it(rig, checks, monkeypatch, max_error, verdict):
+    recorded_graphs.install(monkeypatch)
+    monkeypatch.setattr(graph_plan, "ROW_COUNTS", (1,))
+    monkeypatch.setattr(cuda_graphs, "MAX_ERROR", max_error)
+    monkeypatch.setattr(passes, "REPEATS", 1)
+    passes.pytorch_passes(rig)
+    assert [check.verdict for check in checks if "CUDA graphs" in check.subject] == [verdict] * 2

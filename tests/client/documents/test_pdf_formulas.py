@@ -7,7 +7,10 @@ from pathlib import Path
 import pytest
 
 from dsd_client.documents.omissions import Omission
-from dsd_client.documents.pdf_page.formulas.parts import UNCLEAR
+from dsd_client.documents.pdf_page.characters import UNKNOWN
+from dsd_client.documents.pdf_page.formulas.matrices import fold_matrix
+from dsd_client.documents.pdf_page.formulas.parts import UNCLEAR, Parts
+from dsd_client.documents.pdf_page.lines import Box, Line, Span
 from dsd_client.documents.pdf_text import extract_pdf
 from testbed.pdfs import pdf, placed
 
@@ -116,6 +119,13 @@ def test_a_matrix_within_drawn_lines_becomes_latex(content, name):
 )
 def test_a_table_within_drawn_lines_stays_a_table(content):
     assert "1 2\n3 4" in squeezed(extract_pdf(pdf([CELLS + content])).text)
+
+
+def test_a_tall_sign_of_the_next_line_stays_out_of_a_matrix():
+    cells = [Span(text, x, x + 6, y, 12) for text, x, y in (("1", 112, 508), ("2", 112, 492), (UNKNOWN, 125, 488))]
+    parts = Parts([Line.of([cell]) for cell in cells])
+    assert fold_matrix(parts, Box(105, 488, 109, 520), Box(141, 488, 145, 520))
+    assert [formula.span.text for formula in parts.formulas()] == [r"\begin{pmatrix}1 \\ 2\end{pmatrix}"]
 
 
 @pytest.mark.parametrize("seed", range(10))

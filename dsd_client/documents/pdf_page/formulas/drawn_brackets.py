@@ -11,13 +11,18 @@ from dsd_client.documents.pdf_page.placement import MAX_RULE_POINTS
 
 MAX_SERIF_POINTS = 10.0
 """A longer stroke at the end of an upright one is the rule of a table or a frame."""
+MAX_CANDIDATES = 500
+"""A page with more upright strokes is a chart or a large table, and comparing them takes quadratic time."""
 OPERATOR = re.compile("[=≠≈×·⋅]")
 
 
 def drawn_brackets(strokes: Strokes, bends: Sequence[Box]) -> list[Box]:
     """Return the slim bends, and each upright stroke that is no part of a table or a frame, together with its serifs."""
     brackets = [bend for bend in bends if bend.width <= MAX_SERIF_POINTS]
-    for upright in assembled(strokes.uprights()):
+    uprights = strokes.uprights()
+    if len(brackets) + len(uprights) > MAX_CANDIDATES:
+        return []
+    for upright in assembled(uprights):
         ends = (strokes.between(y - MAX_RULE_POINTS, y + MAX_RULE_POINTS) for y in (upright.bottom, upright.top))
         serifs = [stroke for level in ends for stroke in level if _is_serif(stroke, upright)]
         if all(serif.width <= MAX_SERIF_POINTS for serif in serifs):

@@ -5,6 +5,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import groupby, pairwise
 
+from dsd_client.documents.pdf_page.characters import UNKNOWN
 from dsd_client.documents.pdf_page.formulas.parts import (
     AXIS_EMS,
     BRACKET,
@@ -72,6 +73,7 @@ def fold_matrix(parts: Parts, opening: Box, closing: Box) -> bool:
     if any(NO_BRACKET.search(part.span.text) for part in first + last):
         return False
     inner = [part for part in near if opening.right < part.span.middle < closing.left and part not in first + last]
+    inner = [part for part in inner if not _hangs_below(part, opening)]
     rows = rows_of(inner)
     if len(rows) < 2 or _has_limits(rows):
         return bool(inner)
@@ -99,6 +101,11 @@ def assembled(pieces: Sequence[Box]) -> list[Box]:
 
 def _is_drawn_at(part: Part, bracket: Box) -> bool:
     return part.box.left < (bracket.left + bracket.right) / 2 < part.box.right
+
+
+def _hangs_below(part: Part, bracket: Box) -> bool:
+    """Return whether a part is one of TeX's tall signs in the next line. They are unknown, and hang from their baseline."""
+    return part.span.text == UNKNOWN and part.span.baseline < bracket.bottom + BASELINE_MARGIN_POINTS
 
 
 def _has_limits(rows: Sequence[Sequence[Part]]) -> bool:

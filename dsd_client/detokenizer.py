@@ -1,7 +1,10 @@
 """Incremental detokenization that never emits a partial character or part of a stop string."""
 
+import codecs
 from collections.abc import Collection, Sequence
 from typing import Protocol
+
+from dsd_client.token_bytes import token_bytes
 
 
 class Tokenizer(Protocol):
@@ -95,7 +98,7 @@ class Detokenizer:
 
         A completion that `is_cut` ends before a partial character, which its continuation then generates whole.
         """
-        text = self._whole_characters(self._window) if is_cut else self._decode(self._window)
+        text = self._before_cut_character(self._window) if is_cut else self._decode(self._window)
         rest = text[len(self._shown) :]
         self._shown += rest
         return self._scanner.push(rest) + self._scanner.flush()
@@ -124,9 +127,24 @@ class Detokenizer:
         return prompt[-MAX_LOOKBACK_TOKENS:]
 
     def _whole_characters(self, tokens: list[int]) -> str:
-        """Decode `tokens`, omitting a trailing partial character that later tokens would finish."""
+        """Decode `tokens`, omitting a trailing partial character that the completion will finish."""
         beginnings = (tokens[: max(0, len(tokens) - cut)] for cut in range(MAX_CHARACTER_TOKENS))
         return max((self._decode(beginning).rstrip(_INCOMPLETE) for beginning in beginnings), key=len)
+
+    def _before_cut_character(self, tokens: list[int]) -> str:
+        """Decode `tokens` without the first bytes of a last character. Unlike `_whole_characters`, it keeps invalid bytes."""
+        text = self._decode(tokens)
+        if not text.endswith(_INCOMPLETE):
+            return text
+        pieces = [token_bytes(self._tokenizer, token) for token in tokens[-MAX_CHARACTER_TOKENS:]]
+        decoder = codecs.getincrementaldecoder("utf-8")("replace")
+        decoder.decode(b"".join(pieces))
+        partial = len(decoder.getstate()[0])
+        if not partial:  # No later token could mend these bytes.
+            return text
+        # With byte fallback, a partial character also garbles the whole ones in its run of bytes.
+        are_single_bytes = all(len(piece) == 1 for piece in pieces[-partial:])
+        return self._decode(tokens[:-partial]) if are_single_bytes else text[:-1]
 
     def _decode(self, tokens: list[int]) -> str:
         if self._hidden is None:

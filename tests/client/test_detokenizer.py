@@ -204,3 +204,14 @@ def test_a_cut_completion_ends_with_its_last_whole_character(tokenizer: PreTrain
         shown = "".join(map(text.push, tokens[:count])) + text.flush(is_cut=True)
         written = b"".join(token_bytes(tokenizer, token) for token in tokens[:count])
         assert (shown, text.flush(is_cut=True)) == (written.decode(errors="ignore"), "")
+
+
+@pytest.mark.parametrize("tokenizer", [BYTE_LEVEL, BYTE_FALLBACK], ids=["byte_level", "byte_fallback"])
+def test_a_cut_completion_keeps_what_no_later_token_could_mend(tokenizer: PreTrainedTokenizerFast) -> None:
+    by_bytes = {token_bytes(tokenizer, token): token for token in range(len(tokenizer))}
+    start, continuation = by_bytes[b"\xf0"], [by_bytes[b"\x9f"], by_bytes[b"\x90"]]
+    for tokens in (continuation, [*continuation, start], tokenizer.encode("x\ufffd", add_special_tokens=False)):
+        text = Detokenizer(tokenizer, [])
+        shown = "".join(map(text.push, tokens)) + text.flush(is_cut=True)
+        assert shown == tokenizer.decode([token for token in tokens if token != start])
+        assert shown.endswith("\ufffd")

@@ -142,7 +142,8 @@ def test_a_full_chat_offers_to_drop_its_oldest_turns_and_stays_saved_whole(join,
 
 def test_a_cut_answer_is_replaced_once_the_oldest_turns_are_dropped(join, target, tmp_path):
     turns = [text_of(target, POSITIONS - 130), text_of(target, 30)]
-    with open_terminal(join, tmp_path, "--max-new-tokens=60") as terminal:
+    [word] = target.tokenizer("a")["input_ids"]  # The random model's broken bytes would grow when they are tokenized again.
+    with open_terminal(join, tmp_path, "--max-new-tokens=60", "--logit-bias", f"{word}:100") as terminal:
         assert CUT not in paste(terminal, turns[0])
         assert re.search(f"{CUT}.* oldest turn .* answer again", paste(terminal, turns[1], until=OFFER))
         terminal.press("\r")

@@ -9,6 +9,7 @@ A graph serves only after it has matched the eager pass on inputs that its captu
 baked into it. `graph_plan.py` says which graphs a model gets.
 """
 
+import gc
 import logging
 import threading
 from collections.abc import Sequence
@@ -133,12 +134,18 @@ class DecodeGraphs:
                 try:
                     return graph.replay(batch)
                 except RuntimeError as error:  # Older releases refuse a replay during any capture. A true fault recurs below.
-                    log.debug("a replay failed, so the pass is eager: %s", one_line(error))
+                    self._note_failed_replay(error)
                     break
         return self._decoder.eager(batch)
 
+    def _note_failed_replay(self, error: RuntimeError) -> None:
+        if not self.problem:
+            self.problem = f"a replay failed ({one_line(error)}), and such passes are eager"
+            log.warning("CUDA graphs: %s", self.problem)
+
     @torch.inference_mode()
     def _capture_all(self, row_counts: Sequence[int]) -> None:
+        gc.collect()  # Freeing an unloaded span's graphs during a capture would invalidate it.
         with _capturing:
             try:
                 self._stream, pool = _unused_stream(self._decoder.device), torch.cuda.graph_pool_handle()

@@ -1,6 +1,5 @@
 """Capture, check and replay of CUDA graphs, with the stand-in of `recorded_graphs.py`."""
 
-import gc
 import logging
 from unittest.mock import Mock
 
@@ -172,10 +171,11 @@ def test_a_capture_that_fails_costs_only_speed(llama, tokens, monkeypatch, caplo
     assert check_decoding(llama, spans, tokens) == 0
 
 
-def test_a_replay_that_is_refused_costs_only_speed(llama, tokens, monkeypatch):
+def test_a_replay_that_is_refused_costs_only_speed(llama, tokens, monkeypatch, caplog):
     spans = [Span.load(llama.source, range(LAYERS))]
     monkeypatch.setattr(recorded_graphs.RecordedGraph, "replay", Mock(side_effect=RuntimeError("Offset increment outside")))
     assert check_decoding(llama, spans, tokens) == 0
+    assert warnings_of(caplog) == ["CUDA graphs: a replay failed (Offset increment outside), and such passes are eager"]
 
 
 @pytest.mark.faults("core")
@@ -183,7 +183,6 @@ def test_graphs_outlast_the_other_spans_that_a_process_loads_and_unloads(llama, 
     spans = [Span.load(llama.source, range(LAYERS))]
     for _ in range(recorded_graphs.POOL_STREAMS):
         assert Span.load(llama.source, range(1)).graphs.row_counts == [1, 8]
-        gc.collect()
     assert check_decoding(llama, spans, tokens) == 3 * (LAYERS + 1)
 
 

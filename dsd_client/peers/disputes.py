@@ -1,7 +1,7 @@
 """Audits that no third pipeline could settle. Until one is settled, its suspects serve no request of this client.
 
-Only a recomputation clears a suspect (`session/retrial.py`). Its own word counts only against it: if it finds its weights
-damaged, that explains the mismatch, and it remains the only suspect.
+Only a recomputation clears a suspect (`session/retrial.py`). Hashes clear nobody: a suspect that finds its weights
+damaged repairs them or leaves, but another suspect may be wrong as well.
 
 A suspect is in no further audit, so one liar opens one dispute at a time, and blocks the stages of one pipeline at most.
 """
@@ -82,12 +82,6 @@ class Disputes:
         dispute.suspects = {peer: address for peer, address in dispute.suspects.items() if peer not in peers}
         self.open = [each for each in self.open if each.suspects]
         self._save(dispute)
-
-    def convict(self, dispute: Dispute, peer: PeerId) -> None:
-        """Blame the mismatch on a suspect that has found its own weights damaged."""
-        if peer in dispute.suspects and len(dispute.suspects) > 1:
-            log.warning("the node at %s has found its weights damaged, which explains the failed audit", dispute.suspects[peer])
-            self.release(dispute, dispute.suspects.keys() - {peer})
 
     def _read(self) -> list[Dispute]:
         stored = read_json(self._path, _Stored, MAX_FILE_BYTES) if self._path else None

@@ -343,8 +343,8 @@ class Auditor:
             raise
         if not isinstance(outcome, str):
             return await report_audit(outcome, is_outvoted=True)
-        dispute = self._open_dispute(claim, offsets, checker, outcome)
-        report = partial(report_audit, is_outvoted=False, on_damaged=partial(self._convict, dispute))
+        self._open_dispute(claim, offsets, checker, outcome)
+        report = partial(report_audit, is_outvoted=False)
         await asyncio.gather(report(_unheard(claim.pipeline, checker)), report(_unheard(checker, claim.pipeline)))
 
     async def _consult_judge(self, claim: Claim, offsets: Sequence[int], checker: Pipeline, found: Severity) -> Pipeline | str:
@@ -374,12 +374,12 @@ class Auditor:
             return _unheard(wrong, [*right, *judge])
         return "there is no third pipeline to decide"
 
-    def _open_dispute(self, claim: Claim, offsets: Sequence[int], checker: Pipeline, why: str) -> Dispute | None:
+    def _open_dispute(self, claim: Claim, offsets: Sequence[int], checker: Pipeline, why: str) -> None:
         self.book.disputed(claim.peers, _peers(checker))
         outcome = "no request uses them until that is settled" if self._disputes else "they serve on, since --trust names them"
         log.warning("%s and %s disagree, and %s; %s", _named(claim.pipeline), _named(checker), why, outcome)
         if self._disputes is None:
-            return None
+            return
         differing = [*_unheard(claim.pipeline, checker), *_unheard(checker, claim.pipeline)]
         suspects = {stage.peer: str(stage.address) for stage in differing}
         tolerance = self.greedy_tolerance(claim.pipeline, checker)
@@ -388,11 +388,6 @@ class Auditor:
         # A retrial must not find a damaged stage's KV cache again.
         self.evidence[dispute] = replace(claim, choices={offset: claim.choices[offset] for offset in offsets}, kept=None)
         self.new_disputes.put_nowait(dispute)
-        return dispute
-
-    def _convict(self, dispute: Dispute | None, peer: PeerId) -> None:
-        if self._disputes and dispute:
-            self._disputes.convict(dispute, peer)
 
     def _penalize(
         self, wrong: Sequence[PeerId], right: Sequence[Sequence[PeerId]], found: Severity, believed: str

@@ -10,7 +10,6 @@ import logging
 import time
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 
 from dsd_client.failover.timers import SIDE_CALL_SECONDS
 from dsd_client.peers.disputes import Dispute
@@ -73,14 +72,14 @@ class Retrials:
 
     async def _pursue(self, dispute: Dispute) -> None:
         pause = MIN_PAUSE_SECONDS
-        async with in_background(self._await_conviction(dispute)):
+        async with in_background(self._repeat_weight_checks(dispute)):
             while dispute.suspects:
                 await asyncio.sleep(pause)
                 seconds = await self._retry(dispute)
                 pause = min(max(PAUSE_FACTOR * seconds, MIN_PAUSE_SECONDS), MAX_PAUSE_SECONDS)
         self._auditor.evidence.pop(dispute, None)
 
-    async def _await_conviction(self, dispute: Dispute) -> None:
+    async def _repeat_weight_checks(self, dispute: Dispute) -> None:
         """Keep a call open to each suspect, since one with a large model takes minutes to find its damage, and then leaves."""
         while len(dispute.suspects) > 1:
             await asyncio.gather(self._ask_for_weight_checks(dispute, CHECK_SECONDS), asyncio.sleep(CHECK_SECONDS))
@@ -88,8 +87,7 @@ class Retrials:
     async def _ask_for_weight_checks(self, dispute: Dispute, seconds: float) -> None:
         suspects = [stage for stage in await self._stages(dispute) if stage.peer in dispute.suspects]
         sides = ([stage for stage in suspects if stage.peer in peers] for peers in (dispute.claimant, dispute.checker))
-        convict = partial(self._disputes.convict, dispute)
-        await asyncio.gather(*(report_audit(side, is_outvoted=False, on_damaged=convict, seconds=seconds) for side in sides))
+        await asyncio.gather(*(report_audit(side, is_outvoted=False, seconds=seconds) for side in sides))
 
     async def _stages(self, dispute: Dispute) -> list[Stage]:
         try:

@@ -129,7 +129,7 @@ async def test_a_dispute_outlives_its_client_until_trust_or_a_recomputation_clea
 
 @pytest.mark.parametrize("seconds", [0, 120])
 @simulated
-async def test_a_node_that_finds_damage_takes_the_blame_and_is_cleared_only_by_recomputation(world, monkeypatch, seconds):
+async def test_a_node_that_finds_damage_is_named_and_only_recomputation_clears_anybody(world, monkeypatch, caplog, seconds):
     lying = await start(world, liar=WHOLE, honest=WHOLE)
 
     async def check(find):
@@ -141,7 +141,8 @@ async def test_a_node_that_finds_damage_takes_the_blame_and_is_cleared_only_by_r
     async with world.client(audit=1.0) as client:
         await ask(client)
         await asyncio.sleep(seconds + RETRIAL_SECONDS)
-        assert (suspects(world, client), await ask(client)) == ({"liar"}, True)
+        assert f"{world.machines['liar'].address} has found its weights damaged" in caplog.text
+        assert suspects(world, client) == {"liar", "honest"}
         lying.clear()
         await asyncio.sleep(RETRIAL_SECONDS)
         assert (suspects(world, client), await ask(client)) == (set(), True)

@@ -274,7 +274,9 @@ class Client:
         return self._token_cache.of(caller) if self._keeps else TokenCache()
 
     async def forget_chats(self, names: Sequence[str]) -> None:
-        """Drop the prefixes and drafts of the deleted chats with these `ChatKey.name`s, here and on the nodes that answer."""
+        """Drop the prefixes, drafts and audits of the deleted chats with these `ChatKey.name`s, here and on the nodes."""
+        if auditor := self._opener.auditor:
+            auditor.forget_chats(names)
         if prefixes := self._opener.prefixes:
             prefixes.forget_chats(set(names))
         if isinstance(self._drafter, RecallSource):

@@ -15,12 +15,14 @@ import logging
 import random
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from weakref import WeakValueDictionary
 
 import numpy as np
 
+from dsd_client.conversation_options import ChatKey
 from dsd_client.failover.timers import CAPACITY_RETRY_SECONDS
 from dsd_client.peers.disputes import Dispute, Disputes
 from dsd_client.peers.pipeline_choice import RouteConstraints
@@ -87,6 +89,13 @@ FindPipeline = Callable[[Pipeline, RouteConstraints], Awaitable[Pipeline]]
 """A function that finds a pipeline that meets the constraints, avoiding the given stages where possible."""
 
 
+@dataclass(slots=True, eq=False, weakref_slot=True)
+class AuditedChat:
+    """A saved chat. Its claims all refer to it, so one flag reaches them in a session, a backlog, a queue or an audit."""
+
+    is_deleted: bool = False
+
+
 @dataclass(frozen=True, slots=True)
 class Claim:
     """A completion, with the target's token choices that one pipeline reported for it."""
@@ -106,6 +115,11 @@ class Claim:
     images: SessionImages = NO_IMAGES
     cached_tokens: int = 0
     """The prompt tokens that the request did not have to prefill."""
+    chat: AuditedChat | None = None
+
+    @property
+    def is_deleted(self) -> bool:
+        return self.chat is not None and self.chat.is_deleted
 
     @property
     def peers(self) -> tuple[PeerId, ...]:
@@ -173,6 +187,7 @@ class Auditor:
         self._postponed: deque[_Audit] = deque(maxlen=MAX_QUEUED_AUDITS)
         self._first_audits: dict[_Audit, Pipeline] = {}
         """The queued or running audits of new stages, each with the pipeline that it checks."""
+        self._chats = WeakValueDictionary[str, AuditedChat]()
         self._disputes = disputes
         self.new_disputes: asyncio.Queue[Dispute] = asyncio.Queue()
         """The open disputes that nobody pursues yet. A peer is the suspect of one at most, which bounds them."""
@@ -181,6 +196,16 @@ class Auditor:
         for dispute in disputes.open if disputes else ():
             self.book.disputed(dispute.claimant, dispute.checker)
             self.new_disputes.put_nowait(dispute)
+
+    def chat_of(self, key: ChatKey) -> AuditedChat:
+        return self._chats.setdefault(key.name, AuditedChat())
+
+    def forget_chats(self, names: Iterable[str]) -> None:
+        """Send the text of the chats with these `ChatKey.name`s to no node again. Their disputes stay open."""
+        for name in names:
+            if chat := self._chats.pop(name, None):
+                chat.is_deleted = True
+        self.evidence = {dispute: claim for dispute, claim in self.evidence.items() if not claim.is_deleted}
 
     def submit_claim(self, claim: Claim) -> None:
         """Record a finished answer, and queue an audit if one is drawn. This never blocks."""
@@ -306,7 +331,8 @@ class Auditor:
                 raise OutOfCapacity("it would evict a running conversation", retry_after=CAPACITY_RETRY_SECONDS)
             # Only the first answer should miss the prefix cache. Without one, each would cost its whole context.
             is_cheap = _caches(checker, latest) and self._cache_misses <= 1
-            if len(claims) == 1 or (is_cheap and all(map(claims[0].constraints.allow, checker))):
+            is_wanted = len(claims) == 1 or (is_cheap and all(map(claims[0].constraints.allow, checker)))
+            if is_wanted and not claims[0].is_deleted:
                 await self._check(claims[0], range(blocks_of(len(claims[0].choices))), checker)
             claims.popleft()
 
@@ -385,8 +411,9 @@ class Auditor:
         tolerance = self.greedy_tolerance(claim.pipeline, checker)
         dispute = Dispute(self._disputes.model, claim.peers, _peers(checker), suspects, tolerance)
         self._disputes.add(dispute)
-        # A retrial must not find a damaged stage's KV cache again.
-        self.evidence[dispute] = replace(claim, choices={offset: claim.choices[offset] for offset in offsets}, kept=None)
+        if not claim.is_deleted:
+            # A retrial must not find a damaged stage's KV cache again.
+            self.evidence[dispute] = replace(claim, choices={offset: claim.choices[offset] for offset in offsets}, kept=None)
         self.new_disputes.put_nowait(dispute)
 
     def _penalize(
@@ -456,6 +483,8 @@ class Auditor:
         self, claim: Claim, offsets: Sequence[int], checker: Pipeline, params: SamplingParams
     ) -> dict[int, Verdict]:
         """Return the verdicts of `checker` at `offsets` of the completion, sampled with `params`."""
+        if claim.is_deleted:
+            raise DsdError("its chat has been deleted")
         rule = replace(claim.rule, params=params, top_count=JUDGED_TOP_COUNT)
         # The choice at an offset is the verdict of the preceding token.
         wanted = {len(claim.prompt) + offset - 1: offset for offset in offsets}

@@ -141,7 +141,7 @@ class SessionOpener:
                 traced = Traced(self.target.name, given["speculation"])
                 yield AnswerStream(
                     conversation, self.target, rule, relaxation, given["logprobs"], traced, self.auditor, called_at, kept,
-                    matcher, schema, given["boundaries"],
+                    matcher, schema, given["boundaries"], given["chat_key"],
                 )  # fmt: skip
         finally:  # After a failover, the estimates describe the last pipeline.
             self.warm_starts.give_back(warm_start_key(given, conversation.stages, guide), given["caller"], learnt)

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from dsd_client.chat.output_structure import OutputStructure
+from dsd_client.conversation_options import ChatKey
 from dsd_client.detokenizer import Detokenizer
 from dsd_client.images.prompt import without_images
 from dsd_client.results import Chunk, Result, Stats, Token
@@ -52,6 +53,7 @@ class AnswerStream:
         matcher: Matcher | None = None,
         schema: Schema | None = None,
         boundaries: Sequence[int] = (),
+        chat_key: ChatKey | None = None,
     ) -> None:
         """Create the output stream of `conversation`.
 
@@ -65,6 +67,7 @@ class AnswerStream:
         self._logprobs = logprobs
         self._traced = traced
         self._auditor = auditor
+        self._chat = auditor.chat_of(chat_key) if auditor and chat_key else None
         self._called_at = called_at
         self._kept = kept
         self._boundaries = boundaries
@@ -256,9 +259,10 @@ class AnswerStream:
         if self._auditor is None:
             return
         ids = tuple(token.id for token in self._tokens)
+        images = self._conversation.images
         for lane, pipeline in self._conversation.heard.items():
             choices = {offset: choice for offset, (judge, choice) in enumerate(self._claims) if judge == lane}
-            claim = Claim(pipeline, self._rule, prompt, ids, choices, self._kept, self._conversation.images, cached_tokens)
+            claim = Claim(pipeline, self._rule, prompt, ids, choices, self._kept, images, cached_tokens, self._chat)
             self._auditor.submit_claim(claim)
 
     def _flush(self, text: Detokenizer) -> Chunk | None:

@@ -46,7 +46,7 @@ class DeletedChats:
                 log.warning("the nodes were not told of a deleted chat, whose prefixes stay until they expire: %s", error)
 
     async def _report(self, names: list[str]) -> None:
-        models = [model for model in self._pool.loaded if model.client.caches_prefixes]
+        models = list(self._pool.loaded)
         for model in models:
             if not model.is_retired:  # It may have been closed during another's turn.
                 with model.in_use():

@@ -5,7 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from dsd_client.conversation_options import ChatKey
 from dsd_client.peers.disputes import FILE
+from dsd_client.session.audit_lane import AuditLane
 from dsd_client.session.auditing import Auditor
 from dsd_client.session.retrial import MIN_PAUSE_SECONDS
 from dsd_core.errors import Code, InvalidWeights, Refused, TimedOut
@@ -162,6 +164,53 @@ async def test_a_third_pipeline_that_fails_leaves_a_dispute(world, monkeypatch):
     async with world.client(audit=1.0) as client:
         await ask(client)
         assert (suspects(world, client), await ask(client)) == ({"liar", "honest"}, True)
+
+
+@pytest.fixture
+def audited_prompts(monkeypatch):
+    """The first three tokens of each text that an audit or a retrial sends."""
+    prompts = []
+
+    def recording_lane(link, text, wanted):
+        prompts.append(bytes(text[:3]))
+        return AuditLane(link, text, wanted)
+
+    monkeypatch.setattr("dsd_client.session.auditing.AuditLane", recording_lane)
+    return prompts
+
+
+@pytest.mark.parametrize("keep", [True, False])
+@simulated
+async def test_the_retrials_of_a_deleted_chat_go_on_without_its_text(world, audited_prompts, keep):
+    await start(world, liar=WHOLE, honest=WHOLE)
+    async with world.client(audit=1.0, keep=keep) as client:
+        await client.generate(list(b"abc"), max_new_tokens=8, temperature=0.0, chat_key=ChatKey("secret"))
+        await asyncio.sleep(RETRIAL_SECONDS)
+        await client.forget_chats(["secret"])
+        assert set(audited_prompts) == {b"abc"}
+        audited_prompts.clear()
+        await asyncio.sleep(2 * RETRIAL_SECONDS)
+        assert audited_prompts
+        assert b"abc" not in audited_prompts
+        assert (suspects(world, client), client._shared.auditor.evidence) == ({"liar", "honest"}, {})
+
+
+@simulated
+async def test_an_audit_that_waits_is_dropped_with_its_chat(world, monkeypatch, audited_prompts):
+    await start(world, first=WHOLE, second=WHOLE)
+    other_pipeline = Auditor._other_pipeline
+
+    async def found_late(*arguments):
+        await asyncio.sleep(1.0)
+        return await other_pipeline(*arguments)
+
+    monkeypatch.setattr(Auditor, "_other_pipeline", found_late)
+    async with world.client(audit=1.0) as client:
+        await client.generate(list(b"abc"), max_new_tokens=8, chat_key=ChatKey("secret"))
+        await client.forget_chats(["secret"])
+        await client.generate(list(b"xyz"), max_new_tokens=8, chat_key=ChatKey("other"))
+        await asyncio.sleep(AUDIT_SECONDS)
+        assert set(audited_prompts) == {b"xyz"}
 
 
 # -- what one liar can block -------------------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from dataclasses import replace
 from dsd_client.failover.timers import SIDE_CALL_SECONDS
 from dsd_client.peers.disputes import Dispute
 from dsd_client.peers.pipeline_choice import select_pipeline
-from dsd_client.peers.stage import Stage, is_pipeline, names_of
+from dsd_client.peers.stage import Stage, names_of
 from dsd_client.peers.swarm import Swarm
 from dsd_client.session.audit_reports import report_audit
 from dsd_client.session.auditing import Auditor, Claim, Pipeline
@@ -109,19 +109,21 @@ class Retrials:
         return time.monotonic() - began
 
     async def _retry_side(self, dispute: Dispute, peers: Sequence[PeerId], stages: Sequence[Stage]) -> None:
-        side = [stage for peer in peers for stage in stages if stage.peer == peer]
         suspects = dispute.suspects.keys() & set(peers)
-        if not suspects or len(side) != len(peers) or not is_pipeline(side):
+        tried = [stage for stage in stages if stage.peer in suspects]
+        if not tried:
             return
         earlier = self._auditor.evidence.get(dispute)
-        claim = replace(earlier, pipeline=side) if earlier else await self._sample_claim(side)
+        claim = earlier or await self._sample_claim()
+        side = _pipeline_through(tried, stages, dispute, claim)
+        claim = replace(claim, pipeline=side)
         checker = _independent_pipeline(stages, suspects, dispute, claim)
         if self._auditor.greedy_tolerance(side, checker) > dispute.tolerance_nats:
             return
         offsets = list(claim.choices)
         if await self._auditor.compare(await self._auditor.recomputed(claim), offsets, checker) > Severity.TIE:
             return
-        cleared = suspects | (dispute.suspects.keys() & {stage.peer for stage in checker})
+        cleared = dispute.suspects.keys() & {stage.peer for stage in (*side, *checker)}
         if earlier and cleared == dispute.suspects.keys():
             was_right = await self._auditor.compare(claim, offsets, checker) is Severity.TIE
             for peer in cleared.intersection(dispute.checker if was_right else dispute.claimant):
@@ -129,10 +131,20 @@ class Retrials:
         log.info("a recomputation has cleared %s", " and ".join(dispute.suspects.get(peer, peer) for peer in cleared))
         self._disputes.release(dispute, cleared)
 
-    async def _sample_claim(self, pipeline: Pipeline) -> Claim:
+    async def _sample_claim(self) -> Claim:
         encoded = await asyncio.to_thread(self._target.tokens, SAMPLE)
         first, *tokens = encoded[: min(MAX_SAMPLE_TOKENS, self._target.shape.max_positions)]
-        return Claim(pipeline, ChoiceRule(SamplingParams(temperature=0.0)), [first], tuple(tokens), dict(enumerate(tokens)))
+        return Claim((), ChoiceRule(SamplingParams(temperature=0.0)), [first], tuple(tokens), dict(enumerate(tokens)))
+
+
+def _pipeline_through(tried: Sequence[Stage], stages: Sequence[Stage], dispute: Dispute, claim: Claim) -> Pipeline:
+    """Return a pipeline that has its layers from the `tried` suspects wherever it can. Raises DsdError.
+
+    Any stage that is no suspect may complete it, since those of the disputed pipeline may have left for good.
+    """
+    layers = {layer for stage in tried for layer in stage.span}
+    others = [stage for stage in stages if stage.peer not in dispute.suspects and layers.isdisjoint(stage.span)]
+    return select_pipeline([*tried, *others], wishes=claim.constraints)
 
 
 def _independent_pipeline(stages: Sequence[Stage], without: set[PeerId], dispute: Dispute, claim: Claim) -> Pipeline:

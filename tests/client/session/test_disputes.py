@@ -113,6 +113,20 @@ async def test_a_third_node_clears_the_honest_suspect(world, has_left):
 
 
 @simulated
+async def test_suspects_are_cleared_although_the_stage_before_them_has_been_replaced(world):
+    lying = await start(world, liar=LAST, honest=LAST, first=FIRST)
+    async with world.client(audit=1.0) as client:
+        await ask(client)
+        await world.machines["first"].stop()
+        await join(world, "successor", FIRST)
+        await asyncio.sleep(RETRIAL_SECONDS)
+        assert suspects(world, client) == {"liar", "honest"}
+        lying.clear()
+        await asyncio.sleep(RETRIAL_SECONDS)
+        assert (suspects(world, client), await ask(client)) == (set(), True)
+
+
+@simulated
 async def test_a_dispute_outlives_its_client_until_trust_or_a_recomputation_clears_it(world, tmp_path):
     lying = await start(world, liar=WHOLE, honest=WHOLE)
     options = {"audit": 1.0, "data_dir": tmp_path / "client"}

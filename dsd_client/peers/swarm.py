@@ -291,7 +291,10 @@ class Swarm:
     async def stages_with_suspects(self, model: ModelShape, dispute: Dispute) -> list[Stage]:
         """Probe the peers, and return the stages that are usable or only suspects of `dispute`. Raises DsdError."""
         await self.roster.refresh(model)
-        answers = await self._finder.answers(self.roster.directory.all_contacts, model)
+        contacts = self.dialler.known(self.roster.directory.all_contacts)
+        if all(contact.peer and contact.peer not in dispute.suspects for contact in contacts):
+            return []  # The dispute of a suspect that has left stays open for good, and must cost nothing.
+        answers = await self._finder.answers(contacts, model)
         stages = (answer for answer in answers.values() if isinstance(answer, Stage))
         allowed = (stage for stage in stages if not self._excluded.is_barred(stage.peer))
         return [stage for stage in allowed if self._excluded.dispute_of(stage.peer) in (None, dispute)]

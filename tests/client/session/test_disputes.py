@@ -2,11 +2,13 @@
 
 import asyncio
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
 from dsd_client.conversation_options import ChatKey
 from dsd_client.peers.disputes import FILE
+from dsd_client.peers.pipeline_finder import PipelineFinder
 from dsd_client.session.audit_lane import AuditLane
 from dsd_client.session.auditing import Auditor
 from dsd_client.session.retrial import MIN_PAUSE_SECONDS
@@ -110,6 +112,19 @@ async def test_a_third_node_clears_the_honest_suspect(world, has_left):
         await asyncio.sleep(RETRIAL_SECONDS)
         await world.machines["third"].stop()
         assert (suspects(world, client), struck(world, client), await ask(client)) == ({"liar"}, {}, True)
+
+
+@simulated
+async def test_a_suspect_that_has_left_costs_no_probes(world):
+    await start(world, honest=WHOLE, liar=WHOLE)
+    async with world.client(audit=1.0) as client:
+        await ask(client)
+        await world.machines["liar"].stop()
+        await join(world, "third", WHOLE)
+        await asyncio.sleep(2 * RETRIAL_SECONDS)
+        with patch.object(PipelineFinder, "answers", autospec=True, side_effect=PipelineFinder.answers) as probes:
+            await asyncio.sleep(RETRIAL_SECONDS)
+        assert (suspects(world, client), probes.call_count) == ({"liar"}, 0)
 
 
 @simulated

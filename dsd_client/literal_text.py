@@ -41,6 +41,7 @@ def literal_text(parser: MarkdownIt) -> None:
     parser.inline.ruler.before("escape", "literal_backslash", _literal_backslash)
     parser.block.ruler.before("fence", "formula", _display_formula, {"alt": ["paragraph"]})
     parser.block.ruler.before("blockquote", "literal_line", _literal_line)
+    parser.core.ruler.push("operators", _keep_operators)
     parser.core.ruler.push("link_addresses", _show_link_addresses)
 
 
@@ -124,6 +125,21 @@ def _literal_line(state: StateBlock, line: int, end: int, is_silent: bool) -> bo
 
 def _line_at(state: StateBlock, line: int) -> str:
     return state.src[state.bMarks[line] + state.tShift[line] : state.eMarks[line]].rstrip()
+
+
+def _keep_operators(state: StateCore) -> None:
+    """Keep an item's marker in `info` if it may be an operator: a plus, or any in a list whose items all begin with a digit."""
+    lists = list[list[tuple[Token, str]]]()
+    for index, token in enumerate(state.tokens):
+        if token.type == "bullet_list_open":
+            lists.append([])
+        elif token.type == "list_item_open" and not token.info:
+            lists[-1].append((token, state.tokens[index + 2].content))
+        elif token.type == "bullet_list_close":
+            items = lists.pop()
+            if token.markup == "+" or all(text[:1].isdecimal() for _, text in items):
+                for item, _ in items:
+                    item.info = item.markup
 
 
 def _show_link_addresses(state: StateCore) -> None:

@@ -8,14 +8,14 @@ from rich.table import Table
 
 
 class MarkedItem(ListItem):
-    """An item with the number that it was written with. A plus stays too, since it may continue a sum."""
+    """An item with the number or the operator that it was written with."""
 
     marker: str
 
     @classmethod
     def create(cls, markdown: Markdown, token: Token) -> "MarkedItem":
         item = cls()
-        item.marker = token.info or ("+" if token.markup == "+" else "•")
+        item.marker = token.info or "•"
         return item
 
 

@@ -11,6 +11,7 @@ const ESCAPABLE = /[*_$|`#[\]]/;
 const LITERAL_BACKSLASH = /:\\|\\(?![*_$|`#[\]])/;
 const MAX_WORD_CHARACTERS = 80; // how far from a backslash its word is searched
 const MAX_MARGIN_DIGITS = 2; // what fits the margin of a list
+const OPERATOR_CLASSES = { "+": "plus", "-": "minus", "*": "times" };
 const LITERAL_LINE = /^(>[>=]|(\d+[.)]|[-+*]|#+)$)/; // ">>> x", ">= 5", and markers without any text, such as "42."
 
 export function literalText(parser) {
@@ -19,7 +20,8 @@ export function literalText(parser) {
   parser.inline.State = withStrictEmphasis(parser.inline.State);
   parser.inline.ruler.before("escape", "literal_backslash", literalBackslash);
   parser.block.ruler.before("blockquote", "literal_line", literalLine);
-  parser.core.ruler.push("list_markers", keepListMarkers);
+  parser.core.ruler.push("list_numbers", keepListNumbers);
+  parser.core.ruler.push("operators", keepOperators);
 }
 
 function withStrictEmphasis(State) {
@@ -68,11 +70,24 @@ function literalLine(state, line) {
   return true;
 }
 
-/** A browser would count the items, and show a bullet for the plus that continues a sum. */
-function keepListMarkers(state) {
+/** A browser would count the items. */
+function keepListNumbers(state) {
   for (const item of state.tokens.filter((token) => token.type === "list_item_open")) {
     if (item.info) item.attrSet("value", item.info);
     if (item.info.length > MAX_MARGIN_DIGITS) item.attrSet("class", "long-number");
-    if (item.markup === "+") item.attrSet("class", "plus");
+  }
+}
+
+/** Keep an item's marker if it may be an operator: a plus, or any in a list whose items all begin with a digit. */
+function keepOperators({ tokens }) {
+  const lists = [];
+  for (const [index, token] of tokens.entries()) {
+    if (token.type === "bullet_list_open") lists.push([]);
+    if (token.type === "list_item_open" && !token.info) lists.at(-1).push({ item: token, text: tokens[index + 2].content });
+    if (token.type !== "bullet_list_close") continue;
+    const items = lists.pop();
+    if (token.markup === "+" || items.every(({ text }) => /^\p{Nd}/u.test(text))) {
+      for (const { item } of items) item.attrSet("class", OPERATOR_CLASSES[item.markup]);
+    }
   }
 }

@@ -10,7 +10,7 @@ VERBATIM = [
     "__init__ and __name__", "(a)_{i} + b_{j}", "snake_case_name", r"C:\Users\me\_old\*.txt", r"C:\_old", r"\\server\share",
     r"\d+\.\d+\$", r"a &= 1 \\", "make \\\nall", "&lt; and &amp;", "handlers[i](event)", "https://example.org/a%20b",
     "[1]: https://example.org/a", 'See [it][1].\n\n[1]: https://example.org/a "Title"', "[^1]: note", "[x]: 5",
-    "42.", "*", ">>> 1 + 1", ">= 5", "a\n=\nb", "12\n+ 30",
+    "42.", "*", ">>> 1 + 1", ">= 5", "a\n=\nb", "12\n+ 30", "48\n- 17\n= 31", "100\n- 20\n- 30", "6\n* 7",
 ]  # fmt: skip
 """Texts without any markup."""
 FORMATTED = {

@@ -28,6 +28,10 @@ def test_markup_is_rendered_and_a_list_keeps_its_numbers(text):
     assert shown(text) == FORMATTED[text]
 
 
+def test_a_list_keeps_its_bullets_unless_each_item_begins_with_a_digit():
+    assert shown("- 2 eggs\n- salt\n  - 1 pinch\n  1. dry") == "• 2 eggs • salt - 1 pinch 1 dry"
+
+
 def test_a_link_shows_its_address_once():
     address = "https://example.org/a"
     assert shown(f"[`it`]({address}), ![a cat]({address})") == f"it ({address}), !a cat ({address})"

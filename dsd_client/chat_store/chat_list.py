@@ -2,7 +2,7 @@
 
 import sqlite3
 
-from dsd_client.chat_store.schema import row_checksum
+from dsd_client.chat_store.schema import TABLES_BY_CHAT, row_checksum
 
 
 class ChatListRows:
@@ -36,11 +36,15 @@ class ChatListRows:
         self._connection.execute(query, (checksum_change, self._person))
 
     def give_up_missing(self) -> None:
-        """Take the list as it is now for whole, and delete the records that belong to no chat."""
-        self._connection.execute("DELETE FROM records WHERE chat NOT IN (SELECT number FROM chats WHERE header IS NOT NULL)")
+        """Take the list as it is now for whole, and delete the rows that belong to no chat."""
+        ids = self.ids()
+        if self.is_whole(ids):  # Such rows are another person's, who may still want them rescued.
+            return
+        for table in TABLES_BY_CHAT:
+            self._connection.execute(f"DELETE FROM {table} WHERE chat NOT IN (SELECT number FROM chats WHERE header NOT NULL)")
         self.note_change()
         query = "UPDATE people SET checksum = ? WHERE person = ?"
-        self._connection.execute(query, (sum(map(row_checksum, self.ids())), self._person))
+        self._connection.execute(query, (sum(map(row_checksum, ids)), self._person))
 
     def _counters(self) -> tuple[int, int]:
         row = self._connection.execute("SELECT revision, checksum FROM people WHERE person = ?", (self._person,)).fetchone()

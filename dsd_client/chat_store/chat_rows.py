@@ -14,7 +14,7 @@ from pydantic import TypeAdapter
 from dsd_client.chat_store.chat_list import ChatListRows
 from dsd_client.chat_store.errors import ChatDamaged, ChatNotFound
 from dsd_client.chat_store.records import Answer, Chat, ChatHeader, Cut, TokenState, Turn
-from dsd_client.chat_store.schema import PADDING, row_checksum
+from dsd_client.chat_store.schema import PADDING, TABLES_BY_CHAT, row_checksum
 from dsd_client.chat_store.sealing import Seal
 from dsd_client.surrogates import replace_surrogates
 from dsd_core.errors import UsageError
@@ -69,7 +69,9 @@ class ChatRows:
     @classmethod
     def create(cls, connection: sqlite3.Connection, seal: Seal, chat_id: str) -> Self | None:
         """Return the rows of a new chat, or None if this person has, or has had, one with this id."""
-        query = "INSERT OR IGNORE INTO chats (person, id, nbytes) VALUES (?, ?, ?)"
+        # SQLite would reuse the number of a chat that damage has taken, whose records are still there.
+        number = "1 + max(ifnull((SELECT max(number) FROM chats), 0), ifnull((SELECT max(chat) FROM chat_checksums), 0))"
+        query = f"INSERT OR IGNORE INTO chats (number, person, id, nbytes) VALUES ({number}, ?, ?, ?)"
         cursor = connection.execute(query, (seal.person, _checked_name(chat_id), ROW_BYTES))
         if not (cursor.rowcount and cursor.lastrowid):
             return None
@@ -212,7 +214,7 @@ class ChatRows:
 
 def delete_rows(connection: sqlite3.Connection, number: int) -> None:
     """Delete the chat with this `number` in `chats`, unless it is deleted already. This needs no seal."""
-    for table in ("records", "chat_checksums", "writers"):
+    for table in TABLES_BY_CHAT:
         connection.execute(f"DELETE FROM {table} WHERE chat = ?", (number,))
     query = "SELECT person, id FROM chats WHERE number = ? AND header IS NOT NULL"
     for person, chat_id in connection.execute(query, (number,)).fetchall():

@@ -39,12 +39,12 @@ def reading(path: Path) -> Iterator[sqlite3.Connection]:
             connection.execute("BEGIN")
             version = _version(connection, path)
             if version == 1:
-                schema.upgrade_in_memory(connection)
+                schema.upgrade_in_memory(connection, _checksums_of_version_1(path))
             if version:
                 yield connection
                 return
     with closing(sqlite3.connect(":memory:")) as empty:
-        schema.upgrade(empty, 0)
+        schema.upgrade(empty, 0, schema.Checksums())
         yield empty
 
 
@@ -87,6 +87,13 @@ def _try_upgrade(path: Path) -> None:
         _fit_reserve(path)
 
 
+def _checksums_of_version_1(path: Path) -> schema.Checksums:
+    """Read them on a connection of their own, since SQLite lets no transaction write once it has met a damaged page."""
+    with _connected(path) as connection:
+        connection.execute("BEGIN")
+        return schema.checksums_of_version_1(connection)
+
+
 def _fit_reserve(path: Path) -> None:
     """Give the reserve the size that it needs, or as much of that as the disk has."""
     with suppress(DsdError), _locked(path) as connection:
@@ -99,7 +106,8 @@ def _transaction(path: Path, prepare: Callable[[], None] = lambda: None) -> Iter
     with _locked(path) as connection:
         prepare()
         _create_journal(_beside(path, JOURNAL_SUFFIX))
-        schema.upgrade(connection, _version(connection, path))
+        version = _version(connection, path)
+        schema.upgrade(connection, version, _checksums_of_version_1(path) if version == 1 else schema.Checksums())
         yield connection
         connection.execute("COMMIT")
 
@@ -143,6 +151,7 @@ def _beside(path: Path, suffix: str) -> Path:
 def _connected(path: Path) -> Iterator[sqlite3.Connection]:
     try:
         with closing(sqlite3.connect(path, timeout=LOCK_TIMEOUT_SECONDS, isolation_level=None)) as connection:
+            connection.text_factory = _lenient_text
             for setting in SETTINGS:
                 connection.execute(setting)
             yield connection
@@ -152,6 +161,11 @@ def _connected(path: Path) -> Iterator[sqlite3.Connection]:
         raise _damaged(path, "malformed database schema") from None
     except OSError as error:
         raise _full(path) if error.errno in StorageFull.NUMBERS else _unwritable(path, error.strerror) from None
+
+
+def _lenient_text(content: bytes) -> str:
+    """Decode a column. A damaged name then fails its own chat's checksum, and not the query for all chats."""
+    return content.decode(errors="replace")
 
 
 def _version(connection: sqlite3.Connection, path: Path) -> int:

@@ -11,6 +11,8 @@ It changes no row of version 1, so the upgrade needs no guest's secret, and litt
 
 import sqlite3
 import zlib
+from collections import Counter
+from dataclasses import dataclass, field
 
 VERSION = 2
 """The format's version, as SQLite's `user_version`. It changes when an earlier release could no longer write correctly."""
@@ -34,15 +36,24 @@ TABLES_OF_VERSION_1 = (
 )
 TABLES_OF_VERSION_2 = (
     "CREATE TABLE {}.people (person BLOB PRIMARY KEY, revision INTEGER NOT NULL, checksum INTEGER NOT NULL) WITHOUT ROWID",
-    """INSERT INTO {}.people
-        SELECT person, sum(revision), sum(row_checksum(id) * (header IS NOT NULL)) FROM chats GROUP BY person""",
     "CREATE TABLE {}.chat_checksums (chat INTEGER PRIMARY KEY, checksum INTEGER NOT NULL)",
-    "INSERT INTO {}.chat_checksums SELECT chat, sum(row_checksum(number, kind, name)) FROM records GROUP BY chat",
     """CREATE TABLE {}.writers (
         chat INTEGER NOT NULL, turn TEXT NOT NULL, token TEXT NOT NULL, place TEXT NOT NULL,
         PRIMARY KEY (chat, turn)) WITHOUT ROWID""",
 )
 """Each statement takes the name of SQLite's schema: `main` for the file, or `temp` for one connection."""
+TABLES_BY_CHAT = ("records", "chat_checksums", "writers")
+"""The tables whose column `chat` is a number in `chats`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Checksums:
+    """What version 2 adds to the chats of version 1."""
+
+    of_lists: Counter[bytes] = field(default_factory=Counter)
+    """By the `person`."""
+    of_chats: dict[int, int] = field(default_factory=dict)
+    """By the chat's `number`."""
 
 
 def row_checksum(*key: object) -> int:
@@ -50,23 +61,38 @@ def row_checksum(*key: object) -> int:
     return zlib.crc32("\n".join(map(str, key)).encode())
 
 
-def upgrade(connection: sqlite3.Connection, version: int) -> None:
+def checksums_of_version_1(connection: sqlite3.Connection) -> Checksums:
+    """Sum the keys of each chat. One whose index is damaged gets no sum, and so counts as damaged while the others open."""
+    checksums = Checksums()
+    for number, person, chat_id in connection.execute("SELECT number, person, id FROM chats WHERE header NOT NULL").fetchall():
+        checksums.of_lists[person] += row_checksum(chat_id)
+        try:
+            keys = connection.execute("SELECT number, kind, name FROM records WHERE chat = ?", (number,))
+            checksums.of_chats[number] = sum(row_checksum(*key) for key in keys)
+        except sqlite3.DatabaseError as error:
+            if not error.sqlite_errorname.startswith("SQLITE_CORRUPT"):
+                raise
+    return checksums
+
+
+def upgrade(connection: sqlite3.Connection, version: int, checksums: Checksums) -> None:
     """Bring a database from `version`, which is 0 for an empty one, to VERSION."""
     if version < 1:
         for statement in TABLES_OF_VERSION_1:
             connection.execute(statement)
     if version < 2:
-        _add_version_2(connection, "main")
+        _add_version_2(connection, "main", checksums)
         connection.execute("CREATE INDEX chats_by_size ON chats (nbytes)")
         connection.execute(f"PRAGMA user_version = {VERSION}")
 
 
-def upgrade_in_memory(connection: sqlite3.Connection) -> None:
+def upgrade_in_memory(connection: sqlite3.Connection, checksums: Checksums) -> None:
     """Let one connection read a file of version 1 that cannot be written."""
-    _add_version_2(connection, "temp")
+    _add_version_2(connection, "temp", checksums)
 
 
-def _add_version_2(connection: sqlite3.Connection, schema: str) -> None:
-    connection.create_function("row_checksum", -1, row_checksum)
+def _add_version_2(connection: sqlite3.Connection, schema: str, checksums: Checksums) -> None:
     for statement in TABLES_OF_VERSION_2:
         connection.execute(statement.format(schema))
+    connection.executemany("INSERT INTO people VALUES (?, 1, ?)", checksums.of_lists.items())
+    connection.executemany("INSERT INTO chat_checksums VALUES (?, ?)", checksums.of_chats.items())

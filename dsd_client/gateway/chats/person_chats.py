@@ -11,7 +11,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from dsd_client.chat_store.chat_keys import OnDeleted
-from dsd_client.chat_store.errors import ChatConflict, ChatNotFound
+from dsd_client.chat_store.errors import ChatConflict, ChatDamaged, ChatNotFound
 from dsd_client.chat_store.records import Answer, Attachment, Chat, ChatHeader, Cut, Turn, fingerprint, new_id, title_of
 from dsd_client.chat_store.store import NO_FILES, ChatStore, changed_elsewhere, now_milliseconds
 from dsd_client.chat_store.talks import migrate_talks
@@ -75,7 +75,7 @@ class PersonChats:
     async def begin(self, system: str, message: UserMessage, complete: Complete) -> str:
         """Create a chat, start its first answer, and return its id."""
         async with self._lock:
-            with suppress(ChatNotFound):
+            with suppress(ChatNotFound, ChatDamaged):  # While any chat is missing, every unknown id counts as damaged.
                 return (await asyncio.to_thread(self.store.header, message.id)).id
             self._require_capacity()
             turn = Turn(message.id, None, message.prompt, tuple(message.attachments))

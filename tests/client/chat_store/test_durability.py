@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -72,8 +73,17 @@ ON_A_FULL_DISK_AFTER_AN_UPGRADE = """
 (folder / "chats.sqlite3").write_bytes(Path("tests/stored_formats/chats/5de97c0c.sqlite3").read_bytes())
 with open(folder / "filler", "wb", buffering=0) as filler:
     filler.write(bytes(20 << 20))
-print([turn.answer.content.text for header in store.headers() for turn in store.read(header.id).path])
 """
+KILLED_UPGRADE = """
+from dsd_client.chat_store import database, schema
+database.SETTINGS += ("PRAGMA cache_size = 1",)  # Changed pages then reach the file before the commit.
+upgrade = schema.upgrade
+schema.upgrade = lambda *arguments: (upgrade(*arguments), os._exit(9))
+store.headers()
+"""
+WAITING = "print(flush=True), input()\n"
+PRINT_ANSWERS = "print([turn.answer.content.text for header in store.headers() for turn in store.read(header.id).path])\n"
+FROZEN_ANSWERS = ["re: first", "in two parts", "re: one", "re: two", "anew"]
 
 
 def start(code, folder):
@@ -120,6 +130,20 @@ def test_sigkill_within_a_write_leaves_every_committed_chat_and_no_half_one(tmp_
     assert sorted(tmp_path.iterdir()) == [file, tmp_path / RESERVE]
 
 
+@pytest.mark.faults("commands")
+def test_an_upgrade_that_is_killed_and_then_run_by_three_processes_at_once_loses_nothing(tmp_path):
+    private_file.create(tmp_path / database.FILE_NAME, Path("tests/stored_formats/chats/5de97c0c.sqlite3").read_bytes())
+    with start(KILLED_UPGRADE, tmp_path) as killed:
+        assert killed.wait() == 9
+    assert (tmp_path / f"{database.FILE_NAME}-journal").stat().st_size
+    with ExitStack() as cleanup:
+        readers = [cleanup.enter_context(start(WAITING + PRINT_ANSWERS, tmp_path)) for _ in range(3)]
+        assert [reader.stdout.readline() for reader in readers] == ["\n"] * 3
+        for reader in readers:
+            print(file=reader.stdin, flush=True)
+        assert [reader.stdout.read().strip() for reader in readers] == [str(FROZEN_ANSWERS)] * 3
+
+
 def on_a_small_disk(code, folder):
     if not shutil.which("unshare") or subprocess.run(["unshare", "-rm", "true"]).returncode:
         pytest.skip("needs a mount namespace")
@@ -136,8 +160,7 @@ def test_a_full_disk_refuses_new_text_and_still_lets_every_chat_be_deleted(tmp_p
 
 @pytest.mark.faults("commands")
 def test_an_earlier_releases_store_opens_on_a_disk_too_full_to_upgrade_it(tmp_path):
-    answers = ["re: first", "in two parts", "re: one", "re: two", "anew"]
-    assert on_a_small_disk(ON_A_FULL_DISK_AFTER_AN_UPGRADE, tmp_path) == [str(answers)]
+    assert on_a_small_disk(ON_A_FULL_DISK_AFTER_AN_UPGRADE + PRINT_ANSWERS, tmp_path) == [str(FROZEN_ANSWERS)]
 
 
 def test_sqlite_uses_the_private_journal_that_is_there_before_its_first_change(tmp_path):

@@ -208,10 +208,10 @@ class OpenChat:
                 self.store.remove_turn(self._as_stored(last), last.id)
         self._drop(last.id)
 
-    def delete(self) -> None:
-        """Delete the chat, and start a new one with its system prompt. Raises what the store raises."""
+    def delete(self, updated: int | None = None) -> None:
+        """Delete the chat as `ChatStore.delete` does, and start a new one with its system prompt."""
         if self._is_stored:
-            self.store.delete(self.chat.header.id)
+            self.store.delete(self.chat.header.id, updated)
         else:
             self.store.keys.destroy(self.chat.header.id)
         self.begin(self.chat.header.system)

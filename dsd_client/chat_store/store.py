@@ -3,11 +3,11 @@
 The owner's chats are those of the terminal, and of any browser with the owner's key. Anyone else is a guest, whose chats are
 encrypted under a secret that only the guest's browser keeps. Only a person deletes a chat.
 
-Several processes may write one chat. Short of deleting all of it, none replaces or removes text that it has not seen:
+Several processes may write one chat. None replaces or removes text that it has not seen:
 
 - A running answer belongs to its `Writer`. Nobody else extends, reopens or removes it while that lives.
 - An answer that would replace another's text is saved as a further version.
-- Whoever reopens or removes a turn says what it has seen, and is refused if the store has more.
+- Whoever reopens or removes a turn, or deletes a chat, says what it has seen, and is refused if the store has more.
 """
 
 import sqlite3
@@ -186,7 +186,7 @@ class ChatStore:
         """Let `writer` go on from `turn.answer`. Raises ChatConflict if that lacks stored text, or has a living writer."""
         with self._writing(chat_id) as (rows, writers):
             _require_turn(rows, turn.id)
-            _require_no_writer(writers.in_chat(rows.number), [turn])
+            _require_no_writer(writers.in_chat(rows.number), [turn.id])
             if not turn.answer.starts_with(rows.answer(turn.id)):
                 raise changed_elsewhere()
             rows.replace_answer(turn.id, turn.answer)
@@ -273,7 +273,7 @@ class ChatStore:
         def remove(rows: ChatRows, writers: Writers) -> None:
             chat = rows.chat()
             removed = chat.subtree(turn_id)
-            _require_no_writer(writers.in_chat(rows.number), removed)
+            _require_no_writer(writers.in_chat(rows.number), [turn.id for turn in removed])
             if fingerprint(removed) != fingerprint(seen.subtree(turn_id)):
                 raise changed_elsewhere()
             rest = chat.without(turn_id)
@@ -288,10 +288,18 @@ class ChatStore:
             rows.put_header(replace(rows.header(), **changes))
             return rows.header()
 
-    def delete(self, chat_id: str) -> None:
-        """Delete a chat, if it exists, from the file and from the terminal's typed lines. This works on a full disk."""
+    def delete(self, chat_id: str, updated: int | None = None, writer: Writer | None = None) -> None:
+        """Delete a chat, if it exists, from the file and from the terminal's typed lines. This works on a full disk.
 
-        def delete(rows: ChatRows, _: Writers) -> None:
+        Raises ChatConflict if anybody but `writer` is answering in it, or if it is newer than the `updated` that was seen.
+        """
+
+        def delete(rows: ChatRows, writers: Writers) -> None:
+            places = writers.in_chat(rows.number)
+            _require_no_writer(places, [turn_id for turn_id in places if not writers.is_held_by(rows.number, turn_id, writer)])
+            with suppress(ChatDamaged):
+                if updated is not None and rows.header().updated > updated:
+                    raise changed_elsewhere()
             self.keys.destroy(chat_id)
             with suppress(ChatDamaged):
                 self._forget_typed(_typed(rows.chat()))
@@ -414,9 +422,9 @@ def _require_turn(rows: ChatRows, turn_id: str) -> None:
         raise no_such_turn()
 
 
-def _require_no_writer(places: Mapping[str, str], turns: Sequence[Turn]) -> None:
-    for turn in turns:
-        if place := places.get(turn.id):
+def _require_no_writer(places: Mapping[str, str], turn_ids: Sequence[str]) -> None:
+    for turn_id in turn_ids:
+        if place := places.get(turn_id):
             raise ChatConflict(f"an answer is still being written {PLACES[place]}", "wait for it", "stop it there")
 
 

@@ -550,13 +550,17 @@ class _Chat:
         if not (number or self._current.chat.turns):
             return self._fail("This conversation is empty; /delete N deletes number N of /history.")
         header = self._list.numbered(number) if number else self._current.chat.header
+        is_open = header.id == self._current.chat.header.id
+        updated = self._list.updated(header.id)
+        if is_open and self._follow_store():
+            return self._fail("Nothing was deleted; another /delete deletes the conversation as it is now.")
         if not self._is_confirmed(f'Delete "{strip_controls(short_title(header))}"?'):
             return None
-        if header.id == self._current.chat.header.id:
-            self._current.delete()
+        if is_open:
+            self._current.delete(updated)
             self._new_conversation(self.history.system)
         else:
-            self._current.store.delete(header.id)
+            self._current.store.delete(header.id, updated)
         self._note(f'Deleted "{short_title(header)}".')
 
     def _is_confirmed(self, question: str) -> bool:

@@ -1,6 +1,7 @@
 """The saved conversations in `dsd-client chat`: listing, finding and showing them, and exporting the open one."""
 
 import time
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -99,6 +100,12 @@ class ChatList:
         if (hit := self.find(number)) is None:
             raise _no_such_conversation()
         return hit.header
+
+    def updated(self, chat_id: str) -> int | None:
+        """Return the time of a conversation's last text as it is stored now, or None if it is not stored or is damaged."""
+        with suppress(ChatNotFound, ChatDamaged):
+            return self._store.header(chat_id).updated
+        return None
 
     def _all(self) -> list[SearchHit]:
         return [SearchHit(header, None, "") for header in self._store.headers()]

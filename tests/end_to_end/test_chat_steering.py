@@ -54,14 +54,15 @@ def test_retry_samples_anew_and_undo_leads_back_to_the_earlier_answer(run, store
     assert ("wrong" in saved.text, len(latest(store).turns)) == (False, 3)
 
 
-def test_undo_does_not_delete_a_message_that_the_terminal_has_not_shown(run, store, monkeypatch):
+@pytest.mark.parametrize(("command", "refusal"), [("/undo", "Nothing was taken back"), ("/delete", "Nothing was deleted")])
+def test_no_command_deletes_a_message_that_the_terminal_has_not_shown(run, store, monkeypatch, command, refusal):
     def lines():
         store.add_turn("c", Turn("page", "0", "from the page"))
-        yield "/undo"
+        yield command
 
     store.add(chat("c", "one"))
     monkeypatch.setattr("dsd_client.commands.chat.piped_lines", lines)
-    assert "Nothing was taken back" in run("", "--resume", code=2).stderr
+    assert refusal in run("", "--resume", code=2).stderr
     assert [turn.prompt for turn in store.read("c").path] == ["one", "from the page"]
 
 

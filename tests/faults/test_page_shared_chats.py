@@ -32,6 +32,11 @@ FOUND = """[...CSS.highlights.get('found') ?? []].filter((range) => {
     const [place, view] = [range.getBoundingClientRect(), transcript.getBoundingClientRect()];
     return place.top >= view.top && place.bottom <= view.bottom;
 }).map(String)"""
+HOLD_DELETION = """const sendAtOnce = fetch;
+window.fetch = async (url, details) => {
+    if (String(url).endsWith('/delete')) await new Promise((resolve) => (window.goOn = resolve));
+    return sendAtOnce(url, details);
+};"""
 
 
 @pytest_asyncio.fixture(loop_scope="session")
@@ -66,6 +71,21 @@ async def test_a_terminals_answer_is_shown_as_it_grows_and_as_interrupted_only_o
         await screenshot(page, "terminal-writes")
     await page.until("document.querySelector('.resume') && !document.querySelector('#conversations .running')")
     assert await page.texts(".stats span") == ["Interrupted"]
+
+
+async def test_delete_spares_a_terminals_answer_that_runs_or_has_ended_while_the_question_was_open(page, store):
+    store.add(chat("c", "first"))
+    with closing(Writer("terminal")) as writer:
+        store.add_turn("c", Turn("t", "0", "second"), writer=writer)
+        await page.until("document.querySelector('#conversations .running')")
+        await page.evaluate("window.confirm = () => true; document.querySelector('#conversations .delete').click()")
+        await page.until("document.getElementById('notice').textContent.includes('still being written in a terminal')")
+        await page.evaluate(HOLD_DELETION + "document.querySelector('#conversations .delete').click()")
+        await page.until("Boolean(window.goOn)")
+        store.save_answer("c", "t", said("two"), writer=writer)
+    await page.evaluate("goOn()")
+    await page.until("document.getElementById('notice').textContent.includes('changed in another place')")
+    assert store.read("c").path[-1].answer == said("two")
 
 
 async def test_the_pages_answer_goes_on_growing_after_a_terminal_has_added_a_turn(page, store):

@@ -101,6 +101,11 @@ class Remove(OfTurn):
     """The `fingerprint` of the chat that the tab shows."""
 
 
+class Delete(Body):
+    updated: int | None = None
+    """That of the chat in the tab's list."""
+
+
 class Resume(OfTurn):
     options: Options
 

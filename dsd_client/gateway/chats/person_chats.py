@@ -170,10 +170,12 @@ class PersonChats:
             await asyncio.to_thread(self.store.update, chat_id, **fields)
             self.changes.notify()
 
-    async def delete(self, chat_id: str) -> None:
+    async def delete(self, chat_id: str, updated: int | None = None) -> None:
+        """Delete a chat with the answer that runs here, unless it is newer than the `updated` that the tab has seen."""
         async with self._lock:
-            await asyncio.to_thread(self.store.delete, chat_id)
-            if answer := self.answers.get(chat_id):
+            answer = self.answers.get(chat_id)
+            await asyncio.to_thread(self.store.delete, chat_id, updated, answer.writer if answer else None)
+            if answer:
                 answer.abandon()
             self.changes.notify()
 

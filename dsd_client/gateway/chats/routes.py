@@ -161,8 +161,8 @@ def chat_routes(gateway: Gateway, backlog: RequestBacklog) -> APIRouter:
         await visit.chats.update(chat_id, body.model_dump(exclude_none=True))
 
     @routes.post("/{chat_id}/delete")
-    async def delete(chat_id: str, visit: Annotated[Visit, visitor]) -> None:
-        await visit.chats.delete(chat_id)
+    async def delete(chat_id: str, body: bodies.Delete, visit: Annotated[Visit, visitor]) -> None:
+        await visit.chats.delete(chat_id, body.updated)
 
     return routes
 

@@ -45,7 +45,7 @@ class RunningAnswer:
         """Why the latest write has failed, or ""."""
         self.has_ended = asyncio.Event()
         """Set once no more text arrives, and the first attempt to save all of it is over."""
-        self._writer = writer
+        self.writer = writer
         self._replaced_id = replaced_id
         self._saved = Position()
         self._is_abandoned = asyncio.Event()
@@ -82,7 +82,7 @@ class RunningAnswer:
 
     def end(self) -> None:
         """Leave the answer to other writers, once `run` has returned."""
-        self._writer.close()
+        self.writer.close()
         self._release_watchers()
 
     def _release_watchers(self) -> None:
@@ -116,13 +116,13 @@ class RunningAnswer:
 
     def _append(self, delta: Answer) -> None:
         with suppress(ChatConflict):  # Another writer has taken the answer, so `_save` makes this one a further version.
-            self.store.append_answer(self.chat_id, self.turn.id, delta, self._writer)
+            self.store.append_answer(self.chat_id, self.turn.id, delta, self.writer)
 
     def _save(self, answer: Answer) -> None:
         if not self.arriving.has_grown:
-            if self._replaced_id and self.store.withdraw_turn(self.chat_id, self.turn.id, self._writer, self._replaced_id):
+            if self._replaced_id and self.store.withdraw_turn(self.chat_id, self.turn.id, self.writer, self._replaced_id):
                 self.store.note_error(self.chat_id, self._replaced_id, answer.error)
                 return
             if self.turn.answer.has_output and answer.finish in ("interrupted", "stopped"):  # It has not been continued.
                 answer = replace(self.turn.answer, error=answer.error)
-        self.store.save_answer(self.chat_id, self.turn.id, answer, writer=self._writer)
+        self.store.save_answer(self.chat_id, self.turn.id, answer, writer=self.writer)

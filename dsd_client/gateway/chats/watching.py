@@ -86,7 +86,7 @@ def _state(running: RunningAnswer | None, has_writer: bool = False) -> Json:
 def _summary(header: ChatHeader, state: Json) -> Json:
     """Return a chat's entry in the list. Its `revision` changes whenever a tab has to read the chat again."""
     shown = replace(header, revision=0) if state["is_running"] else header  # A tab follows those writes by itself.
-    return {"id": header.id, "title": header.title, "revision": _digest([shown, state]), **state}
+    return {"id": header.id, "title": header.title, "updated": header.updated, "revision": _digest([shown, state]), **state}
 
 
 def _encode_chat(chat: Chat, ahead: Mapping[str, Answer], state: Json, progress: Json | None = None) -> bytes:

@@ -139,10 +139,12 @@ function runSearch() {
 }
 
 async function remove(id, title) {
+  const listed = chats.find((chat) => chat.id === id);
+  const updated = listed?.answer ? undefined : listed?.updated; // the page's own answer may end while the question is open
   if (!confirm(`Delete "${title}"?`)) return;
   deletedId = id;
   try {
-    await act(id, "delete");
+    await act(id, "delete", { updated });
   } catch (error) {
     return notify(`the conversation is not deleted: ${error.message}`);
   } finally {

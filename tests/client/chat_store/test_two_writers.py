@@ -5,7 +5,7 @@ import itertools
 import random
 import subprocess
 import sys
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass, replace
 
 import pytest
@@ -63,7 +63,8 @@ def test_a_running_answer_belongs_to_its_writer(store, writer, other):
     store.append_answer("c", "t", said("half"), writer)
     seen = store.read("c")
     assert (seen.writers, store.list_state().writers) == ({"t": "terminal"}, [("c", "terminal")])
-    for write in (lambda: store.reopen_answer("c", seen.turn("t"), other), lambda: store.remove_turn(seen, "0")):
+    removals = [lambda: store.remove_turn(seen, "0"), lambda: store.delete("c"), lambda: store.delete("c", writer=other)]
+    for write in (lambda: store.reopen_answer("c", seen.turn("t"), other), *removals):
         with pytest.raises(ChatConflict, match="still being written in a terminal"):
             write()
     with pytest.raises(ChatConflict):
@@ -76,7 +77,8 @@ def test_a_running_answer_belongs_to_its_writer(store, writer, other):
 def test_a_stale_view_neither_reopens_nor_removes_newer_text(store, other):
     seen = store.read("c")
     store.save_answer("c", "0", said("re: one, and more"))
-    for write in (lambda: store.reopen_answer("c", seen.turn("0"), other), lambda: store.remove_turn(seen, "0")):
+    removals = [lambda: store.remove_turn(seen, "0"), lambda: store.delete("c", seen.header.updated)]
+    for write in (lambda: store.reopen_answer("c", seen.turn("0"), other), *removals):
         with pytest.raises(ChatConflict, match="changed in another place"):
             write()
     assert answers(store) == ["re: one, and more"]
@@ -148,7 +150,7 @@ class Entry:
 
 
 class Model:
-    """What the store must hold of one chat: an answer ever goes only with the chat, or through somebody who has seen it."""
+    """What the store must hold of one chat: an answer ever goes only through somebody who has seen it."""
 
     def __init__(self):
         self.entries = []
@@ -312,9 +314,13 @@ async def run_until_deleted(store, chat_id, draw, steps):
             assert [each for each in model.entries if each.text or each.writer] == []
             return refused
         model.check(store.read(chat_id))
+    if terminal.entry:
+        with pytest.raises(ChatConflict, match="in a terminal"):
+            await page.chats.delete(chat_id)
+        await terminal.finish()
+        model.check(store.read(chat_id))
     await page.chats.delete(chat_id)
-    with suppress(AssertionError):  # The terminal says that its answer is not saved.
-        await (terminal.finish if terminal.entry else terminal.look)()
+    await terminal.look()
     await page.chats.stop(chat_id)
     assert (store.headers(), store.list_state().writers) == ([], [])
     return refused

@@ -14,6 +14,7 @@ import pytest_asyncio
 from dsd_client.chat_store import database
 from dsd_client.chat_store import store as store_module
 from dsd_client.chat_store.chat_rows import ChatRows
+from dsd_client.chat_store.errors import ChatConflict
 from dsd_client.chat_store.records import Answer, Output, Turn
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.chat_store.writers import Writer
@@ -314,10 +315,16 @@ async def test_of_two_messages_that_arrive_at_once_one_is_refused(guest, script)
     assert sorted(response.status_code for response in await asyncio.gather(*sends)) == [200, 400]
 
 
-@pytest.mark.parametrize("deleter", ["page", "terminal"])
-async def test_a_chat_that_is_deleted_in_mid_answer_stays_deleted_and_leaves_the_disk(owner, script, data_dir, deleter):
+@pytest.mark.parametrize("deleter", ["page", "terminal on a disk without locks"])
+async def test_a_chat_that_is_deleted_in_mid_answer_stays_deleted_and_leaves_the_disk(
+    owner, script, data_dir, deleter, monkeypatch
+):
     chat = await owner.send("aardvark?")
     await script.completions[-1].send("axolotl")
+    with pytest.raises(ChatConflict, match="still being written on the web page"):
+        await asyncio.to_thread(ChatStore(data_dir).delete, chat)
+    if deleter != "page":
+        monkeypatch.setattr("dsd_client.chat_store.writers.try_lock", lambda *_, **__: True)
     await (owner.post(f"{chat}/delete") if deleter == "page" else asyncio.to_thread(ChatStore(data_dir).delete, chat))
     assert await owner.ended(chat) is None
     await asyncio.wait_for(script.completions[-1].is_closed.wait(), 60)

@@ -86,6 +86,8 @@ async def test_delete_spares_a_terminals_answer_that_runs_or_has_ended_while_the
     await page.evaluate("goOn()")
     await page.until("document.getElementById('notice').textContent.includes('changed in another place')")
     assert store.read("c").path[-1].answer == said("two")
+    assert ["400" in complaint for complaint in page.complaints] == [True, True]
+    page.complaints.clear()
 
 
 async def test_the_pages_answer_goes_on_growing_after_a_terminal_has_added_a_turn(page, store):

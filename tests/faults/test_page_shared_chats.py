@@ -114,6 +114,17 @@ async def test_a_hit_opens_at_its_place_in_the_version_that_has_it(page, store):
         await screenshot(page, f"found-{words[0]}")
 
 
+async def test_a_hit_is_marked_whichever_apostrophe_dash_or_sign_the_query_has(page, store):
+    words = ["harbour\u2019s", "9\u20135", "5\u201dx7", "(c++)"]
+    store.add(chat("c", "first").with_turn(Turn("t", "0", "second", answer=said(" and ".join(words)))))
+    await until_listed(page, "first")
+    await replace_text(page, "#search", "harbour's 9-5 5\"x7 (c++)")
+    await page.until("document.querySelector('#conversations small')")
+    await page.click("#conversations a")
+    await page.until("CSS.highlights.has('found')")
+    assert await page.evaluate(FOUND) == words
+
+
 async def test_forgotten_turns_come_back_with_undo(page, store):
     store.add(chat("c", "first", "second").with_cut("1", Cut(1, 1)))
     await open_chat(page, "first")

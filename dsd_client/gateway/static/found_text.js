@@ -5,7 +5,7 @@ import { scrollTo } from "./scrolling.js";
 const HIGHLIGHT = "found";
 const SEARCHED = ".user, .content, .document b";
 const MAX_MARKS = 1000; // a single letter may be in an answer far more often
-const LOOKALIKES = [/['\u2018-\u201b\u02bc\u2032]/g, /["\u201c-\u201f]/g, /[-\u2010-\u2015\u2212]/g];
+const LOOKALIKES = [/['\u2018-\u201b\u02bc\u2032]/, /["\u201c-\u201f]/, /[-\u2010-\u2015\u2212]/];
 
 export const clearFound = () => CSS.highlights?.delete(HIGHLIGHT);
 
@@ -31,9 +31,12 @@ function bestOf(ranges) {
 function patternOf(query) {
   const words = query.split(/\s+/).map((word) => word.replace(/^["\u201c-\u201f]+(?=.)|(?<=.)["\u201c-\u201f]+$/g, ""));
   const forms = words.flatMap((word) => [word.normalize("NFC"), word.normalize("NFD")]);
-  const escaped = forms.map((form) => form.replace(/[$()*+.?[\\\]^{|}]/g, "\\$&"));
-  const loose = escaped.map((form) => LOOKALIKES.reduce((text, alike) => text.replace(alike, alike.source), form));
+  const loose = forms.map((form) => [...form].map(characterPattern).join(""));
   return new RegExp(loose.join("|"), "giu");
+}
+
+function characterPattern(character) {
+  return LOOKALIKES.find((alike) => alike.test(character))?.source ?? character.replace(/[$()*+.?[\\\]^{|}]/, "\\$&");
 }
 
 function textNodes(element) {

@@ -43,6 +43,10 @@ def test_a_waiting_founder_still_awaits_the_peer_of_its_backup(tmp_path):
     [frozen] = FROZEN.glob("*.awaited")
     private_file.replace(tmp_path / DIRECTORY / frozen.name, frozen.read_bytes())
     roll_call = AccessControl.of_founder(*founders_key(tmp_path, SHARED.secret), SHARED.secret, tmp_path).roll_call
-    peers = Identity.ephemeral().peer_id, frozen.read_text().strip()
+    peers = Identity.ephemeral().peer_id, frozen.read_text().split()[-1]
     answers = [roll_call.is_enough_with(peer, ANN.invitation.grant, Revocations()) for peer in peers]
     assert (roll_call.is_waiting, answers) == (True, [False, True])
+
+    private_file.replace(tmp_path / DIRECTORY / frozen.name, frozen.read_bytes().replace(b"awaited-1", b"awaited-2"))
+    roll_call.load()
+    assert (roll_call.is_waiting, roll_call.is_enough_with(peers[1], ANN.invitation.grant, Revocations())) == (True, False)

@@ -21,8 +21,9 @@ from dsd_core.network.access.revocations import MAX_INVITATIONS, Revocations
 SUFFIX = ".awaited"
 """That of the file beside a swarm's revocations which exists during the wait.
 
-Each line has a peer of the backup, or INVITATION and the hex handle of one of its invitations to serve.
+Its first line is MARK. Each other has a peer of the backup, or INVITATION and the hex handle of one of its invitations to serve.
 """
+MARK = "dsd-awaited-1"
 INVITATION = "invitation:"
 MAX_FILE_BYTES = 64 * MAX_INVITATIONS
 
@@ -44,19 +45,21 @@ class RollCall:
         """Wait from now on, also after a restart. Raises StorageFull or UsageError."""
         assert self._path, "only a founder with a data directory is restored"
         lines = {*peers, *(_line_of(handle_of(grant.key)) for grant in servers)}
-        private_file.replace(self._path, "".join(f"{line}\n" for line in sorted(lines)).encode())
+        private_file.replace(self._path, "".join(f"{line}\n" for line in (MARK, *sorted(lines))).encode())
         self.load()
 
     def load(self) -> None:
         """Read the file, which another process may have removed."""
         try:
             saved = private_file.read_text(self._path, MAX_FILE_BYTES) if self._path else None
-        except UsageError:  # An unreadable file must not end the wait.
-            saved = f"unknown {INVITATION}unknown".encode()
+        except UsageError:
+            saved = b""
         self.is_waiting = saved is not None
         lines = set((saved or b"").decode(errors="replace").split())
+        if MARK not in lines:  # A file that cannot be understood must not end the wait.
+            lines = {"unknown", f"{INVITATION}unknown"}
         self._invitations = {line for line in lines if line.startswith(INVITATION)}
-        self._peers = lines - self._invitations
+        self._peers = lines - self._invitations - {MARK}
 
     def is_enough_with(self, peer: PeerId, grant: Grant | None, revocations: Revocations) -> bool:
         """Note the answer of a member, with the grant of its invitation if it has one. Return whether the wait can end."""

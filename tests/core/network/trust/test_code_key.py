@@ -42,7 +42,9 @@ def test_an_invited_node_admits_the_shared_code_and_invitations_of_both_versions
     assert "retired" in refusal(invited, Right.USE, CODE.secret)
 
 
-@pytest.mark.parametrize(("secret", "invitation"), [(CODE.secret, None), (None, MEMBER), (None, GUEST)])
+@pytest.mark.parametrize(
+    ("secret", "invitation"), [(CODE.secret, None), (None, MEMBER), (None, GUEST)], ids=["code", "member", "guest"]
+)
 def test_a_record_without_a_credential_needs_its_own_code_signature(secret, invitation):
     access = AccessControl(SERVER.peer_id, secret, invitation)
     signed = record_of(CALLER, code_signature=code_signature(CODE.secret, CALLER.peer_id))

@@ -14,6 +14,7 @@ READERS = {
     "dsd_core/network/status.py": "gRPC sends only text",
     "dsd_client/chat/rendering.py": "removes its own markers from a chat template's error",
     "dsd_client/chat/tools/functions.py": "shortens pydantic's error",
+    "dsd_client/chat/tools/results.py": "shortens pydantic's error",
     "dsd_client/chat_store/messages.py": "cuts a media type, which is no error",
     "dsd_client/documents/files.py": "cuts a media type, which is no error",
     "dsd_client/sdk/error_wording.py": "turns flags into arguments, also in what peers send as text; it decides nothing",
@@ -21,7 +22,6 @@ READERS = {
     "dsd_engine/llama_cpp/runtime.py": "a crashed llama.cpp leaves only its last words",
     "dsd_engine/pytorch/device_errors.py": "most of PyTorch's devices report a lack of memory as a plain RuntimeError",
     "dsd_engine/chat/template.py": "Jinja raises a plain TypeError",
-    "dsd_launcher/backup.py": "puts the user's path in place of a temporary copy's",
     "dsd_launcher/service/launchd.py": "launchctl sends only text",
 }
 TEXT = r"(?:str\([\w.]*(?:error|failure|refusal|exclusion|gap|full|lost)\)|\w+\.(?:cause\b|remedy\b|details\(\)|args\[0\]))"

@@ -104,6 +104,7 @@ async def test_documents_beside_a_tool_result_are_read_and_never_end_an_agent_s_
 
 async def test_every_api_and_the_sdk_say_what_was_not_read(scripted):
     warnings = [f"a.pdf: {SCAN_WARNING}"]
+    scripted.will_write(*["a"] * (len(APIS) + 4))  # An answer of half a character would get a warning of its own.
     for path in APIS:
         assert (await chat(scripted, path, user(file(path, PARTLY_SCANNED))))["dsd"]["warnings"] == warnings
     events = await scripted.events(CHAT, messages=[user(file(CHAT, PARTLY_SCANNED))], max_tokens=1)

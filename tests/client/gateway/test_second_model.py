@@ -13,6 +13,7 @@ from dsd_client.gateway.models.model_cards import _describe_other
 from dsd_client.gateway.models.model_picker import ModelPicker
 from dsd_client.gateway.models.model_router import ModelRouter
 from dsd_client.gateway.models.served_model import ServedModel
+from dsd_client.gateway.models.switch_consent import owners_app
 from dsd_client.gateway.openai.routes import model_entry
 from dsd_client.gateway.protocol.errors import NotReady
 from dsd_client.gateway.protocol.inference import InferenceRequest, Infill, RawPrompts
@@ -200,6 +201,7 @@ async def test_a_model_is_listed_as_loading_until_it_takes_requests(gateway, loa
 
 
 async def test_an_ended_second_model_is_a_stored_one_again(gateway):
+    owners_app.set("curl")
     await gateway.open(BOTH)
     await gateway.picker.get("small")
     await gateway.router.update(ENDED)

@@ -21,7 +21,7 @@ from dsd_core.network.access.revocations import MAX_INVITATIONS, Revocations
 SUFFIX = ".awaited"
 """That of the file beside a swarm's revocations which exists during the wait.
 
-Its first line is MARK. Each other has a peer of the backup, or INVITATION and the hex handle of one of its invitations to serve.
+Its first line is MARK. Each other has a peer of the backup, or INVITATION and the hex handle of an invitation to serve.
 """
 MARK = "dsd-awaited-1"
 INVITATION = "invitation:"

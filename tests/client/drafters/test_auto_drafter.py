@@ -191,7 +191,7 @@ async def test_an_unusable_drafter_is_skipped_with_a_one_line_notice(one_stage, 
         case "weights memory":
             monkeypatch.setattr("dsd_engine.model.loading_bar.load_with_bar", no_memory)
         case "KV memory":
-            monkeypatch.setattr("dsd_engine.model.drafter.ModelDrafter", no_memory)
+            monkeypatch.setattr("dsd_client.drafters.local.ModelDrafter", no_memory)
     name, [line] = await ask(one_stage.addresses, "auto")
     assert CHECKPOINT not in name
     assert "\n" not in line

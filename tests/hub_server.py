@@ -1,4 +1,4 @@
-"""A small server that speaks the hub's protocol, for the real huggingface_hub. It can tear what it sends, and offer weights by
+"""A small server that speaks the hub's protocol, for the real huggingface_hub. It can tear what it sends, and offer files by
 Xet that are not there."""
 
 import hashlib
@@ -30,15 +30,15 @@ class Hub:
     address: str = ""
     downloads: list[str] = field(default_factory=list)
     resumed: list[str] = field(default_factory=list)
+    described: set[str] = field(default_factory=set)
+    """The files of which a HEAD request has asked, as it does before each download."""
     error: tuple[int, str] | None = None
     """A status, and the hub's name for it."""
     listing_error: tuple[int, str] | None = None
     """The same where only the list of files is asked for."""
     offers_xet: bool = False
-    """Weights are said to be in a storage of Xet, which is this server too, and has none."""
+    """Files are said to be in a storage of Xet, which is this server too, and has none."""
     asked_by_xet: list[str] = field(default_factory=list)
-    amid_xet: Callable[[socket.socket], None] | None = None
-    """Called before that storage answers."""
     amid_weights: Callable[[socket.socket], None] | None = None
     """Called when half of what was asked of a weight file has been sent."""
 
@@ -89,8 +89,6 @@ class Handler(BaseHTTPRequestHandler):
         """Where the storage is, and a token for it; there is nothing in it."""
         if path != "/xet/token":
             self.hub.asked_by_xet.append(path)
-            if self.hub.amid_xet is not None:
-                self.hub.amid_xet(self.connection)
             self.refuse(404, "")
             return
         self.send_response(200)
@@ -109,10 +107,13 @@ class Handler(BaseHTTPRequestHandler):
         """All of it, a part with two ends, as for a header, or the rest of what was torn."""
         content, requested = path.read_bytes(), self.headers.get("Range", "bytes=0-")
         first, last = requested.removeprefix("bytes=").split("-")
-        if with_body and not last:
+        is_download = not last or (path.name in self.hub.described and int(last) + 1 == len(content))
+        if not with_body:
+            self.hub.described.add(path.name)
+        elif is_download:
             (self.hub.resumed if int(first) else self.hub.downloads).append(path.name)
         part = content[int(first) : int(last) + 1 if last else None]
-        self.amid = self.hub.amid_weights if path.suffix == ".safetensors" and not last else None
+        self.amid = self.hub.amid_weights if path.suffix == ".safetensors" and is_download else None
         self.send(part, etag(path), with_body, 206 if "Range" in self.headers else 200)
 
     def send(self, content: bytes, etag: str, with_body: bool, status: int = 200) -> None:
@@ -120,7 +121,7 @@ class Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Length", str(len(content)))
         self.send_header("X-Repo-Commit", COMMIT)
         self.send_header("ETag", f'"{etag}"')
-        if self.hub.offers_xet and "safetensors" in self.path:
+        if self.hub.offers_xet and "/resolve/" in self.path:
             self.send_header("X-Xet-Hash", "b" * 64)
             self.send_header("X-Xet-Refresh-Route", f"{self.hub.address}/xet/token")
         self.end_headers()

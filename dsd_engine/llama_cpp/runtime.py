@@ -197,6 +197,12 @@ class GgufRuntime:
         cut = self.cutter.cut(layers)
         return self.weights.are_local or span_links.is_stored(self._span_directory, layers, cut, self.weights)
 
+    def download_bytes(self, layers: range) -> int:
+        cuts = [(self.cutter.cut(layers), self.weights)]
+        if self.head and self.head.own and layers.stop == self.shape.num_layers:
+            cuts.append(self.head.own)
+        return sum(weights.download_bytes({piece.source for piece in cut.tensors.values()} - {""}) for cut, weights in cuts)
+
     @property
     def _span_directory(self) -> Path:
         root = self.span_root or span_files.root()

@@ -2,8 +2,6 @@
 
 import logging
 
-from huggingface_hub import get_hf_file_metadata, hf_hub_url
-
 from dsd_core.errors import ModelNotFound, OutOfCapacity
 from dsd_engine.loader.drafter_cache import MAX_DRAFTER_BYTES, gguf_files, local_name
 from dsd_engine.model.torch_support import TorchMissing, has_torch
@@ -13,6 +11,7 @@ from dsd_engine.weights.hub.listing import Listing
 from dsd_engine.weights.hub.names import HubName
 from dsd_engine.weights.hub.remote import HubRepository
 from dsd_engine.weights.hub.repository import CONFIG, INDEX
+from dsd_engine.weights.hub.watched_download import describe
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +48,4 @@ def _file_size(listing: Listing, file: str) -> int:
     if (listing.snapshot / file).is_file():
         return (listing.snapshot / file).stat().st_size
     with hub_errors(listing.repository_id, file):
-        size = get_hf_file_metadata(hf_hub_url(listing.repository_id, file, revision=listing.commit)).size
-    if size is None:
-        raise ModelNotFound(f"the hub does not state the size of {file}", "name the model with --drafter")
-    return size
+        return describe(listing.repository_id, file, listing.commit)[1]

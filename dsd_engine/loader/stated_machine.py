@@ -4,7 +4,6 @@ from dataclasses import dataclass, field
 
 from dsd_core.planning.memory.hardware import Hardware
 from dsd_core.planning.memory.workload import Workload
-from dsd_core.wire.hidden import DType
 from dsd_engine.llama_cpp.planning.devices import CPU, GPU, INTEGRATED, Device
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
 from dsd_engine.llama_cpp.runtime import GgufRuntime
@@ -46,15 +45,3 @@ def has_llama_cpp_1_0(runtime: Runtime) -> bool:
 
 def head_kind_of(runtime: Runtime) -> str:
     return runtime.head.file.kind if isinstance(runtime, GgufRuntime) and runtime.head else ""
-
-
-def file_bytes(runtime: Runtime, layers: range) -> int:
-    """Return about how much a machine without any of its weights downloads for a span, with the runtime's draft head."""
-    if not isinstance(runtime, GgufRuntime):
-        size = runtime.parts().size()
-        widening = 2 if runtime.dtype is DType.FLOAT32 else 1  # Checkpoints have 16 bits per weight.
-        return (size.span_bytes(layers) - size.buffers) // widening
-    cuts = [runtime.cutter.cut(layers)]
-    if runtime.head and runtime.head.own and layers.stop == runtime.shape.num_layers:
-        cuts.append(runtime.head.own[0])
-    return sum(sum({piece.source: piece.nbytes for piece in cut.tensors.values() if piece.source}.values()) for cut in cuts)

@@ -319,6 +319,9 @@ class Runtime(Protocol):
     def is_at_hand(self, layers: range) -> bool:
         """Return whether the weights of `layers` can be loaded without a download."""
 
+    def download_bytes(self, layers: range) -> int:
+        """Return what a machine without any of the weights downloads for a span, with the runtime's draft head."""
+
     def is_stored(self, layers: range) -> bool:
         """Like `is_at_hand`, but it also searches the span files that DSD has stored."""
 

@@ -94,6 +94,12 @@ class TorchRuntime:
     def is_stored(self, layers: range) -> bool:
         return self.is_at_hand(layers)
 
+    def download_bytes(self, layers: range) -> int:
+        """The hub sends whole files, and a peer only the span's tensors."""
+        repository, names = self.source.repository, Checkpoint(self.source).of_span(layers)
+        tensors = (each for file in self._files(layers) for each in repository.layout(file).items())
+        return sum(tensor.nbytes for name, tensor in tensors if repository.commit or name in names)
+
     def download(self, layers: range, progress: Progress | None = None) -> FileClaim:
         self.source.repository.fetch_weights(self._files(layers), progress or (lambda loaded, total: None))
         return FileClaim()  # DSD never deletes from the Hugging Face cache.

@@ -14,7 +14,7 @@ from dsd_core.planning.partition.splits import MAX_SEARCHED, SplitSearch
 from dsd_core.planning.switch.switching import can_hold
 from dsd_core.wire.orders import MAX_REACH_LAYERS
 from dsd_engine.loader.capabilities import with_head_of
-from dsd_engine.loader.stated_machine import file_bytes, has_llama_cpp_1_0, head_kind_of
+from dsd_engine.loader.stated_machine import has_llama_cpp_1_0, head_kind_of
 from dsd_engine.model.interface import Model
 from dsd_node.draft_head import AUTO
 from dsd_node.forecast.expert_cache import expected_cache
@@ -285,7 +285,7 @@ def _report(outline: Outline, stage: PlannedStage) -> StageReport:
         cpu_layers=layout.cpu_layers * layout.spills,
         expert_layers=max(0, layout.host_experts - layout.cpu_layers),
         spilled_bytes=layout.spilled_bytes,
-        download_bytes=0 if is_stored else file_bytes(runtime, span),
+        download_bytes=0 if is_stored else runtime.download_bytes(span),
         has_drafter=stage.drafter_weights > 0,
         expert_cache_bytes=layout.expert_cache_bytes,
         expert_cache_problem=cache.problem,

@@ -145,6 +145,10 @@ class FakeRuntime:
     def is_at_hand(self, layers: range) -> bool:
         return False
 
+    def download_bytes(self, layers: range) -> int:
+        size = self.parts().size()
+        return size.span_bytes(layers) - size.buffers
+
     def is_stored(self, layers: range) -> bool:
         return all((self.model.name, layer) in self.machine.stored for layer in layers)
 

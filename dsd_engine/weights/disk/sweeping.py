@@ -7,10 +7,12 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from huggingface_hub import constants
+
 from dsd_engine.weights.disk.stored_models import root
 from dsd_engine.weights.gguf import span_files
 from dsd_engine.weights.retention import in_use
-from dsd_engine.weights.retention.deletion import Kind, delete, delete_if_empty
+from dsd_engine.weights.retention.deletion import PART_SUFFIX, Kind, delete, delete_if_empty
 
 SMALL_CACHES = ("checks", "commits", "hashes", "shared", "verified", "vocabularies")
 """The folders of headers, hash lists, checksums and checks of models. All of it can be fetched or computed again."""
@@ -39,7 +41,17 @@ def sweep_if_due() -> None:
         if in_use.has_records(span_files.root()):  # Earlier releases wrote none, so their nodes' layers would look unused.
             span_files.enforce_budget()
         _remove_earlier_projectors()
+        _remove_abandoned_parts()
         sweep_small_caches()
+
+
+def _remove_abandoned_parts() -> None:
+    """Delete DSD's unfinished downloads of whole files, if nobody has resumed them or another program has the file."""
+    for part in Path(constants.HF_HUB_CACHE).glob(f"models--*/blobs/*{PART_SUFFIX}"):
+        with suppress(OSError):
+            blob = part.with_name(part.name.removesuffix(PART_SUFFIX))
+            if blob.exists() or time.time() - part.stat().st_mtime > span_files.IDLE_SECONDS:
+                delete([part], Kind.HUB_PART, "its download was given up")
 
 
 def _remove_earlier_projectors() -> None:

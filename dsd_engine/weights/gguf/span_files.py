@@ -243,6 +243,7 @@ class _SpanBuilder:
         self._weights = weights
         self._progress = progress
         self._total = sum(self._layout.tensors[name].nbytes for name in self._sources)
+        self._download_bytes = weights.download_bytes(self._sources.values())
         self._loaded = 0
 
     def finish(self) -> None:
@@ -366,5 +367,6 @@ class _SpanBuilder:
         return checksum.hexdigest()
 
     def _report_progress(self, nbytes: int) -> None:
+        """Count `nbytes` of the span file, and report them as their share of the download."""
         self._loaded += nbytes
-        self._progress(self._loaded, self._total)
+        self._progress(self._loaded * self._download_bytes // max(1, self._total), self._download_bytes)

@@ -36,6 +36,14 @@ class CopiesAnother(Protocol):
         """The hex SHA-256 of that file's identity, or ""."""
 
 
+@runtime_checkable
+class Converts(Protocol):
+    """A `StoredFile` whose tensors may be made from others of another size."""
+
+    def download_bytes(self, tensor: StoredTensor) -> int:
+        """Return the bytes that reading one of its tensors takes from the network, or its own if it takes none."""
+
+
 class Place(NamedTuple):
     file: StoredFile
     tensor: StoredTensor
@@ -93,6 +101,12 @@ class Weights:
     def pieces(self, name: str) -> Iterator[bytes]:
         """Yield a tensor's data in chunks of at most PIECE_BYTES."""
         return self.places[name].pieces()
+
+    def download_bytes(self, names: Iterable[str]) -> int:
+        """Return what a machine downloads for some tensors. That exceeds their size if it quantises them itself."""
+        places = [self.places[name] for name in names]
+        converting = {file: file for file in {place.file for place in places} if isinstance(file, Converts)}
+        return sum(converting[file].download_bytes(tensor) if file in converting else tensor.nbytes for file, tensor in places)
 
     def expect(self, names: Iterable[str]) -> None:
         """Announce the tensors that this thread is about to read, in order, so that downloads can run ahead."""

@@ -1,12 +1,10 @@
-"""Download files into the Hugging Face cache, over Xet with a fallback to plain HTTP."""
+"""Download configs and tokenizers into the Hugging Face cache, over Xet with a fallback to plain HTTP."""
 
 import errno
 import logging
 import os
-from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Any
 
 from huggingface_hub import constants, errors
 
@@ -23,17 +21,11 @@ NO_LOCKS = (errno.ENOLCK, errno.EOPNOTSUPP)
 """The errors of a drive without locks, such as some network shares."""
 
 
-def download(
-    repository_id: str,
-    file: str,
-    revision: str | None,
-    bar_class: type[Any] | None = None,
-    before_retry: Callable[[], None] = lambda: None,
-) -> Path:
-    """Download a file and return its path in the cache. Errors of huggingface_hub propagate.
+def download(repository_id: str, file: str, revision: str | None) -> Path:
+    """Download a small file and return its path in the cache. Errors of huggingface_hub propagate.
 
-    After a possible Xet failure, this and all later downloads use plain HTTP, which serves every file too. Xet errors have no
-    class of their own, so any unrecognised error counts as one. `before_retry` may raise, as after an abort.
+    After a possible Xet failure, this and all later downloads use plain HTTP. Xet errors have no class of their own, so any
+    unrecognised error counts as one.
     """
     from huggingface_hub import file_download, hf_hub_download  # Slow to import, and a stored model does not need it.
 
@@ -43,9 +35,8 @@ def download(
         constants.HF_HUB_DISABLE_XET = True
     while True:
         try:
-            return Path(hf_hub_download(repository_id, file, revision=revision, tqdm_class=bar_class))
+            return Path(hf_hub_download(repository_id, file, revision=revision))
         except (RuntimeError, ValueError, OSError) as error:
-            before_retry()
             if getattr(error, "errno", None) in NO_LOCKS and vars(file_download).get("WeakFileLock") is not nullcontext:
                 vars(file_download)["WeakFileLock"] = nullcontext  # huggingface_hub has no setting to go on unlocked.
             elif constants.HF_HUB_DISABLE_XET or _is_unrelated_to_xet(error):

@@ -128,8 +128,7 @@ def hub_errors(repository_id: str, file: str) -> Iterator[None]:
         if isinstance(error, OSError) and error.errno in StorageFull.NUMBERS:
             raise StorageFull(
                 f"no space for {file} of {repository_id} in {constants.HF_HUB_CACHE} ({error.strerror})",
-                "free disk space there "
-                "(*.incomplete are leftovers of downloads that were killed), or set HF_HOME to a directory with more",
+                "free disk space there, or set HF_HOME to a directory with more",
             ) from error
         if isinstance(error, OSError) and _is_about_cache(error):
             raise cannot_store(f"{file} of {repository_id}", Path(constants.HF_HUB_CACHE), error, OTHER_HOME) from error

@@ -19,6 +19,9 @@ from dsd_engine.weights.hub.watched_download import watched_download
 
 log = logging.getLogger(__name__)
 
+WEIGHT_SUFFIXES = (".safetensors", ".gguf")
+"""The files that are large enough for their download to be resumed."""
+
 
 @dataclass(frozen=True, slots=True)
 class HubRepository:
@@ -52,8 +55,18 @@ class HubRepository:
         path = self.directory / file
         if path.is_file() or file not in self.files:  # a commit never changes, so there is nothing to ask
             return path if path.is_file() else None
+        if file.endswith(WEIGHT_SUFFIXES):
+            return self._fetch_with_bar(file)
         with hub_errors(self.repository_id, file):
             return download(self.repository_id, file, self.commit)
+
+    def _fetch_with_bar(self, file: str) -> Path:
+        """Download a weight file with the hub's own progress bar, which HF_HUB_DISABLE_PROGRESS_BARS hides."""
+        from huggingface_hub.utils.tqdm import tqdm  # Slow to import, and a stored model does not need it.
+
+        options = {"desc": file, "total": self.sizes.get(file) or None, "unit": "B", "unit_scale": True, "disable": None}
+        with tqdm(**options) as bar:  # type: ignore[no-untyped-call]
+            return watched_download(self.repository_id, file, self.commit, lambda received: bar.update(received - bar.n))
 
     def fetch_weights(self, files: Collection[str], progress: Callable[[int, int], None]) -> None:
         sizes = {file: self._size_of(file) for file in sorted(files) if not (self.directory / file).is_file()}

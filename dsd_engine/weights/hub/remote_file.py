@@ -22,8 +22,10 @@ MAX_RANGE_BYTES = 64_000_000
 class HubFile:
     """A file at one commit. Consecutive reads share a request; only `sample` is thread-safe."""
 
-    def __init__(self, files: Listing, name: str) -> None:
+    def __init__(self, files: Listing, name: str, range_bytes: int | None = None) -> None:
+        """`range_bytes` replaces MAX_RANGE_BYTES."""
         self.name = name
+        self._range_bytes = range_bytes or MAX_RANGE_BYTES
         self.size = files.sizes[name]
         self._files = files
         self._beginning = cache_path(files.commit, f"{name}.beginning")
@@ -108,7 +110,7 @@ class HubFile:
         download = self._download
         if download is None or position >= download.end or not 0 <= position - download.position <= SMALL_GAP:
             self.close()
-            download = self._download = _Download(self._files, self.name, position, min(limit, position + MAX_RANGE_BYTES))
+            download = self._download = _Download(self._files, self.name, position, min(limit, position + self._range_bytes))
         while download.position < position:
             download.take(position - download.position)
         return download

@@ -1,87 +1,100 @@
-"""Reports the progress of huggingface_hub's downloads, and stops them. It has no call for either, only its progress bars."""
+"""Downloads a whole weight file into the Hugging Face cache by ranges, so that it can be watched, stopped and resumed.
 
-import threading
+    models--OWNER--NAME/blobs/ETAG.dsd.incomplete   the bytes so far, without gaps
+                        blobs/ETAG                  the finished file
+                        snapshots/COMMIT/FILE       a link to it
+
+huggingface_hub begins each attempt in a new file, and leaves that behind if its process is killed.
+"""
+
+import os
+import re
 from collections.abc import Callable
-from concurrent.futures import Future, wait
-from contextlib import suppress
+from contextlib import closing
 from pathlib import Path
-from typing import Any
 
-from dsd_engine.weights.hub.download import download
-from dsd_engine.weights.hub.errors import hub_errors
+from huggingface_hub import constants, errors
 
-POLL_SECONDS = 0.2
-"""The interval of progress reports. Each is a chance to stop, even while the hub sends nothing."""
+from dsd_core.errors import ModelNotFound, StorageFull
+from dsd_engine.weights.hub.cache import download_directory
+from dsd_engine.weights.hub.errors import hub_errors, not_cached, wait_or_raise
+from dsd_engine.weights.hub.http import NetworkError
+from dsd_engine.weights.hub.listing import Listing
+from dsd_engine.weights.hub.remote_file import HubFile
+from dsd_engine.weights.retention.deletion import PART_SUFFIX, Kind, delete
+from dsd_engine.weights.retention.lease import Lease
+
+PIECE_BYTES = 1 << 20
+"""The bytes between two reports of progress, each of which is a chance to stop."""
+RANGE_BYTES = 1 << 30
+"""The longest range of one request. It keeps requests rare, and is far below the 50 GB that the hub refuses in one response."""
+_ETAG = re.compile(r"[\w-]{1,128}", re.ASCII)
+"""An ETag that is safe as a file name."""
 
 
-def watched_download(repository_id: str, file: str, revision: str, on_bytes: Callable[[int], None]) -> Path:
+def watched_download(repository_id: str, file: str, commit: str, on_bytes: Callable[[int], None]) -> Path:
     """Download a file into the cache, and call `on_bytes` with its bytes so far. An exception from that stops the transfer.
 
     Raises ModelNotFound or StorageFull.
     """
-    on_bytes(0)
-    transfer = _Transfer()
-    threading.Thread(target=transfer.run, args=(repository_id, file, revision), name="hub download", daemon=True).start()
-    try:
-        while not wait([transfer.outcome], POLL_SECONDS).done:
-            on_bytes(transfer.received_bytes)
-    except BaseException:
-        transfer.stop()
-        raise
-    return transfer.outcome.result()
+    directory = download_directory(repository_id)
+    with hub_errors(repository_id, file):
+        etag, size = describe(repository_id, file, commit)
+        listing = Listing(repository_id, commit, {file: size}, {})
+        blob, path = directory / "blobs" / etag, listing.snapshot / file
+        lock = directory.parent / ".locks" / directory.name / f"{etag}.lock"  # huggingface_hub takes the same one.
+        with closing(Lease.take(lock, alone=True)):
+            if not (path.is_file() or blob.is_file()):
+                _complete(blob, HubFile(listing, file, RANGE_BYTES), on_bytes)
+            delete(blob.parent.glob(f"{etag}*.incomplete"), Kind.HUB_PART, "its file is complete")
+            if not path.is_file():
+                _link(path, blob)
+    return path
 
 
-class _Stopped(Exception):
-    """Ends a download whose caller has left."""
+def describe(repository_id: str, file: str, commit: str) -> tuple[str, int]:
+    """Return a file's ETag, which names it in the cache, and its bytes. Call it within `hub_errors`."""
+    from huggingface_hub import get_hf_file_metadata, hf_hub_url  # Slow to import, and a stored model does not need it.
 
-
-class _Transfer:
-    """One file's download, in a thread of its own."""
-
-    def __init__(self) -> None:
-        self.outcome = Future[Path]()
-        self.received_bytes = 0
-        self._is_stopped = False
-
-    def run(self, repository_id: str, file: str, revision: str) -> None:
+    url, failures = hf_hub_url(repository_id, file, revision=commit), 0
+    while True:
         try:
-            with hub_errors(repository_id, file):
-                path = download(repository_id, file, revision, self._bar_class(), self._require_wanted)
-        except BaseException as error:
-            self.outcome.set_exception(error)
-        else:
-            self.outcome.set_result(path)
+            found = get_hf_file_metadata(url, timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT)
+            break
+        except errors.HfHubHTTPError as error:
+            wait_or_raise(error, failures)
+            failures += 1
+        except NetworkError as error:
+            raise not_cached(repository_id, error) from error
+    if found.size is None or found.etag is None or not _ETAG.fullmatch(found.etag):
+        raise ModelNotFound(f"the hub does not state the size and hash of {file}", "check HF_ENDPOINT")
+    return found.etag, found.size
 
-    def stop(self) -> None:
-        """End plain HTTP at its next chunk of 10 MB, and Xet at once.
 
-        Xet ignores the exceptions of a bar, and can only be aborted for the whole process. Any other download then goes on
-        over plain HTTP.
-        """
-        self._is_stopped = True
-        with suppress(ImportError):  # Early releases of huggingface_hub finish the file.
-            from huggingface_hub.utils._xet import abort_xet_session
+def _complete(blob: Path, remote: HubFile, on_bytes: Callable[[int], None]) -> None:
+    """Download what the blob's part lacks, and rename that to the blob."""
+    part = blob.with_name(blob.name + PART_SUFFIX)
+    part.parent.mkdir(parents=True, exist_ok=True)
+    part.touch()
+    try:
+        with closing(remote), part.open("r+b") as file:
+            file.seek(min(part.stat().st_size, remote.size))
+            on_bytes(file.tell())
+            while (left := remote.size - file.tell()) > 0:
+                file.write(remote.read(file.tell(), min(PIECE_BYTES, left)))
+                on_bytes(file.tell())
+            file.truncate()
+            os.fsync(file.fileno())
+    except OSError as error:
+        if error.errno in StorageFull.NUMBERS:
+            delete([part], Kind.HUB_PART, "it could not be written to its end")
+        raise
+    os.replace(part, blob)
 
-            abort_xet_session()  # type: ignore[no-untyped-call]
 
-    def _require_wanted(self) -> None:
-        if self._is_stopped:
-            raise _Stopped
-
-    def _bar_class(self) -> type[Any]:
-        """Return a progress bar that draws nothing. Xet has one for received and one for written bytes; the higher counts."""
-        from huggingface_hub.utils.tqdm import tqdm  # Slow to import, and a stored model does not need it.
-
-        transfer = self
-
-        class Bar(tqdm):
-            def __init__(self, **options: Any) -> None:
-                super().__init__(**options | {"disable": True})  # type: ignore[no-untyped-call]
-                transfer._require_wanted()
-
-            def update(self, n: int = 1) -> None:
-                transfer._require_wanted()
-                self.n += n
-                transfer.received_bytes = max(transfer.received_bytes, self.n)
-
-        return Bar
+def _link(path: Path, blob: Path) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        path.symlink_to(os.path.relpath(blob, path.parent))
+    except OSError:  # Windows allows links only in its developer mode. huggingface_hub moves the file too.
+        os.replace(blob, path)

@@ -16,6 +16,8 @@ from dsd_core.system.atomic_file import DRAFT_PREFIX
 
 log = logging.getLogger(__name__)
 
+PART_SUFFIX = ".dsd.incomplete"
+"""The ending of DSD's unfinished downloads in the Hugging Face cache."""
 _HASH = "[0-9a-f]{64}"
 _DRAFT = rf"{re.escape(DRAFT_PREFIX)}[^/]+|\.[0-9a-f]{{32}}"  # a file that was being written, by this or an earlier release
 _SPAN_FOLDER = rf"{_HASH}|[^/]+-[0-9a-f]{{32}}"
@@ -33,6 +35,7 @@ class Kind(Enum):
         rf"|commits/([0-9a-f]{{40}}|[^/]+@[^/]+)/(.+/)?([^/]+\.(json|beginning)|{_DRAFT})"
     )
     EARLIER_PROJECTOR = rf"shared/({_HASH}\.gguf|{_DRAFT})|projectors/edge\d+-[0-9a-f]{{32}}/{_SPAN_FILE}"
+    HUB_PART = r"models--[^/]+/blobs/[^/]+\.incomplete"  # Releases up to 0.13.0 left some under the hub's own names.
     PREFIX = rf"[0-9a-f]{{32}}\.(prefix|block)|{_DRAFT}"
     SAVED_CHAT = rf"\d{{4}}-\d\d-\d\d-\d{{6}}-[0-9a-f]{{4}}\.json|{_DRAFT}"
     CHAT_KEY = rf"[0-9a-f]{{32}}-[0-9a-f]{{32}}|{_DRAFT}"

@@ -14,7 +14,8 @@ from pathlib import Path
 from huggingface_hub import constants
 
 from dsd_core.errors import InvalidWeights, NoPeers
-from dsd_engine.weights.gguf.format import StoredFile
+from dsd_engine.weights.gguf.format import StoredFile, StoredTensor
+from dsd_engine.weights.gguf.weights import Converts
 from dsd_engine.weights.hub.cache import store
 from dsd_engine.weights.sharing.fetcher import Fetcher, result_of
 from dsd_engine.weights.sharing.hash_list import CHUNK_BYTES, MODEL, Chunk, Extent, ListedFile, decode_list, encode_list
@@ -171,6 +172,10 @@ class LanFirstFile:
 
     def sample(self, start: int, count: int) -> bytes:
         return self.original.sample(start, count)
+
+    def download_bytes(self, tensor: StoredTensor) -> int:
+        """Return the hub's bytes. Asking whether a peer has the tensor could wait for the founder's hashing."""
+        return self.original.download_bytes(tensor) if isinstance(self.original, Converts) else tensor.nbytes
 
     def expect(self, starts: Sequence[int]) -> None:
         if copy := self._peers_copy():

@@ -21,7 +21,7 @@ from dsd_engine.weights.gguf.conversion.architectures import EMBEDDING, EXPERT_H
 from dsd_engine.weights.gguf.conversion.numbers import F32, FLOATS, to_floats, to_type, type_for
 from dsd_engine.weights.gguf.conversion.tied_head import Located, is_copy
 from dsd_engine.weights.gguf.conversion.tokenizer import TokenizerFiles
-from dsd_engine.weights.gguf.format import StoredFile, TensorShape, encode, lay_out
+from dsd_engine.weights.gguf.format import StoredFile, StoredTensor, TensorShape, encode, lay_out
 from dsd_engine.weights.gguf.local_file import LocalFile
 from dsd_engine.weights.hub import safetensors_header
 from dsd_engine.weights.hub.checkpoint_files import (
@@ -127,6 +127,13 @@ class ConvertedFile:
     def _settings_hash(self) -> str:
         computed = [source for source in self._sources.values() if isinstance(source, bytes)]
         return hashlib.sha256(b"".join([self._layout.header, *computed])).hexdigest()
+
+    def download_bytes(self, tensor: StoredTensor) -> int:
+        """Return the bytes on the hub from which a tensor is converted. Peers get a local checkpoint already converted."""
+        source = self._sources[self._find(tensor.start)[0]]
+        if isinstance(source, bytes) or source.file.is_here:
+            return tensor.nbytes
+        return source.stored.nbytes * prod(source.shape) // prod(source.stored.shape)
 
     def beginning(self, count: int) -> bytes:
         """Return up to `count` leading bytes of the GGUF header. Tensor data is read with `read`."""

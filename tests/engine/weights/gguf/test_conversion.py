@@ -25,6 +25,7 @@ from dsd_engine.model.interface import Output, TreeRows, compute_alone
 from dsd_engine.weights.gguf.conversion.numbers import F16, F32, Q8_0, to_floats, to_type
 from dsd_engine.weights.gguf.conversion.tokenizer import PRE_TOKENIZERS
 from dsd_engine.weights.hub.checksums import write_checksums
+from dsd_engine.weights.hub.safetensors_header import read_header
 from testbed.processes import spawn
 from tests.conftest import END, LAYERS, TEXT, TinyModel, build_model, save
 from tests.engine.llama_cpp.tiny_models import PROCESSOR
@@ -188,6 +189,19 @@ def test_converting_from_the_hub_fetches_only_the_span_and_matches_a_local_conve
         offline(hub, monkeypatch)
         assert span_file(found(f"{REPOSITORY}:Q8_0"), range(1, 2)) == expected
         assert "cannot be reached" in refusal(ModelNotFound, "smollm2")
+
+
+def test_a_conversion_from_the_hub_states_the_bytes_that_it_downloads(tiny, tmp_path, monkeypatch):
+    stored = (each for path in tiny.directory.glob("*.safetensors") for each in read_header(path).items())
+    layer_bytes = sum(tensor.nbytes for name, tensor in stored if ".layers.1." in name)
+    reports = []
+    with serving(tiny.directory, tmp_path / "other home", monkeypatch):
+        model = found(f"{REPOSITORY}:Q8_0")
+        runtime = GgufRuntime(PROCESSOR, model.shape, model.weights, model.cutter)
+        runtime.span_file(range(1, 2), lambda loaded, total: reports.append((loaded, total)))[1].close()
+    stated = runtime.download_bytes(range(1, 2))
+    assert reports[-1] == (stated, stated)
+    assert stated == pytest.approx(layer_bytes, rel=0.01)  # Every span also has the final norm.
 
 
 def offline(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:

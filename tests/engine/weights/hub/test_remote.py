@@ -171,11 +171,10 @@ def test_a_failed_xet_download_falls_back_to_http(
     hub: Hub, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(constants, "HF_HUB_DISABLE_XET", False)
-    source = resolve(MODEL)
     hub.offers_xet = True
-    Span.load(source, range(LAYERS))
+    source = resolve(MODEL)
     assert hub.asked_by_xet
-    assert_fetched_whole(source, hub)
+    assert source.num_layers == LAYERS
     assert len([line for line in caplog.messages if "failed to download by Xet" in line]) == 1
 
 
@@ -235,16 +234,13 @@ class Tears:
             self._tear(connection)
 
 
-@pytest.mark.parametrize("chunk", [1 << 10, 10 << 20])
-def test_an_interrupted_download_is_retried_until_complete(hub: Hub, monkeypatch: pytest.MonkeyPatch, chunk: int) -> None:
-    """It resumes, or restarts if no complete chunk had arrived."""
-    monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", chunk)
+def test_an_interrupted_download_is_resumed_until_complete(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "sleep", lambda seconds: None)  # which the hub's library does between attempts
     source = resolve(MODEL)
     hub.amid_weights = tears = Tears(hub_server.cut, TEARS)
     Span.load(source, range(1, 2))
     assert not tears.left
-    assert len(hub.resumed) == (TEARS if chunk == 1 << 10 else 0)
+    assert len(hub.resumed) == TEARS
     assert_fetched_whole(source, hub)
 
 
@@ -283,10 +279,11 @@ def test_a_full_disk_is_not_reported_as_a_hub_failure(hub: Hub, monkeypatch: pyt
 
     source = resolve(MODEL)
     with monkeypatch.context() as patch:
-        patch.setattr("huggingface_hub.hf_hub_download", no_room)
+        patch.setattr("os.fsync", no_room)
         with pytest.raises(StorageFull, match=f"no space for model-.*safetensors of {MODEL} in .*; free disk") as refused:
             Span.load(source, range(1, 2))
         assert "\n" not in str(refused.value)
+    assert not list(Path(constants.HF_HUB_CACHE).rglob("*.incomplete"))
     Span.load(source, range(1, 2))
 
 

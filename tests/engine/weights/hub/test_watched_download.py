@@ -1,38 +1,38 @@
-"""The progress and the cancelling of a checkpoint's download, with the real huggingface_hub and a mock server."""
+"""The progress, the cancelling and the resuming of a checkpoint's download, with the real huggingface_hub and a mock server."""
 
+import os
 import threading
 from pathlib import Path
 
 import pytest
-from huggingface_hub import constants
+from huggingface_hub import constants, hf_hub_download
 
-from dsd_core.errors import OutOfCapacity
+from dsd_core.errors import ModelNotFound, OutOfCapacity
 from dsd_engine.loader.find import find_model
 from dsd_engine.model.load_attempt import LoadAbandoned
+from dsd_engine.weights.disk import sweeping
 from dsd_engine.weights.hub import watched_download
+from dsd_engine.weights.hub.checksums import blob_checksum
+from tests import hub_server
 from tests.engine.pytorch.conftest import LAYERS
 from tests.engine.weights.hub.test_remote import hub
-from tests.hub_server import MODEL
+from tests.hub_server import COMMIT, MODEL
 
 __all__ = ["hub"]
 
 pytestmark = pytest.mark.faults("core")
 
 SECONDS = 60
+PIECE_BYTES = 1 << 10
 
 
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch):
-    monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 1 << 10)
-    monkeypatch.setattr(watched_download, "POLL_SECONDS", 0.01)
+    monkeypatch.setattr(watched_download, "PIECE_BYTES", PIECE_BYTES)
 
 
 def weights_in_cache():
-    """Wait until no download runs, and return the whole and the partial weight files."""
-    for thread in threading.enumerate():
-        if thread.name == "hub download":
-            thread.join(SECONDS)
-            assert not thread.is_alive()
+    """Return the whole and the partial weight files."""
     cache = Path(constants.HF_HUB_CACHE)
     return [*cache.rglob("snapshots/*/*.safetensors"), *cache.rglob("*.incomplete")]
 
@@ -62,34 +62,73 @@ def test_layers_that_do_not_fit_are_refused_before_their_download(hub, monkeypat
 
 
 @pytest.mark.parametrize("action", ["download", "load"])
-def test_a_cancelled_download_over_http_stops_within_its_file_and_can_be_repeated(hub, action):
-    runtime, has_returned = find_model(MODEL).runtime("cpu"), threading.Event()
+def test_a_cancelled_download_stops_within_its_file_and_resumes_there(hub, action):
+    runtime, reports = find_model(MODEL).runtime("cpu"), []
 
     def progress(loaded, total):
         if loaded:
             raise LoadAbandoned
 
-    hub.downloads.clear()
-    hub.amid_weights = lambda _: has_returned.wait(SECONDS)
     with pytest.raises(LoadAbandoned):
         getattr(runtime, action)(range(LAYERS), progress)
-    has_returned.set()
-    assert (weights_in_cache(), len(hub.downloads)) == ([], 1)
-    runtime.download(range(LAYERS))
-    assert runtime.is_stored(range(LAYERS))
+    [part] = weights_in_cache()
+    assert part.stat().st_size == PIECE_BYTES
+    runtime.download(range(LAYERS), lambda loaded, total: reports.append(loaded))
+    assert (reports[0], len(hub.resumed)) == (PIECE_BYTES, 1)
+    stored = {path.name: path.read_bytes() for path in weights_in_cache()}
+    assert stored == {path.name: path.read_bytes() for path in hub.directory.glob("*.safetensors")}
 
 
-def test_a_cancelled_download_by_xet_hangs_up_and_does_not_fall_back_to_http(hub, monkeypatch):
-    monkeypatch.setattr(constants, "HF_HUB_DISABLE_XET", False)
-    runtime, has_hung_up = find_model(MODEL).runtime("cpu"), threading.Event()
+def first_shard(hub):
+    return min(hub.directory.glob("*.safetensors"))
 
-    def progress(loaded, total):
-        if hub.asked_by_xet:
+
+def stopped_part(hub):
+    """Stop a download after its first piece, and return its part."""
+
+    def stop(received):
+        if received:
             raise LoadAbandoned
 
-    hub.downloads.clear()
-    hub.offers_xet, hub.amid_xet = True, lambda connection: connection.recv(1) or has_hung_up.set()
     with pytest.raises(LoadAbandoned):
-        runtime.download(range(LAYERS), progress)
-    assert has_hung_up.wait(SECONDS)
-    assert (weights_in_cache(), hub.downloads, constants.HF_HUB_DISABLE_XET) == ([], [], False)
+        watched_download.watched_download(MODEL, first_shard(hub).name, COMMIT, stop)
+    [part] = weights_in_cache()
+    return part
+
+
+def test_a_finished_download_removes_earlier_parts_and_is_found_by_huggingface_hub(hub):
+    shard = first_shard(hub)
+    stopped_part(hub).with_name(f"{hub_server.etag(shard)}.0a1b2c3d.incomplete").write_bytes(b"of an earlier release")
+    path = watched_download.watched_download(MODEL, shard.name, COMMIT, lambda received: None)
+    assert weights_in_cache() == [path]
+    assert blob_checksum(path) == hub_server.etag(shard)
+    assert hf_hub_download(MODEL, shard.name, revision=COMMIT, local_files_only=True) == str(path)
+
+
+@pytest.mark.parametrize("reason", ["age", "finished elsewhere"])
+def test_the_sweep_deletes_a_part_only_once_it_is_given_up(hub, reason):
+    part, stamp = stopped_part(hub), Path(constants.HF_HOME, "dsd", sweeping.STAMP_FILE)
+    stamp.parent.mkdir(parents=True, exist_ok=True)
+    sweeping.sweep_if_due()
+    assert part.exists()
+    stamp.unlink()
+    if reason == "age":
+        os.utime(part, (0, 0))
+    else:
+        part.with_name(hub_server.etag(first_shard(hub))).touch()
+    sweeping.sweep_if_due()
+    assert not part.exists()
+
+
+def test_an_etag_that_is_a_path_is_refused(hub, monkeypatch):
+    monkeypatch.setattr(hub_server, "etag", lambda path: "../../elsewhere")
+    with pytest.raises(ModelNotFound, match="does not state the size and hash"):
+        watched_download.watched_download(MODEL, first_shard(hub).name, COMMIT, lambda received: None)
+
+
+def test_the_stated_size_of_a_span_is_that_of_its_whole_files(hub):
+    runtime, totals = find_model(MODEL).runtime("cpu"), []
+    stated = runtime.download_bytes(range(1, 2))
+    runtime.download(range(1, 2), lambda loaded, total: totals.append(total))
+    headers = sum(8 + int.from_bytes(path.read_bytes()[:8], "little") for path in weights_in_cache())
+    assert stated + headers == totals[-1] == sum(path.stat().st_size for path in weights_in_cache())

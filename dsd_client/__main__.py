@@ -161,12 +161,6 @@ def chat(words: tuple[str, ...], system: str | None, resume: bool, no_history: b
     metavar="NATS,...",
     help="Tolerances that `bench adaptive` compares, separated by commas.",
 )
-@click.option(
-    "--latency-factor",
-    type=float,
-    metavar="F",
-    help="Fraction of the tolerance that `bench adaptive` applies, 0 to 1. [default: derived from the measured latency]",
-)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of a table.")
 @click.argument("what", type=click.Choice(["modes", "adaptive"]), default="modes", metavar="[modes|adaptive]")
 def bench(
@@ -177,7 +171,6 @@ def bench(
     repeats: int,
     out: Path | None,
     tolerances: tuple[float, ...],
-    latency_factor: float | None,
     as_json: bool,
     **given: Any,
 ) -> None:
@@ -203,7 +196,8 @@ def bench(
     from dsd_client.commands.bench import Bench, bench, bench_adaptive
 
     setup = Bench(prompts, limit, repeats, out, as_json)
-    command.run(bench(options, setup) if what == "modes" else bench_adaptive(options, setup, tolerances, latency_factor))
+    factor = given["latency_factor"]
+    command.run(bench(options, setup) if what == "modes" else bench_adaptive(options, setup, tolerances, factor))
 
 
 def _refuse_report_conflicts(what: str, max_new_tokens: int | None) -> None:

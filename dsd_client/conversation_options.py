@@ -22,9 +22,13 @@ TIMEOUT_SECONDS = 60.0
 IMAGE_MAX_TOKENS, MIN_IMAGE_TOKENS = 1024, 64
 """The default and the lowest limit on the tokens of one image. The default is less for models with wide rows."""
 Speculation = Literal["off", "blocking", "streaming"]
+ScheduleName = Literal["auto", "plain", "rounds", "idle drafting", "taking turns", "pipelined trees"]
 HeadDrafts = Literal["auto", "only", "off"]
 AcceptanceMode = Literal["exact", "adaptive", "late", "adaptive+reasoning", "late+reasoning", "fixed"]
 SPECULATIONS: tuple[Speculation, ...] = get_args(Speculation)
+SCHEDULES: tuple[ScheduleName, ...] = get_args(ScheduleName)
+SPECULATION_OF: Mapping[str, Speculation] = {"plain": "off", "rounds": "blocking"}
+"""The modes that follow only one schedule. The other schedules are forced within "streaming"."""
 HEAD_DRAFTS: tuple[HeadDrafts, ...] = get_args(HeadDrafts)
 
 Parsed = TypeVar("Parsed")
@@ -96,6 +100,8 @@ class PlainOptions(TypedDict, total=False):
 
     speculation: Annotated[Speculation, Option("streaming")]
     """The speculative decoding mode: "streaming", "blocking" or "off"."""
+    schedule: Annotated[ScheduleName, Option("auto")]
+    """The schedule to force, as `Stats.schedule` names it, which overrides `speculation`. "auto" follows the fastest."""
     lookahead: Annotated[int | None, Option(None, (1, 64))]
     """The draft length in "blocking" mode, or the maximum tokens per frame in "streaming" mode. None adapts it."""
     candidates: Annotated[int, Option(CANDIDATES, (1, 8))]
@@ -164,6 +170,10 @@ def complete(options: ConversationOptions) -> ConversationOptions:
     given: dict[str, Any] = {name: option.default for name, option in OPTIONS.items()} | options
     if given["speculation"] not in SPECULATIONS:
         raise UsageError(f"there is no speculation {given['speculation']!r}", "use streaming, blocking or off")
+    if given["schedule"] not in SCHEDULES:
+        raise UsageError(f"there is no schedule {given['schedule']!r}", f"use one of {', '.join(map(repr, SCHEDULES))}")
+    if given["schedule"] != "auto":
+        given["speculation"] = SPECULATION_OF.get(given["schedule"], "streaming")
     if given["head_drafts"] not in HEAD_DRAFTS:
         raise UsageError(f"head_drafts is {given['head_drafts']!r}", "use auto, only or off")
     for name, option in OPTIONS.items():

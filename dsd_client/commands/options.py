@@ -15,6 +15,7 @@ from dsd_client.conversation_options import (
     MAX_NEW_TOKENS,
     MIN_IMAGE_TOKENS,
     OPTIONS,
+    SCHEDULES,
     SPECULATIONS,
     TIMEOUT_SECONDS,
 )
@@ -146,6 +147,15 @@ _MODE_OPTIONS = [
         "streaming: keep drafting while the stages verify.",
     ),
     click.option(
+        "--schedule",
+        type=click.Choice(SCHEDULES),
+        default=OPTIONS["schedule"].default,
+        show_default=True,
+        metavar="NAME",
+        help="Force a schedule, even a slower one: plain, rounds (DSD's), 'idle drafting', 'taking turns' or "
+        "'pipelined trees' (DSI's, with --candidates 1). It overrides --speculation.",
+    ),
+    click.option(
         "--candidates",
         type=int,
         default=OPTIONS["candidates"].default,
@@ -207,6 +217,12 @@ _ANSWER_OPTIONS = [
         type=float,
         metavar="NATS",
         help="Maximum total score gap that relaxed acceptance may accumulate in one completion. [default: no limit]",
+    ),
+    click.option(
+        "--latency-factor",
+        type=click.FloatRange(0, 1),
+        metavar="F",
+        help="Fraction of the tolerance that relaxed acceptance applies. [default: from the measured latency; 0 on a LAN]",
     ),
     click.option(
         "--audit",
@@ -370,7 +386,8 @@ class GenerationOptions:
         client["memory_of_answers"] = given["memory_of_answers"] == "on"
         client["keep"] = not given["no_keep"]
         client["data_dir"] = given["data_dir"] or data_dirs.default("client")
-        if given.get("speculation") == "off" or given.get("head_drafts") == "only":
+        is_plain = given.get("speculation") == "off" and given["schedule"] == "auto"
+        if is_plain or given.get("head_drafts") == "only":
             client["drafter"] = "none"  # No drafter is needed, so none is loaded.
         return cls(
             client=client,

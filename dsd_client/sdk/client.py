@@ -320,8 +320,8 @@ class Client:
           likeliest tokens at each position.
         - `schema` constrains the output as in `chat`, but is not shown to the model. `grammar` is one for llguidance.
         - `caller` names the end user. Each caller has separate caches.
-        - `speculation`, `lookahead`, `candidates`, `head_drafts`, `lanes`, `standby`, `acceptance`, `tolerance` and
-          `drift_budget` are explained by `dsd-client generate --help`. `latency_factor` is the share of the tolerance to use.
+        - `speculation`, `schedule`, `lookahead`, `candidates`, `head_drafts`, `lanes`, `standby`, `acceptance`, `tolerance`,
+          `drift_budget` and `latency_factor` are explained by `dsd-client generate --help`.
         - `is_tool_step` and `boundaries` tell a hybrid model where to keep checkpoints, and `chat` sets both. `boundaries` are
           up to four token counts at which later prompts may branch off. The first is the end of the system prompt, or 0.
 

@@ -97,8 +97,8 @@ def warm_start_key(given: ConversationOptions, stages: Sequence[Stage], guide: G
 
     With several lanes, the estimates mix the times of several pipelines.
     """
-    settings = given["speculation"], given["candidates"], given["head_drafts"], _lanes(given), guide is not None
-    return (*names_of(stages), *(stage.span for stage in stages), *settings)
+    policy = given["speculation"], given["schedule"], given["candidates"], given["head_drafts"]
+    return (*names_of(stages), *(stage.span for stage in stages), *policy, _lanes(given), guide is not None)
 
 
 def draft_share(drafts: DrafterSource | None, target: TargetModel) -> float:

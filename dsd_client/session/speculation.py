@@ -8,6 +8,7 @@ from dsd_core.speculation.schedules.blocking import OneAtATime
 from dsd_core.speculation.schedules.estimates import Estimates
 from dsd_core.speculation.schedules.guard import SlowdownGuard
 from dsd_core.speculation.schedules.policy import Lookahead, Plain
+from dsd_core.speculation.schedules.schedule import Schedule
 from dsd_core.speculation.schedules.streaming import Streaming, WarmState
 from dsd_core.speculation.schedules.with_head import WithHead
 
@@ -30,7 +31,8 @@ def new_policy(given: ConversationOptions, state: WarmState, *, has_drafts: bool
         return Plain()
     policy: Lookahead
     if given["speculation"] == "streaming":
-        policy = Streaming(given["candidates"], given["lookahead"], state)
+        forced = None if given["schedule"] == "auto" else Schedule(given["schedule"])
+        policy = Streaming(given["candidates"], given["lookahead"], state, forced)
     else:
         policy = OneAtATime(given["lookahead"], state.estimates)
     return WithHead(policy, state, given["candidates"], fixed_length(given)) if uses_head else policy

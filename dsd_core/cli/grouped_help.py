@@ -26,8 +26,8 @@ GROUPS = {
         "--max-new-tokens --stop --temperature --top-p --top-k --min-p --repetition-penalty --frequency-penalty "
         "--presence-penalty --logit-bias --seed"
     ),
-    "Speculative decoding": "--drafter --speculation --lookahead --candidates --head-drafts --memory-of-answers",
-    "Relaxed acceptance (lossy)": "--acceptance --tolerance --drift-budget",
+    "Speculative decoding": "--drafter --speculation --schedule --lookahead --candidates --head-drafts --memory-of-answers",
+    "Relaxed acceptance (lossy)": "--acceptance --tolerance --drift-budget --latency-factor",
     "Network": "--listen --announce --no-lan --no-port-mapping --activations --relay --relay-bandwidth --relay-port",
     "Failover": "--lanes --standby",
     "Trust and privacy": "--trust --audit --peer-share --keep --no-keep --insecure-loopback",

@@ -12,7 +12,7 @@ from dsd_client.chat.rendering import Ending
 from dsd_client.gateway.anthropic.blocks import Effort, InputMessage, ReadableBlock
 from dsd_client.gateway.anthropic.server_state import ContextManagement, Resumption, Thread
 from dsd_client.gateway.anthropic.tools import MessagesToolChoice, Tool, after_changes, choose_tools
-from dsd_client.gateway.protocol.extension import DsdOptions
+from dsd_client.gateway.protocol.extension import DsdOptions, overrides
 from dsd_client.gateway.protocol.inference import MAX_STOPS, MAX_TOOLS, Chat, InferenceRequest
 from dsd_client.gateway.protocol.prompt_options import with_latest_reasoning
 from dsd_client.gateway.protocol.unsupported import THINKING_OFF, NeutralValues, refuse_unsupported, refused
@@ -135,5 +135,5 @@ class MessagesRequest(CountTokensRequest):
     def as_inference(self) -> InferenceRequest:
         sampling = self.model_dump(include={"temperature", "top_p", "top_k", "seed"}, exclude_none=True)
         stop = tuple(filter(None, self.stop_sequences or ()))
-        acceptance = self.dsd.acceptance if self.dsd else None
-        return replace(super().as_inference(), max_tokens=self.max_tokens, sampling=sampling, stop=stop, acceptance=acceptance)
+        options = overrides(self.dsd)
+        return replace(super().as_inference(), max_tokens=self.max_tokens, sampling=sampling, stop=stop, overrides=options)

@@ -225,8 +225,7 @@ class Preprocessor:
             dropped["tokens"] += sum(cut for _, cut in fitted)
         options = ConversationOptions(**self._config.options)
         options["caller"] = caller
-        if request.acceptance is not None:
-            options["acceptance"] = request.acceptance
+        options.update(request.overrides)
         options["sampling"] = self._sampling(request)
         # Reporting the sampled token's log-probability needs at least one top candidate.
         options["logprobs"] = 0 if request.logprobs is None else max(1, request.logprobs)

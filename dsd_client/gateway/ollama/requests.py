@@ -12,7 +12,7 @@ from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.ollama.options import DEFAULT_PENALTY_WINDOW, Options
 from dsd_client.gateway.ollama.templates import OWN_TEMPLATE, render_template
-from dsd_client.gateway.protocol.extension import DsdOptions
+from dsd_client.gateway.protocol.extension import DsdOptions, overrides
 from dsd_client.gateway.protocol.inference import (
     MAX_TOOLS,
     Chat,
@@ -97,7 +97,7 @@ class GenerationFields(ModelRequest):
             stop=tuple(filter(None, options.stop or ())),
             schema=self.format if isinstance(self.format, dict) else ANY_OBJECT if self.format else None,
             logprobs=(self.top_logprobs or 0) if self.logprobs else None,
-            acceptance=(self.dsd or options).acceptance or options.acceptance,
+            overrides=overrides(options, self.dsd),
             fills_context=self.truncate is not False,
             default_penalty_window=DEFAULT_PENALTY_WINDOW,
             field_names={"response_format": "format", "reasoning": "think", **names},

@@ -15,7 +15,7 @@ from dsd_client.chat.reasoning_effort import reasoning_variables
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.protocol.bounds import require_bounded
-from dsd_client.gateway.protocol.extension import DsdOptions
+from dsd_client.gateway.protocol.extension import DsdOptions, overrides
 from dsd_client.gateway.protocol.inference import MAX_STOPS, Chat, InferenceRequest, Infill, RawPrompts
 from dsd_client.gateway.protocol.numbers import NumericBody
 from dsd_client.gateway.protocol.prompt_options import with_current_reasoning
@@ -213,7 +213,7 @@ class GenerationFields(NumericBody):
             ignore_eos=bool(self.ignore_eos),
             stop=self.stops,
             schema=self.schema_wanted,
-            acceptance=self.dsd.acceptance if self.dsd else None,
+            overrides=overrides(self.dsd),
             field_names={"response_format": self.schema_field, **field_names},
         )
 

@@ -7,7 +7,7 @@ from typing import Any
 from dsd_client.chat.messages import Message
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
-from dsd_client.conversation_options import AcceptanceMode
+from dsd_client.conversation_options import ConversationOptions
 from dsd_engine.grammar.schema import Schema
 
 MAX_BATCH = 1024
@@ -83,8 +83,8 @@ class InferenceRequest:
     """Whether old turns, and an infill's text far from the cursor, are cut only once they nearly fill the context."""
     default_penalty_window: int = 0
     """The API's `penalty_window` if `sampling` has none."""
-    acceptance: AcceptanceMode | None = None
-    """The rule for accepting drafts, or None for the gateway's."""
+    overrides: ConversationOptions = field(default_factory=ConversationOptions)
+    """The options of the request's `dsd` object, which replace the gateway's."""
     field_names: Mapping[str, str] = field(default_factory=dict)
     """The API's names for the fields that errors name, such as `messages`, where they differ."""
     warnings: Sequence[str] = ()

@@ -56,7 +56,7 @@ class IdleDrafting(Lookahead):
         if rows := self._rounds.steady_rows(view):
             least, deepest = 0.0, min(deepest, view.tree.tip.position + rows - 1)
         if leaves := self._leaves(view, deepest, least, least / 2):
-            levels = min(2 * planner.rounds.lookahead, deepest - max(leaf.token.position for leaf in leaves))
+            levels = min(max(2 * planner.rounds.lookahead, 1), deepest - max(leaf.token.position for leaf in leaves))
             proposals = [] if view.drafting else [self._propose(view, leaves, levels, least)]
             if view.now < planner.drafts_overdue_at:
                 self.wake_at = planner.drafts_overdue_at

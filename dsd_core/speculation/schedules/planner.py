@@ -32,6 +32,8 @@ class Planner:
     def __init__(self, estimates: Estimates, *, always_drafts: bool = False) -> None:
         self.estimates = estimates
         self._always_drafts = always_drafts
+        self.is_forced = False
+        """Whether the user has forced the schedule. The drafter is then asked even if that is predicted to lose time."""
         self.in_flight = InFlight(estimates)
         self.drafts_overdue_at = 0.0
         self._prefill, self._use = DrafterPrefill(), DrafterUse()
@@ -80,6 +82,8 @@ class Planner:
         drafts_on_gpu = self.estimates.costs.drafts_on_gpu
         self.plans = make_plans(measured, self.estimates.in_groups(measured), drafts_on_gpu=drafts_on_gpu)
         self.measured, self.grouped, self.plan, self.blocking, self.rounds = self.plans
+        if self.is_forced:
+            self.plan = self.plan.without_floor()
         self._keep_steady()
         self.optimistic, self._hopeful = self.blocking, self.measured
         if has_drafter and (not self.blocking.lookahead or self.stalls_target):
@@ -124,7 +128,7 @@ class Planner:
         if view.is_prompt:
             is_harmless = self.is_idle_during_prefill(view) or not self.raises_ttft(view, estimates.device_share)
             return not self._always_drafts and is_harmless
-        if unseen < MAX_CATCH_UP or self._always_drafts:
+        if unseen < MAX_CATCH_UP or self._always_drafts or self.is_forced:
             return True
         plain = self.measured.plain_seconds
         saved = plain - min(self.optimistic.token_seconds, best_turn(self._hopeful)[0])

@@ -50,6 +50,8 @@ class Reason(StrEnum):
     PREFILL = "the drafter's device is busy with the prompt"
     REPLICAS = "replicas verify drafts"
     USELESS_DRAFTS = "drafts have gained nothing on the replicas"
+    FORCED = "it is forced"
+    NO_DRAFTER = "idle drafting needs a draft model"
     BLOCKING = "speculation is set to blocking"
     OFF = "speculation is off, or has no source of drafts"
 
@@ -100,6 +102,17 @@ def choose_schedule(plans: Plans, situation: Situation) -> Choice:
     return _pipelined(plans, situation, Reason.CONFIDENCE if plans.measured.takes_turns else Reason.LOOKUPS)
 
 
+def force_schedule(schedule: Schedule, plans: Plans, situation: Situation) -> Choice:
+    """Return the choice of `schedule`, which is idle drafting or a pipelined one, whatever is predicted or was measured."""
+    if schedule is Schedule.TREES:
+        return _in_trees(plans, situation, Reason.FORCED)
+    if schedule is Schedule.TURNS:
+        return Choice(schedule, _turn_seconds(plans.measured, situation), Reason.FORCED)
+    if not situation.has_drafter:
+        return _in_rounds(plans, situation, Reason.NO_DRAFTER)
+    return Choice(schedule, plans.rounds.token_seconds, Reason.FORCED)
+
+
 def _reason_for_rounds(plans: Plans, situation: Situation) -> Reason | None:
     """Return why pipelining on one lane is predicted not to pay, or None if it pays."""
     measured, grouped = plans.measured, plans.grouped
@@ -141,10 +154,14 @@ def _in_rounds(plans: Plans, situation: Situation, reason: Reason) -> Choice:
 
 
 def _pipelined(plans: Plans, situation: Situation, reason: Reason) -> Choice:
+    if situation.head is None and plans.measured.takes_turns and situation.serving_lanes == 1:
+        return Choice(Schedule.TURNS, _turn_seconds(plans.measured, situation), reason)
+    return _in_trees(plans, situation, reason)
+
+
+def _in_trees(plans: Plans, situation: Situation, reason: Reason) -> Choice:
     if situation.head is not None:
         return Choice(Schedule.TREES, situation.head.token_seconds, reason)
-    if plans.measured.takes_turns and situation.serving_lanes == 1:
-        return Choice(Schedule.TURNS, _turn_seconds(plans.measured, situation), reason)
     return Choice(Schedule.TREES, plans.pipelined.token_seconds / _branch_speedup(plans, situation), reason)
 
 

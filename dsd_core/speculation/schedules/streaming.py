@@ -21,7 +21,7 @@ from dsd_core.speculation.schedules.pipelined_trees import PipelinedTrees
 from dsd_core.speculation.schedules.plan import Plans
 from dsd_core.speculation.schedules.policy import Lookahead, Move, View
 from dsd_core.speculation.schedules.replica_account import ReplicaAccount
-from dsd_core.speculation.schedules.schedule import PIPELINED, Reason, Schedule, Situation, choose_schedule
+from dsd_core.speculation.schedules.schedule import PIPELINED, Reason, Schedule, Situation, choose_schedule, force_schedule
 from dsd_core.speculation.schedules.source_choice import SourceChoice
 from dsd_core.speculation.schedules.taking_turns import TakingTurns
 from dsd_core.speculation.tree import TreeToken
@@ -46,14 +46,25 @@ class WarmState:
 
 
 class Streaming(Lookahead):
-    """Drafts at most `candidates` tokens per position. A frame holds up to `lookahead` rows, or as many as pay if None."""
+    """Drafts at most `candidates` tokens per position. A frame holds up to `lookahead` rows, or as many as pay if None.
 
-    def __init__(self, candidates: int = CANDIDATES, lookahead: int | None = None, state: WarmState | None = None) -> None:
+    A `forced` schedule, which is idle drafting or a pipelined one, replaces the choice.
+    """
+
+    def __init__(
+        self,
+        candidates: int = CANDIDATES,
+        lookahead: int | None = None,
+        state: WarmState | None = None,
+        forced: Schedule | None = None,
+    ) -> None:
         state = state or WarmState()
+        self._forced = forced
         self._state, self._estimates = state, state.estimates
         self._has_second_choices = candidates > 1
         self._rounds = OneAtATime(None, state.estimates, lookahead or MAX_ROWS, candidates)
         self._planner = self._rounds.planner
+        self._planner.is_forced = forced is not None
         self._idle = IdleDrafting(self._rounds, candidates, lookahead or MAX_ROWS)
         self._trees = PipelinedTrees(self._planner, candidates, lookahead)
         self._policies: Mapping[Schedule, Lookahead] = {
@@ -79,7 +90,7 @@ class Streaming(Lookahead):
         self._choose(view)
         self.choice, self._has_replicas = self._next_choice, view.has_replicas
         self._is_pipelined = self.choice.schedule in PIPELINED
-        self.uses_replicas = replicas.pays and not guard.engaged
+        self.uses_replicas = self._forced is Schedule.TREES if self._forced else replicas.pays and not guard.engaged
         self._trees.distrusts_clock = guard.has_lost
         policy = self._policies[self.choice.schedule]
         view.may_send_ahead &= policy is self._rounds
@@ -116,7 +127,9 @@ class Streaming(Lookahead):
             is_guard_engaged=self._state.guard.engaged or self._estimates.competition.is_seen,
         )
         if (plans, situation) != self._chosen_for:
-            self._chosen_for, self._next_choice = (plans, situation), choose_schedule(plans, situation)
+            self._chosen_for = plans, situation
+            forced = self._forced
+            self._next_choice = force_schedule(forced, plans, situation) if forced else choose_schedule(plans, situation)
             self._rival = view.head.rounds if view.head else plans.blocking
 
     def on_advertised(self, lane: LaneId, costs: PipelineCosts) -> None:

@@ -23,6 +23,8 @@ MIN_PROBABILITY = 0.3
 """A less likely draft is not sent, since its pass would delay the token that replaces it."""
 MIN_IDLE_TURN = 0.2
 """A further frame is in flight if the slowest stage would otherwise idle for this share of a pass."""
+MIN_FORCED_FRAMES = 2
+"""The frames in flight that a forced schedule always allows. With one, it would be plain decoding."""
 EARLY_SHARE = 0.25
 """The share of a pass by which a draft step is asked for early. On cores it waits for its turn (`worker/cpu_turns.py`)."""
 
@@ -78,6 +80,8 @@ class TakingTurns(Lookahead):
         if self._estimates.costs.drafts_on_gpu:
             self.wake_at = stage.free_at if view.now < stage.free_at else None
             return self.wake_at is None
+        if self._planner.is_forced and stage.awaited < MIN_FORCED_FRAMES:
+            return True
         return stage.awaited < self._estimates.round_trip(1) / self._estimates.service(1) - MIN_IDLE_TURN
 
     def _plan_frame(self, view: View, first: Prospect, free_rows: int) -> tuple[list[TreeToken], int]:

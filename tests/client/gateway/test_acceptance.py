@@ -57,6 +57,22 @@ async def test_a_request_overrides_the_gateways_rule_in_every_api(scripted, opti
 
 
 @pytest.mark.faults("sessions")
+async def test_a_request_sets_the_latency_factor_and_the_schedule_in_every_api(scripted):
+    chosen = {"acceptance": "adaptive", "latency_factor": 0.5, "schedule": "pipelined trees"}
+    short = {"max_tokens": 3, "options": {"num_predict": 3}, "stream": False}
+    async with (
+        Client(scripted.swarm.addresses, scripted.client.target.name, "recall") as client,
+        served(client, options={"speculation": "blocking"}) as gateway,
+        httpx.AsyncClient(base_url=gateway.url, timeout=60) as http,
+    ):
+        for path, body in ROUTES.items():
+            stats = (await http.post(path, json=short | body | {"dsd": chosen})).json()["dsd"]
+            assert (stats["acceptance_mode"], stats["latency_factor"], stats["schedule"]) == tuple(chosen.values()), path
+            for wrong in ({"latency_factor": 2}, {"schedule": "fastest"}, {"acceptance": "module:name"}):
+                assert (await http.post(path, json=short | body | {"dsd": wrong})).status_code == 400, path
+
+
+@pytest.mark.faults("sessions")
 async def test_a_greedy_request_is_told_that_it_has_no_bound_in_every_api(scripted):
     greedy = {"temperature": 0, "options": {"num_predict": 2, "temperature": 0}}
     async with asking(scripted, acceptance="adaptive") as ask:

@@ -86,6 +86,7 @@ def test_an_exception_of_the_input_comes_after_the_earlier_answers(client):
         (["a"], {"concurrency": 0}, "concurrency is 0"),
         (["a"], {"temprature": 1}, "did you mean temperature"),
         (["a"], {"speculation": "of"}, "no speculation 'of'"),
+        (["a"], {"schedule": "trees"}, "no schedule 'trees'"),
         (["a"], {"acceptance": "adaptiv"}, "no acceptance 'adaptiv'"),
         (["a"], {"history": []}, "cannot share a history"),
     ],

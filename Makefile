@@ -1,5 +1,5 @@
-# Targets: demo, quick, test, check, bench, changed, faults, faults-GROUP, night, slice, release, durations, versions, proto,
-# llama, gpu, clean. Each installs what it needs.
+# Targets: demo, quick, test, check, bench, faults-GROUP, ci, release, night, versions, proto, llama, gpu, clean.
+# Each installs what it needs.
 
 PYTHON ?= python3
 BIN := .venv/bin
@@ -10,7 +10,7 @@ PROTOC := .venv-protoc/.installed
 # Always cache bytecode: the tests start about 150 processes.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo quick test check types style lint proto proto-check llama bench gpu changed faults night slice release durations versions clean
+.PHONY: demo quick test check types style lint proto proto-check llama bench gpu night ci release versions clean
 
 demo: $(INSTALLED)
 	@$(BIN)/dsd-client demo
@@ -19,14 +19,18 @@ demo: $(INSTALLED)
 # A third worker on two cores gains no time, and repeats the imports and the collection.
 # Tests of one file share a swarm, so they stay on one worker.
 WORKERS = 2
-PYTEST = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile
+DISTRIBUTION = loadfile
+# tests/tiers.py orders the files; xdist would run those with one long test last.
+XDIST = --numprocesses $(WORKERS) --dist $(DISTRIBUTION) --no-loadscope-reorder
+# No test of a gate takes half as long on an idle host.
+TIME_LIMIT = --timeout 900
+PYTEST = $(BIN)/python -m pytest $(XDIST) $(TIME_LIMIT)
 
 quick: $(INSTALLED) style types
 	$(PYTEST) --tier=quick
 
-# The plugin orders the files by their times; xdist would run those with one long test last.
 test: $(INSTALLED) $(FETCHED) check
-	$(PYTEST) --no-loadscope-reorder -p tests.tiers -p tests.runner.file_times --tier=test
+	$(PYTEST) --tier=test
 
 check: $(INSTALLED) style types proto-check
 
@@ -56,41 +60,43 @@ GROUPS := core simulation grammars sessions commands failover load audits gguf c
 FAULTS := $(addprefix faults-,$(GROUPS))
 .PHONY: $(FAULTS)
 
-# The long tests. A call continues where the last one has stopped, and repeats only what an edit has touched. MINUTES=5 limits
-# its time, ONLY=PATH selects files, and AGAIN=1 forgets their passes first.
+# A long tier has two parts: its tests side by side, and then those that need an idle host. ONLY=PATH selects files.
 SIZE = faults
-RUNNER = $(BIN)/python -m tests.runner --size $(SIZE) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(AGAIN),--again)
-BUILD_LLAMA = $(BIN)/python -m tests.default_library
+LONG_PYTEST = DSD_TEST_SIZE=$(SIZE) $(BIN)/python -m pytest --tier=$* $(TIME_LIMIT) --durations 10 $(ONLY)
+# The second part runs although the first has failed, and never beside it.
+IN_TURN = $(MAKE) --no-print-directory --keep-going --jobs 1
+NO_TESTS_SELECTED = 5
 
-faults night: $(INSTALLED) $(FETCHED)
-	@$(BUILD_LLAMA) $(GROUPS)
-	@$(RUNNER) $(ONLY)
+side-by-side-%: $(INSTALLED) $(FETCHED)
+	@$(BIN)/python -m tests.default_library $*
+	$(LONG_PYTEST) $(XDIST) -m 'not wall_time' $(if $(ONLY),|| [ $$? = $(NO_TESTS_SELECTED) ])
 
-night: SIZE = night
+alone-%: $(INSTALLED) $(FETCHED)
+	$(LONG_PYTEST) -m wall_time || [ $$? = $(NO_TESTS_SELECTED) ]
 
-$(FAULTS): faults-%: $(INSTALLED) $(FETCHED)
-	@$(BUILD_LLAMA) $*
-	@$(RUNNER) $*
+# Long tests wait for a third of their time, so three of them fill two cores.
+side-by-side-%: WORKERS = 3
+# A swarm of full size takes much of the memory and the disk, and Wine has one server.
+side-by-side-depth side-by-side-windows: WORKERS = 1
+# Their few files have long tests that share no fixture.
+side-by-side-week side-by-side-ci: DISTRIBUTION = worksteal
+side-by-side-ci: WORKERS = 2
 
-# The groups that the commits since BASE touch, and what is not committed yet.
-BASE = main
-changed: $(INSTALLED) $(FETCHED)
-	@groups=$$($(BIN)/python -m tests.changed $(BASE)) && echo "Fault groups touched since $(BASE): $${groups:-none}" && \
-	{ [ -z "$$groups" ] || { $(BUILD_LLAMA) $$groups && $(RUNNER) $$groups; }; }
+# The groups build and download much in their first run, so they keep pyproject.toml's time limit.
+$(FAULTS): faults-%:
+	@$(IN_TURN) side-by-side-$* alone-$* TIME_LIMIT=
 
-# The long tests that CI runs for the last commit, or for TREE. With MINUTES=0, none of them is cut off.
-slice: MINUTES = 5
-slice: $(INSTALLED) $(FETCHED)
-	@$(RUNNER) --slice $(TREE)
+night:
+	@$(IN_TURN) $(FAULTS) SIZE=night
 
-# The last check of a release, on its final commit. tests/runner/release.py has the list.
-release: test
-	@$(BUILD_LLAMA) $(GROUPS)
-	@$(RUNNER) --release
+# The long tests of .ci/run, and the gate of a release. tests/gates.py lists both.
+ci: side-by-side-ci
 
-# Copies the times of the latest `make test`, `make faults` and `make release` into tests/runner/durations.json; commit it.
-durations: $(INSTALLED)
-	@$(RUNNER) --save-durations
+RELEASE_TOOLS = ip nft sysctl curl cc c++ micromamba uv pwsh
+release:
+	@[ "$$(id -u)" = 0 ] || { echo "make release makes network namespaces; run it as root."; exit 1; }
+	@for tool in $(RELEASE_TOOLS); do command -v $$tool >/dev/null || { echo "$$tool is missing; see tests/faults/README.md."; exit 1; }; done
+	@$(IN_TURN) test side-by-side-release alone-release ONLY= SIZE=faults
 
 # Test the pinned dependencies, then the newest. torch stays pinned, because its newest build pulls in CUDA.
 END_TO_END = -m pytest --numprocesses 2 --dist loadfile tests/end_to_end

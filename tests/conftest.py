@@ -52,12 +52,14 @@ from dsd_node.rpc.stage import StageService, kv_budget_bytes
 from dsd_node.stage.disk.cache import DiskPrefixCache
 from dsd_node.stage.known_chats import KnownChats
 from dsd_node.stage.scheduler import Scheduler
-from tests import zygote
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerFast
 
-pytest_plugins = ("tests.tiers", "tests.default_library", "tests.releases", "tests.virtual_gpu")
+pytest_plugins = (
+    "tests.tiers", "tests.retries", "tests.starts", "tests.freed_memory", "tests.default_library", "tests.releases",
+    "tests.virtual_gpu",
+)  # fmt: skip
 
 os.environ["OMP_NUM_THREADS"] = "1"  # of whatever tests start: processes are not to take the cores from each other
 os.environ["DSD_NO_PORT_MAPPING"] = "1"  # Only faults/nat may talk to a router, inside its own network namespaces.
@@ -91,19 +93,6 @@ TEXT = [
     "question: how many shells does mia have? answer: ",
     "naïve café, 日本語 🙂🚀",
 ]
-
-
-@pytest.fixture(scope="session", autouse=True)
-def quick_starts() -> Iterator[None]:
-    with zygote.installed():
-        yield
-
-
-@pytest.fixture
-def true_starts() -> Iterator[None]:
-    """The test's programs start as a user's do, and are not forked from a zygote."""
-    with zygote.suspended():
-        yield
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -1,4 +1,4 @@
-"""The fault groups run llama.cpp 1.0, as installed nodes do, unless DSD_LLAMA_LIBRARY is set. `make test` runs the wheel."""
+"""The long tiers run llama.cpp 1.0, as installed nodes do, unless DSD_LLAMA_LIBRARY is set. `make test` runs the wheel."""
 
 import os
 import sys
@@ -8,20 +8,17 @@ from pathlib import Path
 import pytest
 
 from dsd_engine.llama_cpp.native import library
-from tests.faults import builds
 from tests.faults.gguf.source_build import compiled_library
-from tests.tiers import GROUPS
+from tests.tiers import LONG_TIERS, groups_of_folder
 
-WHEEL_GROUPS = "install", "windows", "simulation"
-"""The first two test what is installed, and the last loads no library."""
+INSTALLED_GROUPS = {"install", "windows"}
+"""They test what is installed, which has the wheel."""
+WHEEL_TIERS = *INSTALLED_GROUPS, "simulation", "ci"
+"""The simulation loads no library, and CI has no time to compile one."""
 
 
 def needs_build(tier):
-    return tier in GROUPS and tier not in WHEEL_GROUPS and not os.environ.get(library.VARIABLE)
-
-
-def pytest_configure(config):
-    builds.may_build = not config.getoption("no_installs")
+    return tier in LONG_TIERS and tier not in WHEEL_TIERS and not os.environ.get(library.VARIABLE)
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -35,6 +32,15 @@ def default_library(pytestconfig):
         yield Path(named) if named else None
 
 
+@pytest.fixture(scope="module", autouse=True)
+def wheel_of_installations(request, default_library):
+    """Hide the library from the installations that the release's gate tests between other groups."""
+    with pytest.MonkeyPatch.context() as patch:
+        if request.config.getoption("tier") == "release" and groups_of_folder(request.path) & INSTALLED_GROUPS:
+            patch.delenv(library.VARIABLE, raising=False)
+        yield
+
+
 @pytest.fixture
 def wheel(monkeypatch):
     """Run the wheel in this test, as earlier releases do."""
@@ -42,7 +48,7 @@ def wheel(monkeypatch):
 
 
 if __name__ == "__main__":
-    # make names the groups before it runs them, since MINUTES would cut the build off.
-    if any(map(needs_build, sys.argv[1:])):
+    # make compiles before the tests begin, since the build would exceed a test's time limit.
+    if needs_build(sys.argv[1]):
         with suppress(pytest.skip.Exception):
             compiled_library()

@@ -1,4 +1,4 @@
-"""The system calls that the zygotes and the runner need, and that Python 3.11 lacks."""
+"""The system calls that the tests need, and that Python 3.11 lacks."""
 
 import ctypes
 import os
@@ -37,15 +37,19 @@ def adopting_orphans() -> Iterator[None]:
         _libc().prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
-def overwrite_freed_memory() -> None:
-    """Apply OVERWRITE_FREED_MEMORY to this process and its forks, but for the few small chunks that each thread caches."""
-    if mallopt := getattr(_libc(), "mallopt", None):
-        mallopt(M_PERTURB, PERTURB_BYTE)
+@contextmanager
+def overwriting_freed_memory() -> Iterator[None]:
+    """Apply OVERWRITE_FREED_MEMORY to this process within the block, but for the few small chunks that each thread caches."""
+    _libc().mallopt(M_PERTURB, PERTURB_BYTE)
+    try:
+        yield
+    finally:
+        _libc().mallopt(M_PERTURB, 0)
 
 
-def end_with_parent(by: int | None = None) -> None:
-    """Have this process get SIGKILL, or the signal `by`, when its parent ends."""
-    _libc().prctl(PR_SET_PDEATHSIG, by or signal.SIGKILL, 0, 0, 0)
+def end_with_parent() -> None:
+    """Have this process get SIGKILL when its parent ends."""
+    _libc().prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 
 def join_namespaces(pid: int, *names: str) -> None:

@@ -4,6 +4,7 @@ import os
 
 _SIZES = ("test", "faults", "night")
 _SIZE = _SIZES.index(os.environ.get("DSD_TEST_SIZE", "test"))
+IS_NIGHT = _SIZES[_SIZE] == "night"
 
 
 def count(*sizes: int) -> int:

@@ -8,7 +8,9 @@ import sys
 import pytest
 import yaml
 
-from tests.tiers import GROUPS, TESTS
+from tests.gates import GATES
+from tests.sample_suite import run_make
+from tests.tiers import GROUPS, TESTS, groups_of
 
 ROOT = TESTS.parent
 SAMPLE = """
@@ -57,7 +59,7 @@ def test_a_sampled_test_runs_all_its_cases_only_in_its_group(tier, cases, tmp_pa
 
 
 def test_a_missing_package_fails_a_fault_group(tmp_path):
-    done = run_tier("gguf", "import pytest\npytest.importorskip('no_such_package')", tmp_path)
+    done = run_tier("gguf", f"import pytest\npytest.importorskip('no_such_package'){SAMPLE}", tmp_path)
     assert done.returncode == pytest.ExitCode.INTERRUPTED
     assert "a fault group cannot skip this test" in done.stdout
 
@@ -68,10 +70,54 @@ def test_a_mistyped_group_is_refused(tmp_path):
     assert "test_long is in no fault group" in done.stderr
 
 
-def test_a_group_that_the_runner_cannot_read_from_the_file_is_refused(tmp_path):
+def test_a_group_that_cannot_be_read_from_the_files_text_is_refused(tmp_path):
     done = run_tier("test", SAMPLE.replace('"gguf"', '"gg" + "uf"'), tmp_path)
     assert done.returncode == pytest.ExitCode.USAGE_ERROR
     assert "test_long has a hidden marker" in done.stderr
+
+
+@pytest.mark.parametrize("gate", GATES)
+def test_every_entry_of_a_gate_names_tests_of_its_group(gate):
+    files = {file.relative_to(TESTS).as_posix(): file for file in TESTS.rglob("test_*.py")}
+    for group, starts in GATES[gate]:
+        for start in starts:
+            path, _, test = start.partition("::")
+            named = (file for name, file in files.items() if name.startswith(path))
+            assert any(group in groups_of(file) and test in file.read_text() for file in named), (group, start)
+
+
+def test_a_gate_runs_only_the_long_tests_that_it_lists(tmp_path):
+    source = "from pytest import mark\n" + "\n".join([
+        "@mark.faults('simulation')\ndef test_of_a_whole_group(): pass",
+        "@mark.faults('web')\ndef test_of_another_group(): pass",
+        "def test_short(): pass",
+    ])  # fmt: skip
+    assert re.findall(r"::test_(\w+) PASSED", run_tier("release", source, tmp_path).stdout) == ["of_a_whole_group"]
+
+
+@pytest.mark.faults("core")
+def test_a_test_of_wall_time_runs_alone_at_the_end_also_after_a_failure(tmp_path):
+    source = "\n".join([
+        "import os, pytest\npytestmark = pytest.mark.faults('simulation')",
+        "@pytest.mark.wall_time\ndef test_timed(): assert os.path.exists('ran') and 'PYTEST_XDIST_WORKER' not in os.environ",
+        "def test_fails(): open('ran', 'w').close(); assert False",
+    ])  # fmt: skip
+    done = run_make("faults-simulation", source, tmp_path)
+    assert done.returncode != 0
+    assert re.findall(r"\b1 (failed|passed)", done.stdout) == ["failed", "passed"]
+
+
+@pytest.mark.faults("core")
+def test_a_test_that_hangs_fails_at_its_time_limit_and_the_next_one_runs(tmp_path):
+    source = "import time, pytest\npytestmark = pytest.mark.faults('simulation')\n"
+    source += "def test_hangs(): time.sleep(600)\ndef test_next(): pass"
+    done = run_make("side-by-side-simulation", source, tmp_path, "TIME_LIMIT=--timeout 2")
+    assert "1 failed, 1 passed" in done.stdout
+
+
+def test_contributing_names_every_group():
+    table = (ROOT / "CONTRIBUTING.md").read_text().partition("## Which long tests to run")[2]
+    assert [group for group in GROUPS if f"`{group}`" not in table] == []
 
 
 def test_the_makefile_and_the_workflow_run_every_group():

@@ -11,7 +11,7 @@ from huggingface_hub import constants
 
 from dsd_engine.llama_cpp.ipc.process import WORKER_MODULE
 from testbed.processes import ENDS_WITH_PARENT, KILL, spawn
-from tests import zygote
+from tests import linux, zygote
 from tests.faults.home.machines import LIGHT_INSTALL
 from tests.zygote import Kind
 
@@ -68,6 +68,16 @@ def test_a_forked_command_has_its_own_directory_session_and_exit_status(tmp_path
         assert (tmp_path / "here").is_dir()
         assert os.getsid(node.pid) == node.pid
     assert node.returncode == -signal.SIGKILL
+
+
+@pytest.mark.faults("failover")
+def test_a_test_of_failover_and_its_forked_programs_overwrite_freed_memory():
+    program = (
+        "from dsd_client import __name__; import ctypes, sys; libc = ctypes.CDLL(None); libc.malloc.restype = ctypes.c_void_p;"
+        "block = libc.malloc(1000); libc.free(ctypes.c_void_p(block)); byte = ctypes.string_at(block + 900, 1)[0];"
+        "print(byte, 'torch' in sys.modules)"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == f"{linux.PERTURB_BYTE} True\n"
 
 
 def command_of(*words, wrapper=(), cwd=zygote.ROOT, **variables):

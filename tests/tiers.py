@@ -2,29 +2,34 @@
 
 - `quick` runs the tests marked `quick`, which start no process and no swarm.
 - `test` runs all tests that are not marked `faults`, and of those marked `sampled` only the first parameters.
-- A fault group runs the tests marked `faults(GROUP)`, `scaled(GROUP)` or `sampled(GROUP)`. A skip fails there, since it would
-  void a guarantee.
+- A fault group runs the tests marked `faults(GROUP)`, `scaled(GROUP)` or `sampled(GROUP)`.
+- `release` and `ci` run the long tests with that marker, which `tests/gates.py` gives out.
 
-Some folders mark all of their tests, and that marker goes before a test's own. The markers `waits` and `wall_time` choose the
-lane in which `tests/runner` runs a long test. Of a test marked `rotating`, `make faults` runs only a part of the cases.
+A skip fails in a long tier, since it would void a guarantee. Some folders mark all of their tests, and that marker goes before
+a test's own. Of a test marked `rotating`, a long tier runs only a part of the cases, except at night.
 """
 
 import gc
 import re
 from collections import defaultdict
-from enum import Enum
 from functools import cache
 from pathlib import Path
 
 import pytest
 
+from dsd_core.release import RELEASE
+from tests import scale
+from tests.gates import GATES, may_name, position_in
+
 TESTS = Path(__file__).parent
+SHORT_TIERS = "quick", "test"
 GROUPS = (
     "core", "simulation", "grammars", "sessions", "commands", "failover", "load", "audits", "gguf", "cuda", "depth", "nat",
     "differential", "clients", "agents", "web", "openapi", "releases", "benchmarks", "install", "windows", "home", "weights",
     "images", "week",
 )  # fmt: skip
 FOLDER_GROUPS = "gguf", "cuda", "depth", "nat", "differential", "install", "windows", "home", "weights", "images", "week"
+LONG_TIERS = *GROUPS, *GATES
 FOLDER_MARKERS = {
     **{f"core/{name}": pytest.mark.quick for name in ("activations", "speculation", "membership", "planning", "wire")},
     **dict.fromkeys(("core/prefix_cache", "core/cli", "client/failover"), pytest.mark.quick),
@@ -33,20 +38,14 @@ FOLDER_MARKERS = {
 }
 NO_RETRY = ("test_failover.py", "test_relay_kills.py", "test_leaks.py", "test_storage.py", "faults/week/*.py")
 """The files that get the marker `no_retry`. A lost frame, or a process that never exits, shows there as a timeout."""
+SLOW_FOLDERS = "tests/end_to_end/", "tests/faults/", "tests/gguf_swarm/"
+"""Their files take the longest, since they start processes."""
 NOT_APPLICABLE = "not applicable: "
 """The start of a skip reason that a fault group accepts: nothing that could be installed would make the test run."""
 ROTATION = 3
 """One in so many cases of a rotating test runs. They repeat one check for many models, sizes or releases."""
 GROUP_MARKER = re.compile(r"""mark\.(?:faults|scaled|sampled)\(["'](\w+)["']\)""")
 IMPORTED_TESTS = re.compile(r"^from tests\.([\w.]*\btest_\w+) import (?:\*|.*\btest_|\([^)]*\btest_)", re.MULTILINE)
-
-
-class Lane(Enum):
-    """How a long test shares the machine. Each value is the expression that selects its tests for `pytest -m`."""
-
-    COMPUTING = "not waits and not wall_time"
-    WAITING = "waits and not wall_time"
-    ALONE = "wall_time"
 
 
 def groups_of(file: Path) -> set[str]:
@@ -67,11 +66,6 @@ def markers_of_path(file: Path) -> list[pytest.MarkDecorator]:
     return markers
 
 
-def lanes_of(file: Path) -> list[Lane]:
-    text, marked = _text_of_tests(file), {Lane.WAITING: "mark.waits", Lane.ALONE: "mark.wall_time"}
-    return [Lane.COMPUTING, *(lane for lane, marker in marked.items() if marker in text)]
-
-
 @cache
 def _text_of_tests(file: Path) -> str:
     """Return the text of a file, and of the files from which it imports tests."""
@@ -79,17 +73,8 @@ def _text_of_tests(file: Path) -> str:
     return text + "".join(_text_of_tests(TESTS / f"{module.replace('.', '/')}.py") for module in IMPORTED_TESTS.findall(text))
 
 
-def skip_if_installs_are_off(pytest_cache: pytest.Cache, what: str) -> None:
-    """Call this before a download or a build that later runs reuse. CI's five minutes have no time for those."""
-    if pytest_cache._config.getoption("no_installs"):
-        pytest.skip(f"{what} is not installed yet, which `make faults` does")
-
-
 def pytest_addoption(parser):
-    parser.addoption("--tier", choices=("quick", "test", *GROUPS), help="run one tier or fault group (tests/tiers.py)")
-    parser.addoption("--allow-skips", action="store_true", help="do not fail a skip in a fault group; tests/runner lists them")
-    parser.addoption("--rotation", type=int, metavar="TURN", help="run only this turn's cases of the tests marked rotating")
-    parser.addoption("--no-installs", action="store_true", help="skip the tests that would first download or build a program")
+    parser.addoption("--tier", choices=(*SHORT_TIERS, *LONG_TIERS), help="run one tier or fault group (tests/tiers.py)")
 
 
 def pytest_configure(config):
@@ -97,9 +82,11 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "faults(group): runs only in `make faults-GROUP`")
     config.addinivalue_line("markers", "scaled(group): runs small in `make test`, and at full size in `make faults-GROUP`")
     config.addinivalue_line("markers", "sampled(group): runs its first case in `make test`, and all in `make faults-GROUP`")
-    config.addinivalue_line("markers", "waits: mostly sleeps, so it runs beside the tests that compute")
-    config.addinivalue_line("markers", "wall_time: asserts a bound on real time, so it runs alone")
-    config.addinivalue_line("markers", "rotating: `make faults` runs a third of its cases, and `make night` all")
+    config.addinivalue_line("markers", "release: runs in `make release` (tests/gates.py)")
+    config.addinivalue_line("markers", "ci: runs in `.ci/run` (tests/gates.py)")
+    config.addinivalue_line("markers", "waits: mostly sleeps, so its file starts first")
+    config.addinivalue_line("markers", "wall_time: asserts a bound on real time, so make runs it on an idle host")
+    config.addinivalue_line("markers", "rotating: a long tier runs a third of its cases, and `make night` all")
     config.addinivalue_line("markers", "no_retry: a timeout may mean a leak or lost data, so it gets no second try")
     config.addinivalue_line("markers", "every_case: does not rotate, although its file does")
 
@@ -119,28 +106,63 @@ def pytest_collection(session):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Collect tests/faults for every tier but `quick`. A bare `pytest` leaves it out (`norecursedirs`)."""
-    if collection_path == TESTS / "faults" and config.getoption("tier") not in (None, "quick"):
+    """Import only the files that may have tests of a long tier. A bare `pytest` leaves out tests/faults (`norecursedirs`)."""
+    tier = config.getoption("tier")
+    if collection_path == TESTS / "faults" and tier not in (None, "quick"):
         return False
+    if tier in LONG_TIERS and collection_path.match("test_*.py"):
+        groups = groups_of(collection_path)
+        file = collection_path.relative_to(config.rootpath).as_posix()
+        is_needed = may_name(GATES[tier], file, groups) if tier in GATES else tier in groups
+        return None if is_needed else True
     return None
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config, items):
     for item in items:
-        for marker in markers_of_path(item.path):
-            item.add_marker(marker, append=False)
+        add_markers(item)
     tier = config.getoption("tier")
     if tier == "test":
         require_visible_markers(items)
     if tier is not None:
-        config.hook.pytest_deselected(items=[item for item in items if tier not in tiers_of(item)])
-        items[:] = [item for item in items if tier in tiers_of(item)]
-    if (turn := config.getoption("rotation")) is not None:
-        resting = resting_cases(items, turn)
-        config.hook.pytest_deselected(items=list(resting))
-        items[:] = [item for item in items if item not in resting]
-    return (yield)
+        deselect(config, items, {item for item in items if tier not in tiers_of(item)})
+    if tier in LONG_TIERS and not scale.IS_NIGHT:
+        deselect(config, items, resting_cases(items, turn_of(RELEASE)))
+    result = yield
+    if tier is not None:
+        put_long_files_first(items, tier)
+    return result
+
+
+def add_markers(item):
+    for marker in markers_of_path(item.path):
+        item.add_marker(marker, append=False)
+    if group := group_of(item):
+        for name, gate in GATES.items():
+            if position_in(gate, group, item) is not None:
+                item.add_marker(name)
+
+
+def deselect(config, items, unwanted):
+    config.hook.pytest_deselected(items=list(unwanted))
+    items[:] = [item for item in items if item not in unwanted]
+
+
+def put_long_files_first(items, tier):
+    """Order whole files so that xdist's workers finish together. The tests of a file keep their order."""
+    ranks = defaultdict(list)
+    for item in items:
+        position = position_in(GATES[tier], group_of(item), item) if tier in GATES else 0
+        starts_processes = item.nodeid.startswith(SLOW_FOLDERS)
+        ranks[item.path].append((item.get_closest_marker("waits") is None, position, not starts_processes))
+    first_ranks = {file: min(own) for file, own in ranks.items()}
+    items.sort(key=lambda item: first_ranks[item.path])
+
+
+def turn_of(version):
+    """Return the turn of a version's rotating tests. A repair thus draws no untried case, and the next version does."""
+    return sum(map(int, re.findall(r"\d+", version)))
 
 
 def resting_cases(items, turn):
@@ -157,32 +179,32 @@ def resting_cases(items, turn):
 
 
 def require_visible_markers(items):
-    """Raise pytest.UsageError for a long test that `tests/runner` would miss, because its file's text lacks its marker."""
-    groups, lanes = cache(groups_of), cache(lanes_of)
+    """Raise pytest.UsageError for a long test that its group would not collect, because its file's text lacks its marker."""
+    groups = cache(groups_of)
     for item in items:
-        own_groups = tiers_of(item) - {"quick", "test"}
-        if own_groups and not (own_groups <= groups(item.path) and lane_of(item) in lanes(item.path)):
+        if group_of(item) not in (None, *groups(item.path)):
             raise pytest.UsageError(f'{item.nodeid} has a hidden marker; spell it out in its file, as mark.faults("core")')
 
 
-def lane_of(item):
-    if item.get_closest_marker("wall_time"):
-        return Lane.ALONE
-    return Lane.WAITING if item.get_closest_marker("waits") else Lane.COMPUTING
+def group_of(item):
+    """Return the fault group of a test, or None. Raises pytest.UsageError for a long test that no group would run."""
+    markers = (item.get_closest_marker(name) for name in ("faults", "sampled", "scaled"))
+    groups = [marker.args for marker in markers if marker]
+    is_mistyped = any(len(named) != 1 or named[0] not in GROUPS for named in groups)
+    if is_mistyped or (not item.get_closest_marker("faults") and item.path.is_relative_to(TESTS / "faults")):
+        raise pytest.UsageError(f"{item.nodeid} is in no fault group; mark it with one of {', '.join(GROUPS)}")
+    return groups[0][0] if groups else None
 
 
 def tiers_of(item):
-    """Return the tiers that run a test. Raises pytest.UsageError for a fault test that no group would run."""
-    only, also = item.get_closest_marker("faults"), item.get_closest_marker("scaled")
-    if sampled := item.get_closest_marker("sampled"):
-        is_later_case = hasattr(item, "callspec") and any(item.callspec.indices.values())
-        only, also = only or (sampled if is_later_case else None), sampled
-    is_mistyped = any(marker and marker.args not in [(group,) for group in GROUPS] for marker in (only, also))
-    if is_mistyped or (not only and item.path.is_relative_to(TESTS / "faults")):
-        raise pytest.UsageError(f"{item.nodeid} is in no fault group; mark it with one of {', '.join(GROUPS)}")
-    if only:
-        return set(only.args)
-    return {"test", *(also.args if also else ()), *(["quick"] if item.get_closest_marker("quick") else ())}
+    """Return the tiers that run a test."""
+    tiers = {name for name in GATES if item.get_closest_marker(name)}
+    if group := group_of(item):
+        tiers.add(group)
+    is_later_case = hasattr(item, "callspec") and any(item.callspec.indices.values())
+    if item.get_closest_marker("faults") or (item.get_closest_marker("sampled") and is_later_case):
+        return tiers
+    return tiers | {"test", "quick"} if item.get_closest_marker("quick") else tiers | {"test"}
 
 
 @pytest.hookimpl(wrapper=True)
@@ -196,7 +218,7 @@ def pytest_make_collect_report(collector):
 
 
 def _fail_if_skipped(report, config):
-    is_strict = config.getoption("tier") in GROUPS and not config.getoption("allow_skips")
+    is_strict = config.getoption("tier") in LONG_TIERS
     if report.skipped and is_strict and not hasattr(report, "wasxfail"):
         reason = report.longrepr[2].removeprefix("Skipped: ")
         if not reason.startswith(NOT_APPLICABLE):

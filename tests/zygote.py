@@ -4,7 +4,7 @@ What a test starts as `python -m dsd_node ...` is a process of its own all the s
 command line, environment, files, signals and exit status. This module picks a command's zygote, and `zygote_process.py` is the
 zygote. A command that no zygote can imitate starts normally, as does every command outside Linux, and one with Python's `-s`.
 
-Plain pytest uses only `Kind.LIBRARIES`. So `make test` starts `dsd up` and llama.cpp's workers as a user does.
+The short tiers use only `Kind.LIBRARIES`. So `make test` starts `dsd up` and llama.cpp's workers as a user does.
 """
 
 import json
@@ -130,7 +130,7 @@ def kind_for_pytest(command: Command) -> Kind | None:
 
 
 def kind_for_long_tests(command: Command) -> Kind | None:
-    """Return the zygote of a command under `tests/runner`, or None for a normal start."""
+    """Return the zygote of a command in a long tier, or None for a normal start."""
     if command.is_of_a_release:
         return kind_for_pytest(command)
     if command.wrapper:
@@ -197,22 +197,22 @@ class Zygote:
         self._wait()
 
 
-_zygotes: dict[Kind, Zygote] = {}
+_zygotes: dict[tuple[Kind, bool], Zygote] = {}
 _kind_for: Callable[[Command], Kind | None] = kind_for_pytest
 _one_at_a_time = threading.Lock()
 _fork_exec: Any = getattr(subprocess, "_fork_exec", None)
 
 
-def prepare_for_long_tests() -> None:
-    """Use every kind of zygote. This process must have imported `Kind.PROGRAMS`, and have no other thread."""
-    global _kind_for
-    _zygotes[Kind.PROGRAMS] = Zygote.copy_of_this_process()
-    _kind_for = kind_for_long_tests
+def _key_of(kind: Kind) -> tuple[Kind, bool]:
+    """The tests that overwrite freed memory have zygotes of their own, since glibc reads its settings only at the start."""
+    return kind, linux.OVERWRITE_FREED_MEMORY.items() <= ENVIRONMENT.items()
 
 
 @contextmanager
-def installed() -> Iterator[None]:
+def installed(kind_for: Callable[[Command], Kind | None]) -> Iterator[None]:
     """Fork DSD's programs within the block, whether `subprocess` or `asyncio` starts them."""
+    global _kind_for
+    _kind_for = kind_for
     if sys.platform != "linux":
         yield
         return
@@ -254,9 +254,10 @@ def _fork(arguments: Sequence[Any], executables: Any, close: Any, keep: Any, cwd
         cores=sorted(os.sched_getaffinity(0)),
     )
     with _one_at_a_time:
-        if kind not in _zygotes:
-            _zygotes[kind] = Zygote.start(kind)
-        return _zygotes[kind].fork(order, files)
+        key = _key_of(kind)
+        if key not in _zygotes:
+            _zygotes[key] = Zygote.start(kind)
+        return _zygotes[key].fork(order, files)
 
 
 def _command_of(arguments: Sequence[Any], cwd: Any, environment: Any) -> Command | None:
@@ -273,7 +274,7 @@ def _be_a_zygote(orders: socket.socket) -> None:
     global _kind_for
     order = zygote_process.serve(orders)
     if order.wrapper and order.argv[:3] == ["-m", "dsd_launcher", "up"]:
-        _zygotes[Kind.HOME] = Zygote.copy_of_this_process()
+        _zygotes[_key_of(Kind.HOME)] = Zygote.copy_of_this_process()
         _kind_for = _kind_at_home
         subprocess._fork_exec = _fork
         sys.modules["uvloop"] = None  # It would start the launcher's children without `subprocess`.

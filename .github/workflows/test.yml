@@ -20,7 +20,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tier: [quick, test]
+        tier: [quick, test, ci]
     env:
       PIP_FIND_LINKS: https://download.pytorch.org/whl/cpu/torch/ # The default build of torch brings gigabytes of CUDA.
     steps:

@@ -6,15 +6,12 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
-import pytest
 from filelock import FileLock
 
 BUILDS_VARIABLE = "DSD_TEST_BUILDS"
 """Names the folder to the processes that have the tests' own home."""
 _USERS_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
 BUILDS = Path(os.environ.get(BUILDS_VARIABLE) or _USERS_CACHE / "dsd-tests")
-may_build = True
-"""False under --no-installs."""
 
 
 def built_once(name: str, recipe: object, build: Callable[[Path], None]) -> Path:
@@ -24,8 +21,6 @@ def built_once(name: str, recipe: object, build: Callable[[Path], None]) -> Path
     BUILDS.mkdir(parents=True, exist_ok=True)
     with FileLock(directory.with_name(f"{directory.name}.lock")):
         if not (finished.exists() and directory.exists()):
-            if not may_build:
-                pytest.skip(f"{name} is not built yet, which `make faults` does")
             finished.unlink(missing_ok=True)
             shutil.rmtree(directory, ignore_errors=True)
             directory.mkdir()

@@ -23,7 +23,7 @@ It runs no projector, and compares no argument types. To adopt a release, edit t
 2. Add the version to `RELEASES` in layouts.py, and run the command again. A pass with nothing but `TAG` writes the lock file.
 3. Set `SOURCE_PACKAGE` in library.py to a `llama-cpp-python` of that release, which the fault groups compile and use. Until
    then, name a build in `DSD_LLAMA_LIBRARY`. `make test` uses the bundled build.
-4. Run `make faults`, update the libraries in docs/GPUS.md, and commit.
+4. Run the groups that CONTRIBUTING.md names for llama.cpp, update the libraries in docs/GPUS.md, and commit.
 """
 
 import argparse
@@ -102,7 +102,7 @@ def check(options: argparse.Namespace, work: Path) -> bool:
         print(f"The lock file is unchanged, because {reason}.")
     else:
         published.write_lock(options.lock, source.architectures)
-        print(f"Wrote {published.tag} into {options.lock}. Commit it after `make faults` has passed on this release.")
+        print(f"Wrote {published.tag} into {options.lock}. Commit it after the long tests have passed on this release.")
     return True
 
 

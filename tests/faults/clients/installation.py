@@ -12,8 +12,6 @@ from pathlib import Path
 import pytest
 from filelock import FileLock
 
-from tests.tiers import skip_if_installs_are_off
-
 TORCH = f"torch=={version('torch').partition('+')[0]}"
 """The project's version of torch. The newest one may be a CUDA build of several gigabytes."""
 LOCAL_INFERENCE = ("torch", "sentence-transformers", "accelerate", "faster-whisper")
@@ -79,7 +77,6 @@ def cached(install: Callable[[Sequence[str], Path], None], packages: Sequence[st
     finished = directory / ".installed"
     with FileLock(directory.with_suffix(".lock")):  # Several workers may need the same packages at once.
         if not finished.exists():
-            skip_if_installs_are_off(cache, packages[0])
             shutil.rmtree(directory, ignore_errors=True)
             directory.mkdir()
             install(packages, directory)

@@ -25,7 +25,6 @@ from dsd_engine.weights.gguf import span_files
 from dsd_engine.weights.gguf.format import TensorShape, encode, lay_out
 from tests.engine.llama_cpp.heads.tiny_heads import Gguf
 from tests.engine.weights.gguf import tiny_models
-from tests.tiers import skip_if_installs_are_off
 
 PACKAGE = "llama.cpp=9222=cpu_mkl*"
 MIB = 1 << 20
@@ -47,7 +46,6 @@ def blas_build(request):
     prefix = request.config.cache.mkdir("llama-cpp-blas") / "environment"
     installed = prefix.with_name("installed")
     if not installed.exists():
-        skip_if_installs_are_off(request.config.cache, PACKAGE)
         shutil.rmtree(prefix, ignore_errors=True)
         command = ["micromamba", "create", "--yes", "--quiet", "--prefix", str(prefix), "--channel", "conda-forge", PACKAGE]
         done = subprocess.run(command, capture_output=True, text=True, timeout=900)

@@ -1,4 +1,4 @@
-"""Decides whether a failure is known to be a timeout. The runner gives only those a second try."""
+"""The pytest plugin that gives a long test a second try after a timeout, and lists it as flaky if it passes then."""
 
 import asyncio
 import inspect
@@ -6,11 +6,32 @@ import re
 import subprocess
 import traceback
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
+
+import pytest
+
+from tests.tiers import LONG_TIERS
 
 TIMEOUTS = (TimeoutError, subprocess.TimeoutExpired)
 TEST_PACKAGES = ("tests", "testbed")
 WHILE_LOOP = re.compile(r"^\s*while\b", re.MULTILINE)
+
+
+def pytest_collection_finish(session):
+    """Mark the tests for pytest-rerunfailures. A teardown that finds a leak takes the second try away."""
+    if session.config.getoption("tier") in LONG_TIERS:
+        condition = partial(is_timeout, root=session.config.rootpath)
+        for item in session.items:
+            if not item.get_closest_marker("no_retry"):
+                item.add_marker(pytest.mark.flaky(reruns=1, condition=condition, rerun_except=AssertionError))
+
+
+def pytest_terminal_summary(terminalreporter):
+    retried = {report.nodeid for report in terminalreporter.getreports("rerun")}
+    failed = {report.nodeid for outcome in ("failed", "error") for report in terminalreporter.getreports(outcome)}
+    for test in sorted(retried - failed):
+        terminalreporter.write_line(f"FLAKY {test} passed only on its second try", yellow=True)
 
 
 def is_timeout(error: BaseException, root: Path) -> bool:

@@ -32,13 +32,17 @@ CASES = {
     "strix halo": (strix_halo(24, dedicated_gib=12), "Qwen3-30B-A3B", 8, range(8), "f16"),
     "integrated": (strix_halo(16, dedicated_gib=0), "Qwen3-30B-A3B", 8, range(8), "f16"),
 }
+TIGHTEST_CASE = "two unequal cards"
+"""A burst of sessions exceeds its headroom first, so it does not rotate."""
 
 
 def headroom(free: int) -> int:
     return free - host_memory.without_headroom(free)
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize(
+    "case", [pytest.param(case, marks=[pytest.mark.every_case] if case == TIGHTEST_CASE else []) for case in CASES]
+)
 def test_sessions_fill_the_planned_cache_and_leave_the_headroom(rig, case):
     spec, name, layers, served, cache_type = CASES[case]
     machine = rig.machine(spec)

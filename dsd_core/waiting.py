@@ -24,6 +24,8 @@ class Reason(StrEnum):
     LAYERS = "layers"
     LOADING = "loading"
     OTHER_MODEL = "other_model"
+    CANNOT_FOLLOW = "cannot_follow"
+    NOT_FOLLOWING = "not_following"
     UPGRADE = "upgrade"
     COPIED_KEY = "copied_key"
     STALE_TOKEN = "stale_token"
@@ -39,6 +41,8 @@ class Reason(StrEnum):
 _PROBLEMS: dict[str, str] = {
     Reason.HUB: "it cannot reach the model hub, and keeps trying",
     Reason.OTHER_MODEL: "its peers serve another model or quantisation; start all nodes with the same --model",
+    Reason.CANNOT_FOLLOW: "it cannot hold or download the host's model; `dsd status` there says why",
+    Reason.NOT_FOLLOWING: "it keeps an earlier model than the host's; `dsd status` there says how to follow",
     Reason.COPIED_KEY: "two nodes use this key; give each a --data-dir of its own",
     Reason.STALE_TOKEN: "its join token is out of date, so it is alone; restart it with a new one",
     Reason.RESTORED: "it was restored, and admits nobody yet; start another member, or run `dsd admit` there",

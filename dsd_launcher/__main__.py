@@ -178,8 +178,8 @@ def use(model: str, chat_template: str | None, yarn: str | None, data_dir: Path 
     """Switch all machines to MODEL. Run it on the machine that created the swarm.
 
     It prints the plan, as `dsd plan` does. The present model serves until every machine has downloaded its new layers, and
-    stays if one cannot. Machines that were started with a model of their own keep it. Ctrl-C ends only this command; to cancel
-    a switch, use the present model.
+    stays if one cannot; in a public swarm, only if the others cannot hold MODEL. Machines that were started with a model of
+    their own keep it. Ctrl-C ends only this command; to cancel a switch, use the present model.
 
     --chat-template and --yarn stay with MODEL until they are set to off.
     """
@@ -214,14 +214,18 @@ def pair(forget: bool, data_dir: Path | None) -> None:
     (pairing.unpair if forget else pairing.pair)(_home(data_dir))
 
 
+def _plain_node_dir(data_dir: Path | None) -> Path | None:
+    from dsd_launcher.switching import plain_node_after_start
+
+    return plain_node_after_start(_home(data_dir), is_default_home=data_dir is None)
+
+
 def _open_invitations(data_dir: Path | None) -> "Invitations":
     from dsd_launcher.members import invitations_of
-    from dsd_launcher.switching import plain_node_after_start
     from dsd_node.commands.invitations import Invitations
 
-    home = _home(data_dir)
-    plain = plain_node_after_start(home, is_default_home=data_dir is None)
-    return Invitations(plain) if plain else invitations_of(home)
+    plain = _plain_node_dir(data_dir)
+    return Invitations(plain) if plain else invitations_of(_home(data_dir))
 
 
 def _node_dir(data_dir: Path | None) -> Path | None:
@@ -231,7 +235,7 @@ def _node_dir(data_dir: Path | None) -> Path | None:
     return home.node_dir if home.setup_file.exists() else None
 
 
-for _command in invitation_commands(DATA_DIR, _open_invitations, _node_dir):
+for _command in invitation_commands(DATA_DIR, _open_invitations, _plain_node_dir, _node_dir):
     cli.add_command(_command)
 
 

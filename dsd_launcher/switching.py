@@ -16,6 +16,7 @@ from dsd_launcher.model_names import model_name
 from dsd_launcher.output import printable, show
 from dsd_launcher.progress import PERCENT_STEP
 from dsd_launcher.transfer import Transfer, percent
+from dsd_node.switching.hosting import hosts_key
 from dsd_node.switching.requests import Report, Step, allow_auto_switch, read_report, submit
 
 POLL_SECONDS = 0.1
@@ -51,8 +52,8 @@ class StepLines:
 def use(home: Home, model: str, *, is_default_home: bool) -> None:
     """Switch the swarm, and return once it serves `model`. The switch goes on if this is interrupted. Raises DsdError."""
     plain = plain_node(home, is_default_home=is_default_home)
-    if plain is not None and not _is_founder(plain, LastSwarm(plain).seeds(())):
-        raise UsageError(f"{NOT_FOUNDER} (a public swarm, or one created by a relay or an earlier release, cannot switch)")
+    if plain is not None and not (hosts_key(plain) or _is_founder(plain, LastSwarm(plain).seeds(()))):
+        raise UsageError(f"{NOT_FOUNDER} (a swarm that a relay created cannot switch)")
     request = submit(plain, model_name(model)) if plain else request_switch(home, model)
     lines = StepLines()
     while (report := read_report(plain or home.node_dir) or request).id == request.id and not report.has_ended:
@@ -91,7 +92,7 @@ def why_no_switch(home: Home) -> str | None:
 
 
 def plain_node(home: Home, *, is_default_home: bool) -> Path | None:
-    """Return the data directory of a `dsd-node start --private` that takes the place of `dsd up`, if there is one."""
+    """Return the data directory of a `dsd-node start` that takes the place of `dsd up`, if there is one."""
     directory = data_dirs.of_node(DEFAULT_PORT) if is_default_home else home.directory
     is_node = directory is not None and any((directory / name).exists() for name in (PROOFS_FILE, KEY_FILE))
     return directory if is_node and not home.setup_file.exists() else None

@@ -1,5 +1,7 @@
 """Describes the terms that a volunteer sees before `dsd up` joins a public swarm."""
 
+from dataclasses import replace
+
 import click
 
 from dsd_client.__main__ import cli as client_cli
@@ -9,28 +11,31 @@ from dsd_core.local_state.home_files import Setup
 from dsd_launcher.home import Home
 from dsd_launcher.ports import Ports
 from dsd_launcher.programs import drafter_of
-from dsd_launcher.saved_setup import chosen
+from dsd_launcher.saved_setup import chosen, node_config_of
 from dsd_node.__main__ import cli as node_cli
 from dsd_node.commands.option_table import NODE_OPTIONS
 from dsd_node.relay.limits import parse_nodes
+from dsd_node.switching.hosting import TERMS, follows_host
 
 
 def describe_terms(home: Home, setup: Setup, ports: Ports) -> str:
     """Return what this machine gives and exposes with the options in force, each with the flag that limits it."""
     lines = ["This is a public swarm: anyone may join it, and use this machine."]
-    lines += ["You give:", *(f"  - {text}" for text in _given(setup, ports.node))]
+    lines += ["You give:", *(f"  - {text}" for text in _given(home, setup, ports.node))]
     lines += ["You expose:", *(f"  - {text}" for text in _exposed(home, setup, ports.node))]
     lines.append("`dsd pause` frees the memory, and `dsd down` or Ctrl-C stops it.\n")
     return "\n".join(lines)
 
 
-def _given(setup: Setup, listen: Address) -> list[str]:
+def _given(home: Home, setup: Setup, listen: Address) -> list[str]:
     memory, hours = chosen(setup, node_cli, "memory"), chosen(setup, node_cli, "hours")
     given = [
         f"{f'{memory} GiB of' if memory else 'all free'} memory (--memory), and disk space for the layers (`dsd rm`)",
         f"the GPU or CPU for strangers' requests, {f'in the hours {hours}' if hours else 'at any time'} (--hours)",
         "upload bandwidth for their hidden states",
     ]
+    if follows_host(replace(node_config_of(setup), data_dir=home.node_dir)):
+        given.append(TERMS)
     if _relays(setup, listen):
         megabits = chosen(setup, node_cli, "relay-bandwidth") or NODE_OPTIONS["relay-bandwidth"].default
         given.append(f"up to {megabits} Mbit/s as a relay, if others can dial this machine (--relay off)")

@@ -202,18 +202,23 @@ def health(peer: str, insecure_loopback: bool, join: tuple[str, ...]) -> None:
     command.run(require_healthy(peer, insecure_loopback=insecure_loopback, join=join))
 
 
-def _open_invitations(data_dir: Path | None) -> "Invitations":
+def _founders_dir(data_dir: Path | None) -> Path:
     from dsd_core.address import DEFAULT_PORT
     from dsd_core.system import data_dirs
+
+    return data_dir or data_dirs.default(f"node-{DEFAULT_PORT}")
+
+
+def _open_invitations(data_dir: Path | None) -> "Invitations":
     from dsd_node.commands.invitations import Invitations
 
-    return Invitations(data_dir or data_dirs.default(f"node-{DEFAULT_PORT}"))
+    return Invitations(_founders_dir(data_dir))
 
 
 _FOUNDERS_DIR = click.option(
     "--data-dir", type=UserPath(), metavar="DIR", help="Directory of the founder's node. [default: that of a node on port 4100]"
 )
-for _command in invitation_commands(_FOUNDERS_DIR, _open_invitations):
+for _command in invitation_commands(_FOUNDERS_DIR, _open_invitations, _founders_dir):
     cli.add_command(_command)
 cli.add_command(setup)
 cli.add_command(config)

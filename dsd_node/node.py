@@ -24,6 +24,7 @@ from dsd_core.network.transport import Secure, Transport
 from dsd_core.planning.needs import SwarmModel, wanted_model
 from dsd_core.system.tasks import first_of, in_background
 from dsd_core.system.wake_lock import stay_awake_while
+from dsd_core.waiting import Reason
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.v1 import prefixes_pb2_grpc
 from dsd_engine.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
@@ -89,6 +90,8 @@ MOVE_DRAIN_SECONDS = 3.0
 """The drain for a move in a small swarm. Its sessions usually have nowhere to go, and new requests are waiting."""
 SWITCH_DRAIN_SECONDS = 600.0
 """The same for a change of model or settings. Running requests can go nowhere else, so they get the time to finish."""
+STRANDED_IDLE_SECONDS = 20.0
+"""How long a volunteer that cannot follow its host keeps the old layers in memory. Few clients ask for them any more."""
 WAKE_HOLD_SECONDS = 600.0
 """How long a woken node waits for the request that woke it, which waits as long for the other stages to load."""
 
@@ -245,15 +248,23 @@ class Node:
         config = self._config
         model, records = await self._presence.choose_model()
         if config.role is Role.TARGET:
-            plan = await asyncio.to_thread(self._first_plan, model, records)
-            if config.model is None and self._presence.has_served_before:
-                await asyncio.to_thread(require_current_options, config, plan, has_loaded=self._status.has_loaded)
-            return await self._presence.claim_layers(plan, records)
+            try:
+                return await self._claim(model, records)
+            except DsdError as error:
+                if not self._presence.stays_behind(model, error):
+                    raise
+            return await self._choose()
         plan = await asyncio.to_thread(self._drafter_plan, records)
         if config.layers is not None and parse_layers(config.layers) != plan.all_layers:
             raise InvalidSpan(f"a drafter holds a whole model, and {config.layers} is a part of one", "leave --layers out")
         self._presence.claim_drafter(plan)
         return plan, plan.all_layers
+
+    async def _claim(self, model: str | OrderedModel | None, records: list[PeerRecord]) -> tuple[ServingPlan, range]:
+        plan = await asyncio.to_thread(self._first_plan, model, records)
+        if self._config.model is None and self._presence.has_served_before:
+            await asyncio.to_thread(require_current_options, self._config, plan, has_loaded=self._status.has_loaded)
+        return await self._presence.claim_layers(plan, records)
 
     def _first_plan(self, model: str | OrderedModel | None, records: list[PeerRecord]) -> ServingPlan:
         """Plan the model that the node starts with, and pin its revision. Runs in a thread."""
@@ -465,7 +476,8 @@ class Node:
         held_until = busy_at + WAKE_HOLD_SECONDS * was_woken
         while True:
             await asyncio.sleep(self._config.round_seconds)
-            limit = self._current.config.idle_unload_seconds
+            is_stranded = self._status.problem == Reason.CANNOT_FOLLOW
+            limit = STRANDED_IDLE_SECONDS if is_stranded else self._current.config.idle_unload_seconds
             if service.sessions.admitted != admitted or service.has_waiting_request or not service.sessions.is_idle():
                 busy_at, admitted = clock(), service.sessions.admitted
             elif (

@@ -74,6 +74,8 @@ class NodeConfig:
     """Whether to retry while an address, the seeds or the hub are not up yet, instead of exiting."""
     share_weights: bool | None = None
     """Whether to offer the model's weights to peers, and to ask them before the hub. None does so in a private swarm."""
+    follow: bool | None = None
+    """Whether a public swarm's host may change this node's model. None does so unless the node is older than that default."""
     upload_megabits: float | None = None
     """The cap on weights sent to all peers together, in Mbit/s."""
     prefix_cache_disk_bytes: int = 0

@@ -80,7 +80,9 @@ class NodeStatus:
         self._hours = config.hours
         self._reported_at = -math.inf
         self._lacks_hub = False
-        self._problem = ""
+        self._problem = self._problem_message = ""
+        self.on_switch: Callable[[], None] = lambda: None
+        """Called when this node has switched the swarm that it founded."""
 
     @property
     def phase(self) -> NodePhase:
@@ -108,6 +110,12 @@ class NodeStatus:
     def stated_problem(self) -> str:
         """The `problem`, or else the Reason why the node serves worse than it could."""
         return self.problem or (Reason.GPU_MEMORY if self.lacks_gpu_memory else "")
+
+    @property
+    def described_problem(self) -> str:
+        """The `stated_problem` in words. Only this node knows why it does not serve its host's model."""
+        is_left_behind = self.stated_problem in (Reason.CANNOT_FOLLOW, Reason.NOT_FOLLOWING)
+        return self._problem_message if is_left_behind else waiting.describe_problem(self.stated_problem)
 
     async def retry(self, attempt: Callable[[], Awaitable[Result]], always_after: tuple[type[DsdError], ...] = ()) -> Result:
         """Run one step of the start. Repeat it after these errors, and with --wait after any whose reason may pass."""
@@ -199,6 +207,7 @@ class NodeStatus:
     def report_switch(self, model: str) -> None:
         """Record that the swarm, which this node founded, has switched to `model`."""
         self._events.emit("switched", model=model)
+        self.on_switch()
 
     def report_expelled(self) -> None:
         """Record that the node ends because the swarm no longer admits it, so that nothing starts it again."""
@@ -206,6 +215,7 @@ class NodeStatus:
 
     def report_problem(self, reason: Reason, message: str) -> None:
         """Record why this node is useless. It is logged once, however the message changes."""
+        self._problem_message = message
         if reason != self._problem:
             self._problem = reason
             log.warning("%s", message)

@@ -79,6 +79,10 @@ class Presence:
         """Return the model to start with, and the peers' records. None is the swarm's model, or else the toy model."""
         return await choose_model(self._config, None, None, self._status, 0.0)
 
+    def stays_behind(self, model: str | OrderedModel | None, error: DsdError) -> bool:
+        """Note that the start with `model` has failed, and return whether `choose_model` now has another."""
+        return False
+
     async def claim_layers(self, plan: ServingPlan, records: list[PeerRecord]) -> tuple[ServingPlan, range]:
         """Return the plan with what was measured for it, and the layers to start with. Raises OutOfCapacity or InvalidSpan."""
         return plan, plan.layers(self._peer) if self._config.layers is None else parse_layers(self._config.layers)

@@ -115,7 +115,7 @@ class SwarmPresence(Presence):
         self._choice.survey = self._traffic.wait_for_survey
         admission.on_session = self._traffic.on_session
         self.sharing = WeightSharing(config, transport, seeds, self.records, is_busy)
-        self._switching = Participation(config, seeds, transport.identity, membership, self.sharing) if seeds.anchor else None
+        self._switching = Participation(config, seeds, transport.identity, membership, self.sharing)
         self._activations: ActivationsChoice | None = None
         self._serving_record: Callable[[], OwnRecord] | None = None
         self._kept_record: Callable[[], OwnRecord]
@@ -129,7 +129,7 @@ class SwarmPresence(Presence):
 
     @property
     def is_switching(self) -> bool:
-        return bool(self._switching and self._switching.follower and self._switching.follower.is_preparing)
+        return bool(self._switching.follower and self._switching.follower.is_preparing)
 
     @property
     def has_served_before(self) -> bool:
@@ -167,8 +167,7 @@ class SwarmPresence(Presence):
         peers = PeerService(membership.gossiper, self.weight_check.is_damaged)
         peer_pb2_grpc.add_PeerServiceServicer_to_server(peers, self._late)  # type: ignore[arg-type]
         self.sharing.add_to(self._late)
-        if self._switching:
-            self._switching.add_to(self._late)
+        self._switching.add_to(self._late)
         membership.gossiper.sharing = self.sharing.info
         await cleanup.enter_async_context(self.sharing.running())
         # Relayed connections need other timeouts, which gRPC sets per server.
@@ -185,6 +184,7 @@ class SwarmPresence(Presence):
         address = self.endpoints.addresses[0]
         self._status.report_listening(address, transport.peer_id, membership.token(address))
         watch = UsefulnessWatch(config, self._seeds.peers, transport, membership, self._status)
+        watch.order = self._switching.latest_order
         await cleanup.enter_async_context(watch.running())
 
     async def _stay_in_swarm(self) -> None:
@@ -216,8 +216,13 @@ class SwarmPresence(Presence):
         model, records = await choose_model(config, membership, self._choice, self._status, rounds)
         if is_restart and not wanted_model(records):
             model = f"{name}{asked.over(earlier)}"
-        ordered = self._switching.first_model() if self._switching else None
+        ordered = self._switching.first_model()
+        if ordered:
+            self._status.fell_back_to_toy = False
         return ordered or model, records
+
+    def stays_behind(self, model: str | OrderedModel | None, error: DsdError) -> bool:
+        return self._switching.stays_behind(model, error)
 
     def _discovery_rounds(self) -> float:
         """Return how many gossip rounds to wait for peers before starting alone."""
@@ -240,8 +245,7 @@ class SwarmPresence(Presence):
         self._report.pair(served_name(plan.sizing.second_model), self._voucher)
         self._report.offer(resources_of(plan, wants_head=config.draft_head != OFF))
         self._report.use(plan.runtime.gpus, plan.memory)  # Peers compare their GPUs while they claim layers.
-        if self._switching:
-            self._switching.order_first(plan)
+        self._switching.order_first(plan)
         claim = partial(self._claim, plan)
         self._traffic.begin(plan.source.shape)
         if config.layers is not None:
@@ -274,18 +278,15 @@ class SwarmPresence(Presence):
     # -- serve and move ------------------------------------------------------------------------------------------------
 
     async def follow(self, current: CurrentModel, loader: SpanLoader, planner: Planner, cleanup: AsyncExitStack) -> None:
-        follower = None
-        if self._switching:
-            for job in self._switching.jobs(self._choice, current, loader, planner, self._status):
-                await cleanup.enter_async_context(in_background(job))
-            follower = self._switching.follower
+        for job in self._switching.jobs(self._choice, current, loader, planner, self._status):
+            await cleanup.enter_async_context(in_background(job))
         if self._config.role is Role.TARGET and self._config.layers is None:
             self.mover = Mover(
                 self._choice,
                 current,
                 loader.download,
                 lambda span: self._claim(current.plan, span),
-                follower,
+                self._switching.follower,
                 self._traffic.quiet_rounds,
             )
             cleanup.push_async_callback(self.mover.close)
@@ -363,7 +364,7 @@ class SwarmPresence(Presence):
         if any(record.peer == self._peer for record in self.records()):
             await gossiper.leave()
             await asyncio.sleep(LEAVE_ROUNDS * self._config.round_seconds)
-        if self._switching and self._switching.follower:
+        if self._switching.follower:
             gossiper.answer_order(SwitchInfo())
         gossiper.announce(partial(relay_record, self.endpoints.addresses))
         try:

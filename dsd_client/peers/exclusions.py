@@ -105,6 +105,8 @@ class Exclusions:
         return {record.peer for record in records if self._trusted and self._is_trusted(record.peer)}
 
     def _is_admitted(self, peer: PeerId) -> bool:
+        if not self._access.is_private:
+            return not self._access.revocations.excludes(peer)
         record = self._record_of(peer)
         # A saved seed that nobody lists may be a revoked node, whose record the members have dropped.
         if record is None or (record.is_set_aside and not record.credential):  # Such a record is not verified.

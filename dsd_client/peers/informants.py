@@ -191,6 +191,7 @@ class PeerDiscovery:
                 self._dialler.mark_verified(contact)
             return PeerList()
         self._answers += 1
+        self._revocations.access.hear_of_host(peer, found.host_key)
         if found or self._seeds.code:  # A node without a list may have just started, and is then worth waiting for.
             self._dialler.mark_verified(Contact(contact.address, peer))
         found = replace(found, informant=Contact(contact.address, peer))

@@ -63,6 +63,8 @@ class PeerList:
     informant: Contact | None = None
     nearby: frozenset[PeerId] = frozenset()
     """The peers of `alive` that are listed only because they are said to be near this client, or were asked for."""
+    host_key: bytes = b""
+    """The public key of a public swarm's host, as the informant claims it."""
 
     def __bool__(self) -> bool:
         return bool(self.alive)
@@ -163,7 +165,8 @@ def _signed_peers(answer: peer_pb2.ListPeersResponse, swarm: bytes) -> PeerList:
     drawn = {record.peer for record in alive}
     nearby = {record.peer: record for record in _signed_records(answer.nearby, swarm) if record.peer not in drawn}
     figures = answer.omitted, answer.version, answer.revocations_sequence
-    return PeerList((*alive, *nearby.values()), suspected, relays, departed, *figures, nearby=frozenset(nearby))
+    alive += tuple(nearby.values())
+    return PeerList(alive, suspected, relays, departed, *figures, nearby=frozenset(nearby), host_key=answer.host)
 
 
 def _signed_records(messages: Sequence[peer_pb2.SignedRecord], swarm: bytes) -> tuple[PeerRecord, ...]:

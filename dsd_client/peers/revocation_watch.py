@@ -25,14 +25,14 @@ class RevocationWatch:
     def __init__(self, directory: Directory, dialler: Dialler, access: AccessControl) -> None:
         self._directory = directory
         self._dialler = dialler
-        self._access = access
+        self.access = access
         self._asked_at = self._cross_checked_at = -math.inf
         self._calls, self._cross_check = TaskSet(), TaskSet()
 
     def refresh(self) -> None:
         """Ask some peers in the background, unless that was done recently."""
         now = asyncio.get_running_loop().time()
-        if not self._access.is_private or now < self._asked_at + RECHECK_SECONDS:
+        if not self.access.anchor or now < self._asked_at + RECHECK_SECONDS:
             return
         self._asked_at = now
         known = self.members()
@@ -49,7 +49,7 @@ class RevocationWatch:
         nothing from its owner. Any other peer costs a new connection each time, which is more than all other idle traffic.
         """
         now = asyncio.get_running_loop().time()
-        if not self._access.is_private or self._cross_check or now < self._cross_checked_at + IDLE_CALL_SECONDS:
+        if not self.access.anchor or self._cross_check or now < self._cross_checked_at + IDLE_CALL_SECONDS:
             return
         self._cross_checked_at = now
         if self._is_founder(informant):
@@ -72,19 +72,19 @@ class RevocationWatch:
     def _is_founder(self, contact: Contact | None) -> bool:
         if contact is None or (record := self._dialler.record_of(contact.peer)) is None:
             return False
-        grant = self._access.grant_of(record.peer, record.credential)
-        return grant is not None and grant.founder.peer == record.peer
+        grant = self.access.grant_of(record.peer, record.credential)
+        return record.peer == (grant.founder.peer if grant else self.access.host)
 
     def is_revoked(self, contact: Contact | None) -> bool:
         record = self._dialler.record_of(contact.peer) if contact else None
-        return record is not None and bool(self._access.revocations.sequence) and not self._access.admits_node(record)
+        return record is not None and bool(self.access.revocations.sequence) and not self.access.admits_node(record)
 
     def catch_up(self, sequence: int) -> bool:
         """Return whether this client has the revocations that a peer has. If the two lists differ, exchange them at once.
 
         A peer with an earlier list may be a restored founder, which has only its guests to learn from.
         """
-        own = self._access.revocations.sequence
+        own = self.access.revocations.sequence
         if sequence != own and not self._calls:
             self._asked_at = -math.inf
             self.refresh()
@@ -93,17 +93,18 @@ class RevocationWatch:
     async def reconsider(self, found: PeerList) -> None:
         """Fetch the informant's revocations if they are later, and it lists a node that this client takes for revoked.
 
-        A revoked name may have been invited again, which only the later revocations say.
+        A revoked name may have been invited again, which only the later revocations say. A host's are always fetched: a bare
+        address names no host, so they could not be asked for beside the first list.
         """
-        is_later = found.revocations_sequence > self._access.revocations.sequence
-        if found.informant and is_later and not all(map(self._access.admits_node, found.alive)):
+        is_later = found.revocations_sequence > self.access.revocations.sequence
+        if found.informant and is_later and (self.access.host or not all(map(self.access.admits_node, found.alive))):
             with suppress(DsdError, TimeoutError):
                 async with asyncio.timeout(SIDE_CALL_SECONDS):
                     await self._exchange_with(found.informant)
 
     def require_admitted(self) -> None:
         """Raise Refused if the revocations that are known so far exclude this client."""
-        if objection := self._access.own_objection(Right.USE):
+        if objection := self.access.own_objection(Right.USE):
             raise Refused(objection)
 
     async def explain_silence(self) -> None:
@@ -123,12 +124,12 @@ class RevocationWatch:
             with suppress(DsdError):
                 peer = await self._exchange_with(contact)
                 local = {seed.peer or self._dialler.holders.get(seed.address) for seed in self._directory.on_this_machine}
-                self._access.is_list_confirmed |= peer not in local  # A node on this machine has missed the same news.
+                self.access.is_list_confirmed |= peer not in local  # A node on this machine has missed the same news.
                 return
 
     async def _exchange_with(self, contact: Contact) -> PeerId:
         # Any node can advertise a loopback address, so only an answer at that address shows that it runs here.
         peer, channel = await self._dialler.dial(contact, is_exact=contact in self._directory.on_this_machine)
         with channel as used:
-            await exchange_revocations(used, self._access, offers=False)
+            await exchange_revocations(used, self.access, offers=False)
         return peer

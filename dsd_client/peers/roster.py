@@ -28,6 +28,7 @@ from dsd_core.membership.orders import Order
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import PeerRecord, State, is_same_model
 from dsd_core.network.access.founder import latest_order
+from dsd_core.network.access.invitation import Anchor
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure, Transport
@@ -62,6 +63,8 @@ class Roster:
         self._dialler = dialler
         self._excluded = excluded
         self._last = last
+        self._access = transport.access
+        self._access.expect(seeds.host, seeds.introducers)
         self.gossips = isinstance(transport, Secure)
         self.directory = Directory(seeds.peers)
         self.revocations = RevocationWatch(self.directory, dialler, transport.access)
@@ -90,6 +93,10 @@ class Roster:
     def set_aside(self) -> tuple[PeerRecord, ...]:
         """The live machines of another protocol, as last listed."""
         return self.informants.set_aside or self.listed.set_aside
+
+    @property
+    def _anchor(self) -> Anchor | None:
+        return self._seeds.anchor or self._access.anchor
 
     def require_peers(self) -> None:
         if self.is_closed:
@@ -236,7 +243,7 @@ class Roster:
         if not known and not any(peer for _, peer in self._seeds.peers):
             return  # The peers may still be loading, so only the seed address is known.
         try:
-            await asyncio.to_thread(self._last.keep, self._seeds.token(known))
+            await asyncio.to_thread(self._last.keep, replace(self._seeds, host=self._access.host).token(known))
         except (StorageFull, UsageError) as error:
             log.warning("%s", error)
 
@@ -309,8 +316,8 @@ class Roster:
         return next((model for model in served if self._order and is_same_model(model, self._order.current)), None)
 
     async def successor(self, model: ModelShape) -> SwarmModel | None:
-        """Return the model that has replaced `model` as a private swarm's default, or None, also if no peer answers."""
-        if self._seeds.anchor is None:  # Nobody can switch a public swarm, so the round trip is saved.
+        """Return the model that has replaced `model` as the swarm's default, or None, also if no peer answers."""
+        if self._anchor is None:  # Nobody can switch a public swarm without a host, so the round trip is saved.
             return None
         with suppress(DsdError):
             if found := await self._list_models():
@@ -327,7 +334,7 @@ class Roster:
         return False
 
     def _listing(self, found: PeerList) -> SwarmListing:
-        orders = filter(None, (self._order, latest_order(found.alive, self._seeds.anchor)))
+        orders = filter(None, (self._order, latest_order(found.alive, self._anchor)))
         self._order = max(orders, key=lambda order: order.sequence, default=None)
         return SwarmListing(found.alive, self._order, found.departed, set_aside=found.set_aside)
 

@@ -26,6 +26,11 @@ class SwarmListing:
     set_aside: tuple[PeerRecord, ...] = ()
     """The live machines of another protocol."""
 
+    @property
+    def is_private(self) -> bool:
+        """Whether the founder of a private swarm has ordered the model, so that no stranger is among the nodes."""
+        return self.order is not None and not self.order.is_public
+
     def outage(self, model: ModelIdentity) -> str | None:
         """Name the machines without which `model` is incomplete, and say what to do. Return None if there is none."""
         return describe_outage(model, [*self.records, *self.set_aside], self.departed)

@@ -11,7 +11,7 @@ GROUPS = {
     "Swarm": "--join --private --name --hours --fresh --data-dir --timeout",
     "Model": (
         "--model --chat-template --yarn --layers --role --draft-head --recommend-drafter --share-weights --upload-limit "
-        "--auto-switch"
+        "--auto-switch --follow"
     ),
     "Images": "--mmproj --image-max-tokens",
     "Hardware": (

@@ -72,7 +72,7 @@ def join_token_of(data_dir: Path, state: NodeState) -> str:
     """Return the `--join` with which a client on this machine enters a running node's swarm. Raises UsageError."""
     saved, node = LastSwarm(data_dir).seeds(()), (Address.parse(state.listen), PeerId(state.peer_id))
     invitation = saved.invitation or founders_invitation(data_dir, saved.secret)
-    return JoinToken((node,), saved.swarm, saved.secret, invitation).encode()
+    return JoinToken((node,), saved.swarm, saved.secret, invitation, saved.host).encode()
 
 
 def are_of_one_swarm(directories: Iterable[Path]) -> bool:

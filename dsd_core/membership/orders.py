@@ -1,16 +1,20 @@
-"""The founder's order, which names a private swarm's model, and what each node reports about following it.
+"""The founder's order, which names its swarm's model, and what each node reports about following it.
 
     current=A                  every following node serves A
     current=A, proposed=B      they plan a split of B and download it, while A serves
     current=B                  all were ready; they drain and load. After a failure the founder orders A again instead
 
-Every member repeats the latest order in its record, so a node that returns learns it from any peer.
+Every member repeats the latest order in its record, so a node that returns learns it from any peer. The founder of a
+public swarm is called its host.
 """
 
 from dataclasses import dataclass, field
 
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.profile import Profile
+
+PUBLIC_PROOF = b"dsd-public-swarm"
+"""What a host signs in place of a founder's proof, so that no statement for a private swarm counts in a public one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +48,11 @@ class Order:
     """Whether a request has asked for the wanted model. Nodes then load the layers that they have stored, or none."""
     switched_by: str = ""
     """Who has asked for the switch to `current`, for display; "" if the founder was started with that model."""
+
+    @property
+    def is_public(self) -> bool:
+        """Whether the host of a public swarm has signed it. Any stranger may then be among the nodes."""
+        return self.proof == PUBLIC_PROOF
 
     @property
     def wanted(self) -> OrderedModel:

@@ -42,6 +42,10 @@ class Seeds:
     """The proof that this node created the swarm, if it did."""
     invitation: Invitation | None = None
     """The invitation that was given. It comes without `secret`, except for one of version 1 to serve."""
+    host: PeerId | None = None
+    """The founder of a public swarm, if a token names it."""
+    introducers: frozenset[PeerId] = field(default=frozenset(), compare=False)
+    """The peers whose word on the host counts if none is named, besides those at bare addresses."""
 
     @classmethod
     def parse(cls, join: Sequence[str]) -> "Seeds":
@@ -53,7 +57,7 @@ class Seeds:
         swarms: set[tuple[bytes | None, bytes | None]] = set()
         invitations: set[Invitation] = set()
         addresses: list[Address] = []
-        known: list[tuple[Address, PeerId]] = []
+        tokens: list[JoinToken] = []
         for text in rejoin_tokens(_rejoin_codes(join)):
             if JoinCode.looks_like_one(text):
                 code, hosts = _code_and_hosts(text)
@@ -63,7 +67,7 @@ class Seeds:
                 token = JoinToken.decode(text)
                 swarms.add((token.swarm, token.secret))
                 invitations |= {token.invitation} if token.invitation else set()
-                known += token.seeds
+                tokens.append(token)
             elif _OVERLONG_LABEL.search(text):  # As a host, it would be sent to a name server and quoted in errors.
                 raise UsageError("the join token is cut short or mistyped", "copy the whole of it again")
             else:
@@ -72,19 +76,29 @@ class Seeds:
             raise UsageError("these are different invitations", "pass only the latest one that you were given")
         if invitations and len({swarm for swarm, _ in swarms}) == 1:  # An invitation lacks the secret.
             swarms = {max(swarms, key=lambda each: each[1] is not None)}
-        if len(swarms) > 1:
+        founders = {token.host for token in tokens if token.host}
+        if len(swarms) > 1 or len(founders) > 1:
             raise UsageError(f"the join {'codes and ' if code else ''}tokens are of different swarms", "pass those of one")
         swarm, secret = swarms.pop() if swarms else (None, None)
+        known = [seed for token in tokens for seed in token.seeds]
         unknown = [(address, None) for address in addresses if address not in dict(known)]
-        return cls(tuple(dict.fromkeys([*unknown, *known])), swarm, secret, code=code, invitation=next(iter(invitations), None))
+        return cls(
+            tuple(dict.fromkeys([*unknown, *known])),
+            swarm,
+            secret,
+            code=code,
+            invitation=next(iter(invitations), None),
+            host=next(iter(founders), None),
+            introducers=frozenset(token.seeds[0][1] for token in tokens if token.seeds),  # A node names itself first.
+        )
 
     @classmethod
     def of(cls, token: JoinToken | None) -> "Seeds":
-        return cls(token.seeds, token.swarm, token.secret, invitation=token.invitation) if token else cls()
+        return cls(token.seeds, token.swarm, token.secret, invitation=token.invitation, host=token.host) if token else cls()
 
     @property
     def anchor(self) -> Anchor | None:
-        """What this peer recognises the swarm's founder by, or None in the public swarm."""
+        """What this peer recognises a private swarm's founder by, or None in a public swarm."""
         return self.secret or (self.invitation.grant.founder if self.invitation else None)
 
     @property
@@ -105,7 +119,10 @@ class Seeds:
         has_common = any(peer in known if peer else address in addresses for address, peer in self.peers)
         if not (self.code or self.invitation or has_common) or (self.swarm, self.anchor) != (last.swarm, last.anchor):
             return self
-        return replace(last, peers=tuple(dict.fromkeys([*last.peers, *self.peers])), code=self.code, invitation=self.invitation)
+        if self.host and last.host and self.host != last.host:
+            return self
+        peers = tuple(dict.fromkeys([*last.peers, *self.peers]))
+        return replace(self, peers=peers, secret=last.secret, model=last.model, host=self.host or last.host)
 
     def token(self, known: Sequence[tuple[Address, PeerId]]) -> JoinToken:
         """Build a join token that lists currently known peers first.
@@ -118,7 +135,7 @@ class Seeds:
         current = addresses_by_peer(known)
         peers = [*current[: MAX_SEEDS // 2], *addresses_by_peer(before), *current[MAX_SEEDS // 2 :]][:MAX_SEEDS]
         seeds = [(address, peer) for addresses, peer in peers if peer for address in addresses[:MAX_ADDRESSES_PER_SEED]]
-        return JoinToken(tuple(seeds), self.swarm, self.secret, self.invitation)
+        return JoinToken(tuple(seeds), self.swarm, self.secret, self.invitation, self.host)
 
 
 def addresses_by_peer(seeds: Iterable[tuple[Address, PeerId | None]]) -> list[tuple[tuple[Address, ...], PeerId | None]]:

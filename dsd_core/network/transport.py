@@ -120,6 +120,7 @@ class Secure:
         peer = await peer_id_at(address)
         if self._known.pin(address, peer):
             log.info("met %s at %s for the first time; its id is now pinned to that address", peer, address)
+        self.access.introducers.add(peer)  # Only the user names bare addresses.
         return peer
 
     def channel(self, address: Address, peer: PeerId) -> grpc.aio.Channel:
@@ -136,7 +137,7 @@ class Secure:
 
     def caller(self, context: Any, right: Right = Right.USE) -> PeerId:
         peer = caller(context)
-        if self.access.is_private:
+        if self.access.is_private or self.access.revocations.sequence:
             self.access.require_caller(peer, dict(context.invocation_metadata() or ()), right)
         return peer
 

@@ -8,7 +8,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dsd_core.errors import InvalidWeights, ModelNotFound, ModelUnavailable, UnsupportedModel
+from dsd_core.errors import DsdError, ErrorText, InvalidWeights, ModelNotFound, ModelUnavailable, UnsupportedModel
 from dsd_core.membership.record import is_same_model
 from dsd_core.model_settings import ModelSettings, split_name, toggle_settings
 from dsd_core.planning.needs import SwarmModel
@@ -20,7 +20,7 @@ from dsd_engine.model_advice import advise_for_conversion, advise_for_pytorch
 from dsd_engine.weights import toy_model
 from dsd_engine.weights.gguf.choice import NoSuchConversion
 from dsd_engine.weights.hub.local_models import LM_STUDIO, OLLAMA
-from dsd_engine.weights.hub.names import HubName, expand_short_name, is_commit, is_hub_name, strip_hub_url
+from dsd_engine.weights.hub.names import HubName, absolute_name, expand_short_name, is_commit, is_hub_name, strip_hub_url
 
 if TYPE_CHECKING:
     from dsd_engine.pytorch.model import ModelSource
@@ -179,17 +179,20 @@ def _hub_name(name: str) -> HubName | None:
     return HubName.parse(expand_short_name(strip_hub_url(name)))
 
 
-def find_wanted(wanted: SwarmModel | None, *, or_embedded: bool = True) -> Model:
+def find_wanted(wanted: SwarmModel | None, *, or_embedded: bool = True, reads_paths: bool = True) -> Model:
     """Find the model that a swarm serves, or the embedded model if `wanted` is None.
 
     Candidates are matched by hash, since peers may use different names for one model and their names are untrusted. With
-    `or_embedded`, the embedded model is the last candidate. Raises ModelNotFound if no copy matches, or TorchMissing.
+    `or_embedded`, the embedded model is the last candidate. Without `reads_paths`, no name leads to this machine's own files.
+    Raises ModelNotFound if no copy matches, or TorchMissing.
     """
     if wanted is None:
         return find_model(toy_model.TARGET_NAME)
     unavailable: ModelUnavailable | None = None
+    refusal: DsdError | None = None
     needs_torch = toy_model.TARGET_NAME in wanted.names and not has_torch()
     names = [*filter(_may_be_tried, wanted.names[:MAX_TRIED_NAMES]), *[toy_model.TARGET_NAME] * or_embedded]
+    names = [name for name in names if reads_paths or not may_name_local_files(name)]
     # The announced commit may have been squashed away, while the newest one still has the same weights.
     pinned = [(name, wanted.revisions[name]) for name in names if name in wanted.revisions]
     for name, commit in [*pinned, *((name, "") for name in names)]:
@@ -200,6 +203,7 @@ def find_wanted(wanted: SwarmModel | None, *, or_embedded: bool = True) -> Model
             continue
         except (ModelNotFound, UnsupportedModel, InvalidWeights) as error:
             needs_torch |= isinstance(error, TorchMissing)
+            refusal = refusal or error
             continue
         if is_same_model(source.shape, without_settings(wanted)):
             return with_settings(source, ModelSettings(), [wanted])
@@ -207,9 +211,20 @@ def find_wanted(wanted: SwarmModel | None, *, or_embedded: bool = True) -> Model
         raise TorchMissing.for_swarm(wanted.names[0])
     if unavailable is not None:
         raise unavailable
+    if refusal is not None and not reads_paths:  # It is the hub's, such as for a licence that was not accepted.
+        raise ModelNotFound(ErrorText.of(refusal).after("the swarm's model is not available here"))
     raise ModelNotFound(
         f"the swarm serves {wanted.names[0][:100]!r}, which is not available here", "name your copy with --model"
     )
+
+
+def may_name_local_files(name: str) -> bool:
+    """Return whether resolving a name could open this machine's own files, and not the hub's or the embedded model."""
+    name = strip_hub_url(name)
+    hub = HubName.parse(name)
+    if hub is None or name.startswith((LM_STUDIO, OLLAMA)):
+        return True
+    return os.path.exists(hub.repository_id) or absolute_name(name) is not None
 
 
 def _may_be_tried(name: str) -> bool:

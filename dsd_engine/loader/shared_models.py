@@ -48,9 +48,9 @@ class PeerModels:
     needs_tensors: bool
     """False for a client, which reads only the header."""
 
-    def find_served(self, wanted: SwarmModel, root: str = "") -> Model:
-        """Open a model of the swarm. `root`, if given, is from the founder. Raises DsdError."""
-        return self.fetch_template(self._open_served(wanted, root))
+    def find_served(self, wanted: SwarmModel, root: str = "", *, reads_paths: bool = True) -> Model:
+        """Open a model of the swarm, like `find_wanted`. `root`, if given, is from the founder. Raises DsdError."""
+        return self.fetch_template(self._open_served(wanted, root, reads_paths=reads_paths))
 
     def fetch_template(self, model: Model) -> Model:
         """Return a model once the chat template of its settings, if any, is on this machine. Raises DsdError."""
@@ -66,9 +66,9 @@ class PeerModels:
                 store_template(content)
         return model
 
-    def _open_served(self, wanted: SwarmModel, root: str) -> Model:
+    def _open_served(self, wanted: SwarmModel, root: str, *, reads_paths: bool) -> Model:
         try:
-            return find_wanted(wanted, or_embedded=False)
+            return find_wanted(wanted, or_embedded=False, reads_paths=reads_paths)
         except ModelNotFound as error:
             try:
                 return with_settings(self.instead_of(error, wanted, wanted.names[0], root), ModelSettings(), [wanted])

@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dsd_core.errors import UsageError
+
 if TYPE_CHECKING:
     from dsd_node.commands.invitations import Invitations
 
@@ -19,10 +21,12 @@ class _PerCall(click.Option):
 def invitation_commands(
     data_dir_option: Callable[[Any], Any],
     open_invitations: Callable[[Path | None], "Invitations"],
+    plain_node_dir: Callable[[Path | None], Path | None],
     launchers_node_dir: Callable[[Path | None], Path | None] = lambda _: None,
 ) -> list[click.Command]:
-    """Return the four commands. The two functions get the value of the program's --data-dir.
+    """Return the four commands. The functions get the value of the program's --data-dir.
 
+    `plain_node_dir` returns the directory of a `dsd-node start`, which may be the host of a public swarm.
     `launchers_node_dir` returns the directory of the owner's key, which every machine of `dsd up` has, founder or not.
     """
     json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
@@ -60,11 +64,19 @@ def invitation_commands(
         """Exclude all machines of NAME from the swarm, within a minute.
 
         After --shared only invitations admit. It first names the running nodes that this expels, and replaces the owner's key.
+        On the host of a public swarm, NAME is a node's name, address or peer id.
         """
+        from dsd_core.cli import command
+        from dsd_node.commands.exclusion import exclude
         from dsd_node.commands.invitations import revoke_owner_key
+        from dsd_node.switching.hosting import hosts_key
 
         if owner_key and not (names or shared) and (node_dir := launchers_node_dir(data_dir)):
             revoke_owner_key(node_dir)
+        elif (node_dir := plain_node_dir(data_dir)) and (host := hosts_key(node_dir)):
+            if shared or owner_key:
+                raise UsageError("a public swarm has no shared code or owner's key", "name only the node to exclude")
+            click.echo(command.run(exclude(node_dir, host, names)))
         else:
             open_invitations(data_dir).revoke(names, shared_code=shared, owner_key=owner_key)
 

@@ -5,7 +5,6 @@ import json
 import sys
 import time
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -14,26 +13,24 @@ import click
 
 from dsd_core.address import Address
 from dsd_core.cli import command
-from dsd_core.errors import DsdError, ErrorText, UsageError
+from dsd_core.errors import ErrorText, UsageError
 from dsd_core.local_state.home_files import HomeFiles
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.membership.relays import sole_relay
 from dsd_core.network.access.control import AWAITS_MEMBERS
-from dsd_core.network.access.exchange import exchange_revocations
 from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.invitation import FOUNDER_NAME, Grant, checked_name, folded_name
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.access.owner_key import replace_owner_key
 from dsd_core.network.access.revocations import Revocations
-from dsd_core.network.joining.first_contact import one_address_each
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.joining.last_swarm import LastSwarm
-from dsd_core.network.joining.seed_records import seed_records
 from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.network.seeds import addresses_by_peer
 from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure
+from dsd_node.commands.saved_peers import describe_outcome, exchange_with_seeds, listed_by_seeds
 from dsd_node.reachability.announced_address import dns_advice, saved_doubt
 
 MAX_SEED_PEERS = 6
@@ -42,7 +39,7 @@ OBJECTION_SECONDS = 10
 """How long `revoke --shared` waits in a terminal before it expels a node. A question would stop a script that is run there."""
 NEW_LINK = "for the page's controls and your chats, run `dsd up` again, which prints the new link"
 NOT_FOUNDER = ErrorText(
-    "only the machine that created a private swarm can invite and revoke",
+    "only the machine that created a private swarm can invite and revoke, and a public swarm's host only revoke",
     "run this there, with its --data-dir if it has one (a swarm that a relay created has no founder)",
 )
 
@@ -171,16 +168,13 @@ class Invitations:
         if not names and not shared_code:
             raise UsageError("name the person whose invitation to revoke, or retire the swarm's shared code with --shared")
         # A directory from a backup may lack revocations and invitations.
-        _, records = await asyncio.gather(self._exchange_with_seeds(), self._records())
+        _, records = await asyncio.gather(exchange_with_seeds(self._transport, self._seeds), self._records())
         grants = self._grants(records)
         self._ledger.revoke(names, shared_code=shared_code, seen=list(grants))
         if shared_code:  # Whoever has the old key could invite themselves again.
             replace_owner_key(self._node_dir)
         revoked = ", ".join([*map(checked_name, names), *(["the shared code"] if shared_code else [])])
-        if await self._exchange_with_seeds():
-            lines = [f"revoked: {revoked}; the swarm has been told, and enforces that within a minute"]
-        else:
-            lines = [f"revoked: {revoked}; no machine of the swarm answers, so it learns that when this node runs again"]
+        lines = [describe_outcome(revoked, is_told=await exchange_with_seeds(self._transport, self._seeds))]
         if unlisted := set(map(checked_name, names)) - {grant.name for grant in grants}:
             lines.append(f"neither the backup nor a running node has the name {', '.join(sorted(unlisted))}; check for typos")
         if self._ledger.is_restored and {record.peer for record in records} == {self._transport.peer_id}:
@@ -200,21 +194,6 @@ class Invitations:
         self._access.roll_call.end()
         click.echo("admitted: all whom this founder has not revoked; members tell it of later revocations when they connect")
         _note("if you have revoked somebody since the backup, run `dsd revoke NAME` again")
-
-    async def _exchange_with_seeds(self) -> bool:
-        """Exchange the revocations with the saved peers, and return whether a node now has the founder's latest."""
-
-        async def exchange(address: Address, peer: PeerId) -> int | None:
-            with suppress(DsdError):
-                async with self._transport.channel(address, peer) as channel:
-                    return await exchange_revocations(channel, self._access)
-            return None
-
-        sequences = await asyncio.gather(*(exchange(*seed) for seed in await self._reachable_seeds()))
-        return self._access.revocations.sequence in sequences
-
-    async def _reachable_seeds(self) -> list[tuple[Address, PeerId]]:
-        return [(address, peer) for address, peer in await one_address_each(self._transport, self._seeds.peers) if peer]
 
     # -- list ----------------------------------------------------------------------------------------------------------
 
@@ -269,17 +248,7 @@ class Invitations:
         return grants
 
     async def _records(self) -> list[PeerRecord]:
-        """Return the nodes that the saved peers list."""
-
-        async def listed_at(address: Address, peer: PeerId) -> list[PeerRecord]:
-            with suppress(DsdError):
-                async with self._transport.channel(address, peer) as channel:
-                    return await seed_records(channel, address, self._seeds.swarm or b"")
-            return []
-
-        lists = await asyncio.gather(*(listed_at(*seed) for seed in await self._reachable_seeds()))
-        records = {record.peer: record for listed in lists for record in listed}
-        return [record for record in records.values() if self._access.admits_node(record)]
+        return await listed_by_seeds(self._transport, self._seeds)
 
 
 def _notes_on_secret(grants: Sequence[Grant], unlisted: Collection[str], revocations: Revocations) -> list[str]:

@@ -78,7 +78,7 @@ async def follow_node(config: NodeConfig, status: NodeStatus, say: Callable[[str
                 if is_drafter:
                     judge = partial(with_drafter_standing, state, status.drafts_for, has_drafted=has_drafted)
                 judged_layout, state = layout, await asyncio.to_thread(judge, records, departed)
-            activity, problem = _activity(status, own), describe_problem(status.stated_problem)
+            activity, problem = _activity(status, own), status.described_problem
             state = replace(state, activity=activity, problem=problem, work=_work(own) or state.work, fallback=status.fallback)
             state = replace(state, phase=_phase(status), is_sole_relay=status.is_sole_relay)
             if own and status.phase in (NodePhase.SERVING, NodePhase.UNLOADED):  # Otherwise this node is the missing one.

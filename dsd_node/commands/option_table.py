@@ -232,6 +232,10 @@ _TABLE = (
         Kind.LIMIT, shown_default="in a private swarm", is_reported=True,
     ),
     Option(
+        "--follow/--no-follow", "", "Without --model, load the models that a public swarm's host chooses.",
+        Kind.LIMIT, shown_default="on for new volunteers", is_reported=True,
+    ),
+    Option(
         "--upload-limit", "MBITS", "Cap on the weights sent to peers, in Mbit/s.",
         Kind.LIMIT, click.FLOAT, field="upload_megabits",
     ),

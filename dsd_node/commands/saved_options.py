@@ -80,9 +80,18 @@ class SavedOptions:
     def save(self, *, is_private: bool) -> None:
         """Save all options, once the node listens. A private swarm's model is left out, as it would undo a later switch."""
         self._has_joined = True
-        if is_private and self.current.get("layers", "auto") == "auto":
-            self.current.pop("model", None)
+        if is_private:
+            self._drop_model()
         self._write_or_warn(self.current)
+
+    def forget_model(self) -> None:
+        """Save the options without the model, after a switch that a restart must not undo."""
+        self._drop_model()
+        self._write_or_warn(self.current)
+
+    def _drop_model(self) -> None:
+        if self.current.get("layers", "auto") == "auto":
+            self.current.pop("model", None)
 
     def roll_back(self) -> None:
         """Forget the options with which the node could not start, but no limit."""

@@ -3,12 +3,12 @@
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from dsd_core.errors import DsdError, UsageError
+from dsd_core.errors import DsdError, StorageFull, UsageError
 from dsd_core.network.access.control import AccessControl
 from dsd_core.network.access.founder import PROOFS_FILE, create_swarm, saved_proof
 from dsd_core.network.access.swarm_secret import swarm_id
@@ -35,6 +35,7 @@ from dsd_node.outdated_options import OutdatedOptions
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.prefix_expiry import expire_hourly
 from dsd_node.saved_totals import keep_totals
+from dsd_node.switching.hosting import TERMS, follows_host, keep_consent, with_own_host
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +67,8 @@ async def _serve(config: NodeConfig, load: Load | None, status: NodeStatus, *, k
         raise UsageError("nodes without TLS cannot gossip", "leave out --join, and give the client each node's address")
     if isinstance(ends, Secure) and seeds.secret:
         seeds, ends = _as_founder(seeds, ends, config.data_dir)
+    elif isinstance(ends, Secure) and not seeds.anchor:
+        seeds = _in_public_swarm(seeds, ends, config)
     metrics = Metrics()
     async with AsyncExitStack() as cleanup:
         lock = cleanup.enter_context(DirectoryLock(config.data_dir))
@@ -91,6 +94,10 @@ async def _serve_and_report(config: NodeConfig, options: SavedOptions | None, sa
         say(f"options: {flags}, as at the last start; --fresh forgets them")
     if options and (flags := as_flags(options.forgotten)):
         say(f"options: no longer {flags}, since this start names a swarm, address or model")
+    if _is_new_follower(config):
+        say(f"terms: this node downloads and serves {TERMS}")
+    if options:
+        status.on_switch = options.forget_model
 
     async def report() -> None:
         await _until_started(status)
@@ -119,6 +126,21 @@ async def _until_started(status: NodeStatus) -> None:
     """Until the node has its port and its lock, the directory may be that of another. One without TLS joins no swarm."""
     while not (status.listening or status.has_loaded):  # noqa: ASYNC110 - the loading thread sets one of them
         await asyncio.sleep(LISTEN_POLL_SECONDS)
+
+
+def _is_new_follower(config: NodeConfig) -> bool:
+    """Return whether this start names a public swarm, whose host will choose the node's model."""
+    return bool(config.join) and Seeds.parse(config.join).anchor is None and follows_host(config)
+
+
+def _in_public_swarm(seeds: Seeds, ends: Secure, config: NodeConfig) -> Seeds:
+    """Settle who the host is, as far as that is known, and whether this node follows it."""
+    seeds = with_own_host(seeds, config, ends.peer_id)
+    ends.access.expect(seeds.host)  # A revoked node then ends before it listens.
+    if seeds.host != ends.peer_id:
+        with suppress(StorageFull):  # The node warns of that when it saves its peers.
+            keep_consent(config.data_dir)
+    return seeds
 
 
 def _as_founder(seeds: Seeds, ends: Secure, data_dir: Path | None) -> tuple[Seeds, Secure]:

@@ -438,14 +438,16 @@ class Gossiper:
                 asked_at = _now()
                 answer = await peer_stub(channel).Exchange(request_to_wire(gossip), timeout=seconds)
         except Refused as refusal:
-            if self.access.is_private and not refusal.is_impostor:  # This node may be the revoked one.
+            if self.access.anchor and not refusal.is_impostor:  # This node may be the revoked one.
                 self._start(self._exchange_revocations(shared))
             if refusal.code == Code.RESTORED_FOUNDER:
                 self._founders_refusals += 1
                 log.log(logging.WARNING if self._founders_refusals == QUIET_REFUSALS + 1 else logging.DEBUG, AWAITS_MEMBERS)
             raise
         self._round_trips.add(handle_of(peer), _now() - asked_at)
-        if answer.HasField("revocations_sequence") and answer.revocations_sequence != self.access.revocations.sequence:
+        self.access.hear_of_host(peer, answer.host)
+        is_comparable = self.access.anchor is not None and answer.HasField("revocations_sequence")
+        if is_comparable and answer.revocations_sequence != self.access.revocations.sequence:
             self._start(self._exchange_revocations(shared))
         self.links.note_call(handle_of(peer), shared.address)
         # A cable's address belongs into join tokens and dial-backs only if there is no other way.

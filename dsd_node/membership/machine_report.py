@@ -43,7 +43,7 @@ class MachineReport:
         self.publish()
 
     def offer(self, resources: Resources | None) -> None:
-        """State what the node would give to another model, from the next record on. A public swarm switches to none."""
+        """State what the node would give to another model, from the next record on. A volunteer keeps that to itself."""
         self._machine = replace(self._machine, resources=resources if self._is_private else None)
 
     def pair(self, second_model: str, voucher: bytes) -> None:

@@ -1,9 +1,9 @@
-"""Ends a node whose invitation does not let it serve, or no longer does, and reports a restored founder's wait."""
+"""Ends a node that is revoked, or whose invitation does not let it serve, and reports a restored founder's wait."""
 
 import asyncio
 import itertools
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 
 from dsd_core.errors import UsageError
 from dsd_core.network.access.control import AWAITS_MEMBERS, AccessControl, Right
@@ -37,5 +37,5 @@ async def while_admitted(access: AccessControl, status: NodeStatus, round_second
                 status.clear_problem()
 
     require_admitted()
-    async with in_background(watch()) if access.is_private else nullcontext():
+    async with in_background(watch()):
         yield

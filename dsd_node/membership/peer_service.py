@@ -48,7 +48,8 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
     async def Exchange(self, request: peer_pb2.ExchangeRequest, context: Context) -> peer_pb2.ExchangeResponse:
         sender = Sender(caller(context), origin_of(context.peer()).quota_key)
         response = response_to_wire(await self._gossiper.answer(request_from_wire(request), sender))
-        if self._gossiper.access.is_private:
+        response.host = self._gossiper.access.host_key
+        if self._gossiper.access.anchor:
             response.revocations_sequence = self._gossiper.access.revocations.sequence
         return response
 
@@ -91,6 +92,7 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
             omitted=len(holders) - len(listed) - len(nearby),
             version=version,
             revocations_sequence=self._gossiper.access.revocations.sequence,
+            host=self._gossiper.access.host_key,
         )
 
     async def AwaitChange(self, request: peer_pb2.AwaitChangeRequest, context: Context) -> peer_pb2.AwaitChangeResponse:

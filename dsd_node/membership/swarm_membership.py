@@ -57,6 +57,7 @@ class SwarmMembership:
     def __init__(self, transport: Secure, seeds: Seeds, data_dir: Path | None, round_seconds: float = 1.0) -> None:
         self.swarm = seeds.swarm or b""
         config = MembershipConfig(round_seconds=round_seconds, swarm=self.swarm)
+        transport.access.expect(seeds.host, seeds.introducers)
         self.gossiper = Gossiper(transport, config)
         self.lan = LanDiscovery(transport.peer_id, seeds, self.gossiper)
         self._transport = transport
@@ -165,7 +166,7 @@ class SwarmMembership:
             hidden.add(self._transport.peer_id)
         known = [seed for seed in (*own, *self._as_seeds(records)) if seed[1] not in hidden]
         earlier = tuple(seed for seed in self._seeds.peers if seed[1] and seed[1] not in hidden)
-        return replace(self._seeds, peers=earlier).token(known if known or earlier else own)
+        return replace(self._seeds, peers=earlier, host=self._transport.access.host).token(known if known or earlier else own)
 
     async def _persist_peers(self, address: Address) -> None:
         """Save current and former peers to disk whenever they change, so that a seed is needed only once.

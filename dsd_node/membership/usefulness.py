@@ -3,13 +3,14 @@
 import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, Refused, UsageError
 from dsd_core.membership.events import ForwardedRecord, Gossip
 from dsd_core.membership.ids import PeerId
+from dsd_core.membership.orders import Order
 from dsd_core.membership.record import PeerRecord, Role, is_same_model
 from dsd_core.network.access.control import Right
 from dsd_core.network.access.founder import second_founder
@@ -19,7 +20,7 @@ from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
 from dsd_core.network.tls.certificates import peer_id_at
 from dsd_core.network.transport import Secure
-from dsd_core.planning.model_mismatch import find_mismatch
+from dsd_core.planning.model_mismatch import find_mismatch, why_cannot_follow, why_not_following
 from dsd_core.system.tasks import in_background
 from dsd_core.waiting import Reason
 from dsd_core.wire.gossip import request_to_wire
@@ -55,6 +56,8 @@ class UsefulnessWatch:
         self._transport = transport
         self._membership = membership
         self._status = status
+        self.order: Callable[[], Order | None] = lambda: None
+        """Returns the founder's latest order."""
         self._has_warned_of_model = False
         self._key_conflict_until = -math.inf
         self._copy_at: Address | None = None
@@ -212,10 +215,12 @@ class UsefulnessWatch:
 
     def _check_model(self) -> None:
         own = self._own_record()
+        if own and self._reports_being_left_behind(own):
+            return
         peers = self._membership.peer_records()
         if own and own.switch:  # Nodes that follow the same orders differ only for a while, during a switch.
             peers = [peer for peer in peers if peer.switch is None or is_same_model(peer.holding, own.holding)]
-        mismatch = find_mismatch(own, peers) if own else None
+        mismatch = find_mismatch(own, peers, names_model=self._config.model is not None) if own else None
         if mismatch and mismatch.is_useless and (self._membership.has_seeds or mismatch.is_outnumbered):
             self._status.report_problem(Reason.OTHER_MODEL, mismatch.message)
             return
@@ -223,6 +228,17 @@ class UsefulnessWatch:
         if mismatch and not self._has_warned_of_model:
             self._has_warned_of_model = True
             log.warning("%s", mismatch.message)
+
+    def _reports_being_left_behind(self, own: PeerRecord) -> bool:
+        """Report why a volunteer that named no model does not serve the host's, and return whether that is so."""
+        order = self.order()
+        if order is None or not order.is_public or self._config.model or order.founder == own.peer:
+            return False
+        if message := why_cannot_follow(own, order):
+            self._status.report_problem(Reason.CANNOT_FOLLOW, message)
+        elif message := why_not_following(own, order, names_layers=self._config.layers is not None):
+            self._status.report_problem(Reason.NOT_FOLLOWING, message)
+        return bool(message)
 
     def _own_record(self) -> PeerRecord | None:
         return _record_of(self._transport.peer_id, (signed.record for signed in self._membership.gossiper.records))

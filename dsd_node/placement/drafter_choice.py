@@ -28,7 +28,7 @@ def find_target(records: Sequence[PeerRecord], peers: PeerSource | None, *, is_r
     if (wanted := wanted_model(records)) is None:
         return None
     try:
-        return peers.find_served(wanted) if peers else find_wanted(wanted)
+        return peers.find(None, records) if peers else find_wanted(wanted)
     except DsdError as error:
         if not is_required:
             log.warning("cannot check that this drafter suits the swarm's model: %s", error.cause)

@@ -37,7 +37,7 @@ MAX_STEP_ROUNDS = 5.0
 
 
 class OrderedMoves(Protocol):
-    """The source of moves to other models, which a private swarm's founder orders."""
+    """The source of moves to other models, which the swarm's founder orders."""
 
     @property
     def holds_back_moves(self) -> bool: ...

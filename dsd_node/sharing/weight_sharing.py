@@ -58,6 +58,10 @@ class WeightSharing:
         is_wanted = seeds.anchor is not None if config.share_weights is None else config.share_weights
         self._is_on = is_wanted and config.role is Role.TARGET
         self._data_dir, self._seeds, self._joins = config.data_dir, seeds, bool(config.join)
+        self._trusts_founder = seeds.anchor is not None or seeds.host == transport.peer_id
+        """Whether a path in an order may be read here. A public swarm's host is a stranger to its volunteers."""
+        self.is_on_one_machine = all(address.is_loopback for address, _ in Seeds.parse(config.join).peers or seeds.peers)
+        """Whether all seeds run on this machine. The paths that its peers serve are then this node's too."""
         self._records, self._is_busy = records, is_busy
         self.is_outdated: Callable[[], bool] = lambda: False
         """Whether the founder may have replaced the weights that this node has from it. Set if the node then renews them."""
@@ -116,7 +120,8 @@ class WeightSharing:
         """
         held = held_models(records)
         if not name:
-            return self.find_served(held[0]) if held else find_wanted(None)
+            reads_paths = self._trusts_founder or self.is_on_one_machine
+            return self._open(held[0], "", reads_paths=reads_paths) if held else find_wanted(None)
         name, asked = split_name(name)
         try:
             model = find_pinned(name, held, last_commit)
@@ -131,9 +136,13 @@ class WeightSharing:
 
     def find_served(self, wanted: SwarmModel, root: str = "") -> Model:
         """Find a model of the swarm. `root` is from the founder's order, if that has one. Raises DsdError."""
+        return self._open(wanted, root, reads_paths=self._trusts_founder)
+
+    def _open(self, wanted: SwarmModel, root: str, *, reads_paths: bool) -> Model:
         if root:  # The list of a hub model grows with the founder's layers, and nobody offers the ordered one any more.
             root = self._models.peers.vouched_for(wanted, 0.0).root or root
-        return self._adopt(self._copy.checked(self._models.find_served(wanted, root), root, may_replace=True))
+        model = self._models.find_served(wanted, root, reads_paths=reads_paths)
+        return self._adopt(self._copy.checked(model, root, may_replace=True))
 
     def offer(self, model: Model) -> None:
         """Offer a model in the background. Call it again when more of its layers are on the disk. It is thread-safe."""

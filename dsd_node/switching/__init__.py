@@ -1,7 +1,7 @@
-"""Changing a private swarm's model: the founder's orders, and how nodes follow them.
+"""Changing a swarm's model: the founder's orders, and how nodes follow them.
 
 Start at `coordinator.py`, the founder's side, and then read `follower.py`. Both are shells around `dsd_core/planning/switch/`.
-A switch has four steps:
+A public swarm's founder is its host, and `hosting.py` says who that is and who follows it. A switch has four steps:
 
     1. Propose. Asked by `dsd use` or a gateway, the founder signs an order that proposes the model. Gossip spreads it.
     2. Download. Each node claims a span of the new model, and downloads it while the old model serves.

@@ -38,6 +38,8 @@ log = logging.getLogger(__name__)
 POLL_ROUNDS = 0.5
 """The interval at which the request file is read, and the report is written."""
 MAX_NAMED_MACHINES = 8
+WHY_MEMBERS_STAY = "started with a model or layers, or too little memory"
+WHY_VOLUNTEERS_STAY = "they do not follow, or cannot hold or download it"
 OWNERS_REQUEST = "the owner, on the founder"
 """Who has asked for a switch of `dsd use`, or of the page's controls."""
 
@@ -224,7 +226,8 @@ class Coordinator:
         name, settings = split_name(name)[0], plan.source.shape.settings
         self._on_switched(f"{name}{settings}")
         others = ", ".join(map(machine_name, self._serving_another(plan)[:MAX_NAMED_MACHINES]))
-        note = f"; not on {others} (started with a model or layers, or too little memory)" if others else ""
+        why = WHY_VOLUNTEERS_STAY if self._latest().is_public else WHY_MEMBERS_STAY
+        note = f"; not on {others} ({why})" if others else ""
         self._say(Step.DONE, f"the swarm serves {name}{settings.describe()}{note}")
 
     async def _switch(self, name: str, stored: OrderedModel | None) -> ServingPlan:

@@ -3,9 +3,11 @@
 import asyncio
 import logging
 import math
+import os
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 
 from dsd_core.errors import DsdError
 from dsd_core.membership.orders import OrderedModel, SwitchInfo
@@ -115,9 +117,11 @@ class Follower:
         log.warning("keeping the present model: %s", error)
         order = self._book.latest()
         assert order is not None, "a known order is only ever replaced"
-        self._failure = Failure(order.sequence, str(error), error.exit_code, is_outage=reason_to_wait(error) is not None)
+        # The answer goes to every member, and a home directory usually has its owner's name.
+        message = str(error).replace(f"{Path.home()}{os.sep}", f"~{os.sep}") if order.is_public else str(error)
+        self._failure = Failure(order.sequence, message, error.exit_code, is_outage=reason_to_wait(error) is not None)
         self._due = None
-        self._publish(SwitchInfo(order.sequence, error=str(error), exit_code=error.exit_code))
+        self._publish(SwitchInfo(order.sequence, error=message, exit_code=error.exit_code))
 
     async def run(self) -> None:
         try:

@@ -1,16 +1,19 @@
-"""A private swarm's node in its switches of model: it passes orders on, follows them, and gives them if it is the founder."""
+"""A node in its swarm's switches of model: it passes orders on, follows them, and gives them if it is the founder."""
 
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from typing import Any
 
-from dsd_core.membership.orders import Order, OrderedModel
+from dsd_core.errors import DsdError
+from dsd_core.membership.orders import PUBLIC_PROOF, Order, OrderedModel
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.network.access.founder import is_restored, next_sequence, sign_order
 from dsd_core.network.access.invitation import Anchor
 from dsd_core.network.identity import Identity
 from dsd_core.network.seeds import Seeds
+from dsd_core.waiting import reason_to_wait
 from dsd_core.wire.v1 import switch_pb2_grpc
+from dsd_engine.loader.find import may_name_local_files
 from dsd_engine.loader.shared_models import peer_file_of
 from dsd_engine.model.interface import Model
 from dsd_engine.weights.sharing.peer_weights import vouched_for
@@ -27,6 +30,7 @@ from dsd_node.span_loader import SpanLoader
 from dsd_node.switching.coordinator import Coordinator
 from dsd_node.switching.demand import SwitchService
 from dsd_node.switching.follower import Follower
+from dsd_node.switching.hosting import follows_host
 from dsd_node.switching.order_book import OrderBook
 
 Planner = Callable[[str | OrderedModel], ServingPlan]
@@ -39,28 +43,41 @@ class Participation:
     def __init__(
         self, config: NodeConfig, seeds: Seeds, identity: Identity, membership: SwarmMembership, sharing: WeightSharing
     ) -> None:
-        assert seeds.anchor, "only a private swarm has a founder"
-        self._book = OrderBook(membership.gossiper, seeds.anchor, config.data_dir)
+        self._book = OrderBook(membership.gossiper, config.data_dir)
         self._anchor = seeds.anchor
+        self._is_public = seeds.anchor is None
         self.follower: Follower | None = None
         self._config = config
         self._membership = membership
         self._identity = identity
         self._sharing = sharing
-        self._proof = seeds.founder_proof if config.role is Role.TARGET else None
+        proof = PUBLIC_PROOF if self._is_public and seeds.host == identity.peer_id else seeds.founder_proof
+        self._proof = proof if config.role is Role.TARGET else None
         access = membership.gossiper.access
         self._service = SwitchService(config.data_dir, config.round_seconds, access, is_founder=self._proof is not None)
         self._resumes_order = self._proof is not None and not config.model and is_restored(config.data_dir, self._proof)
         """Whether this is a restored founder, whose saved model may be outdated, or a path on the lost machine."""
         is_free = config.model is None or self._proof is not None
+        self._is_volunteer = self._is_public and self._proof is None
         self._follows = is_free and config.layers is None and config.role is Role.TARGET
+        if self._is_volunteer:
+            self._follows = follows_host(config)
+        self._failed_order: Order | None = None
+        """The order whose model this volunteer could not start with."""
+
+    def latest_order(self) -> Order | None:
+        return self._book.latest()
 
     def add_to(self, services: LateServices) -> None:
+        if self._is_public:  # Strangers may neither list a machine's models nor ask for one.
+            return
         switch_pb2_grpc.add_SwitchServiceServicer_to_server(self._service, services)  # type: ignore[arg-type]
 
     def first_model(self) -> str | OrderedModel | None:
         """Return the model to start with, or None to take the one that most peers serve."""
         order = self._book.latest()
+        if self._is_volunteer:
+            return self._config.model or self._volunteers_model(order)
         if order and self._resumes_order:
             return order.current
         if self._proof and self.follower:  # It resumes after a pause, and may have switched since it was given its model.
@@ -69,7 +86,28 @@ class Participation:
             return self._config.model
         if self._proof and self._membership.model:
             return self._membership.model
-        return order.current if order else None
+        if order is None or (order.is_public and not order.switched_by):  # The host's options have forgotten that model.
+            return None
+        return order.current
+
+    def _volunteers_model(self, order: Order | None) -> str | OrderedModel | None:
+        """Return the host's model, unless the volunteer keeps the one that it served last."""
+        if order is None or self._config.role is not Role.TARGET:
+            return None
+        if self._membership.model and (not self._follows or order == self._failed_order):
+            return self._membership.model
+        is_own_file = self._sharing.is_on_one_machine and may_name_local_files(order.current.name)
+        return None if is_own_file else order.current
+
+    def stays_behind(self, model: str | OrderedModel | None, error: DsdError) -> bool:
+        """Note that the start with `model` has failed, and return whether `first_model` now has the earlier one instead.
+
+        A returning volunteer then idles as if it had been running at the switch, and is there for the next.
+        """
+        if not (self._is_volunteer and isinstance(model, OrderedModel) and self._membership.model) or reason_to_wait(error):
+            return False
+        self._failed_order = self._book.latest()
+        return True
 
     def order_first(self, plan: ServingPlan) -> None:
         """Sign a new swarm's first order, before its founder claims layers.
@@ -92,7 +130,7 @@ class Participation:
             known = coordinator.plan_of(model) if coordinator and isinstance(model, OrderedModel) else None
             plan = known or planner(model)
             last = read_last_layers(self._config.data_dir, plan.source.shape.files_hash)
-            return replace(plan, last_layers=last, banned=current.first.banned)
+            return replace(plan, last_layers=last, banned=current.first.banned, is_public=self._is_public)
 
         jobs = [self._book.run(self._config.round_seconds)]
         if self._proof:
@@ -121,7 +159,7 @@ class Participation:
         return jobs
 
 
-def newer_root(model: Model, records: Sequence[PeerRecord], anchor: Anchor) -> str | None:
+def newer_root(model: Model, records: Sequence[PeerRecord], anchor: Anchor | None) -> str | None:
     """Return the root that has replaced that of `model`, "" while the founder hashes its file, or None if it is current.
 
     An edit that the fingerprint does not sample leaves a model's identity as it was, so no switch is ordered. Only the root

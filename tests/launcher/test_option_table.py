@@ -40,7 +40,7 @@ VALUES = {
     "expert-cache-cpu-share": "0.95", "reasoning": "low", "layers": "0:3", "draft-head": "off", "kv-cache-type": "q8_0",
     "recommend-drafter": "org/small", "sessions": "2", "swa-full": "on", "cpu-moe": "on", "dtype": "fp32", "keep": "0",
     "peer-share": "0.1", "share-weights": "off", "no-port-mapping": "on", "no-lan": "on", "activations": "fp32",
-    "relay": "off", "relay-bandwidth": "5", "relay-port": "5200", "metrics": "127.0.0.1:9100",
+    "relay": "off", "relay-bandwidth": "5", "relay-port": "5200", "metrics": "127.0.0.1:9100", "follow": "off",
 }  # fmt: skip
 """A value for each option of `dsd up`, as it is saved."""
 

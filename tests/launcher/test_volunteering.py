@@ -117,6 +117,7 @@ def test_its_gateway_stays_on_this_machine_and_switches_no_model(home):
     [
         ({"no-port-mapping": "on"}, "UPnP", True),
         ({"relay": "off"}, "20 Mbit/s as a relay", True),
+        ({"follow": "off"}, "the swarm's host chooses", True),
         ({"drafter": "none"}, "draft model", True),
         ({"hours": "22-7"}, "at any time", True),
         ({"listen": "127.0.0.1:4100"}, "TCP port", True),

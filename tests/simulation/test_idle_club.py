@@ -147,7 +147,7 @@ async def test_a_revocation_reaches_the_members_the_revoked_node_and_the_guest(w
     async with replicas(world) as club:
         (_, member, revoked), began = club.machines, time.monotonic()
         club.ledger.revoke([revoked.name], shared_code=False)
-        access = club.client._opener.swarm.roster.revocations._access
+        access = club.client._opener.swarm.roster.revocations.access
         seconds = await asyncio.gather(
             club.seconds_until("member knows", lambda: saved_revocations(member.data_dir, club.seeds.secret).sequence, began),
             club.seconds_until("revoked node exits", lambda: revoked.error, began),

@@ -61,7 +61,7 @@ async def test_a_revoked_node_that_reports_no_change_gets_no_prompt_of_an_idle_g
                 world.patches.setattr(roster._dialler._transport.links, "preferred", on_this_lan)
             club.ledger.revoke([revoked.name])
             await asyncio.sleep(62)
-            assert roster.revocations._access.revocations.sequence
+            assert roster.revocations.access.revocations.sequence
             await asyncio.sleep(20)
             assert roster._watch.current.informant.peer != revoked.peer_id
             for machine in others:

@@ -47,7 +47,7 @@ def test_each_code_still_admits_its_holder(seeds, right):
 
 
 async def test_revoke_names_the_invitations_that_hold_the_shared_secret_until_that_is_retired(ledger, tmp_path, monkeypatch):
-    monkeypatch.setattr(Invitations, "_reachable_seeds", lambda self: asyncio.sleep(0, []))
+    monkeypatch.setattr("dsd_node.commands.saved_peers.reachable_seeds", lambda *_: asyncio.sleep(0, []))
     invitations = Invitations(tmp_path)
     invitations.issue("new", may_serve=True)
     assert (await invitations.withdraw(["new", "west"], shared_code=False))[1:] == [

@@ -30,7 +30,7 @@ async def with_infill_model(router: ModelRouter, request: InferenceRequest) -> I
         if tokenizer is None or await asyncio.to_thread(detect_fim_tokens, tokenizer) is not None:
             raise absence_of(absent)
     default = router.pool.default
-    is_public = router.listing.order is None  # There, a stranger's model would get the user's code.
+    is_public = not router.listing.is_private  # There, a stranger's model would get the user's code.
     if default is None or is_public or await _infills(default):
         return request
     for name in [name for name in ready if name not in seconds][: MAX_LOADED_MODELS - 1]:

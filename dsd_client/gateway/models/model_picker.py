@@ -44,7 +44,7 @@ class _Wait:
 
 
 class ModelPicker:
-    """Stands before the router. It does nothing unless `run` is going, and the swarm has a founder."""
+    """Stands before the router. It does nothing unless `run` is going, and the swarm is private."""
 
     def __init__(self, router: ModelRouter) -> None:
         self.router = router
@@ -108,7 +108,7 @@ class ModelPicker:
 
     @property
     def _may_switch(self) -> bool:
-        return self.router.listing.order is not None and not self.router.keeps_default
+        return self.router.listing.is_private and not self.router.keeps_default
 
     def _offered(self, inventory: Inventory) -> dict[str, StoredModel]:
         listing, default = self.router.listing, self.router.pool.default
@@ -251,7 +251,7 @@ class ModelPicker:
     async def _report(self, waits: dict[OrderedModel, _Wait]) -> None:
         listing, default = self._recent_listing(), self.router.pool.default
         is_used, self._was_used = self._was_used or self._running > 0, False
-        if self._swarm is None or listing.order is None:
+        if self._swarm is None or listing.order is None or listing.order.is_public:
             return
         # The last requests of a model that is being replaced must not ask for it again.
         in_use = [listing.order.current] if is_used and default and self._is_ordered(default.client.target.shape) else []

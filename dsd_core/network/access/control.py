@@ -1,4 +1,4 @@
-"""One peer's access control in a private swarm: what it shows to others, and whom it admits.
+"""One peer's access control: what it shows to others, and whom it admits. In a private swarm:
 
     the caller shows          it is admitted                        it may run a node
     a credential              unless its invitation is revoked      if the invitation says so
@@ -6,20 +6,24 @@
 
 A node's record shows the same, so that a member cannot leave a second node behind when it is revoked. A restored founder admits
 only its own programs until members have told it the revocations (`roll_call.py`).
+
+A public swarm admits every key that its host has not revoked. A join token names the host. Without one, the host is pinned on
+the word of the peer that the user has named, and never on a stranger's.
 """
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
 
 from dsd_core.errors import Code, ErrorText, NoPeers, Refused, StorageFull, UsageError
-from dsd_core.membership.ids import PeerId
+from dsd_core.membership.ids import PeerId, peer_id_of, public_bytes_of
+from dsd_core.membership.orders import PUBLIC_PROOF
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network import private_file
 from dsd_core.network.access.founder import is_founder_of
-from dsd_core.network.access.invitation import FOUNDER_NAME, Anchor, Grant, Invitation, grant_in
+from dsd_core.network.access.invitation import FOUNDER_NAME, Anchor, Founder, Grant, Invitation, grant_in
 from dsd_core.network.access.revocations import (
     MAX_INVITATIONS,
     MAX_SIGNED_BYTES,
@@ -46,10 +50,11 @@ log = logging.getLogger(__name__)
 
 CREDENTIAL_KEY = "dsd-credential-bin"
 DIRECTORY = "revocations"
-"""In a data directory. A swarm's file has the list in hex, and is named by its id, or else by the founder's proof."""
+"""In a data directory. A swarm's file has the list in hex, and is named by its id, founder's proof or host's id."""
 
 FORGED = ErrorText("this invitation is not from the founder of this swarm", "ask the founder for one")
 RETIRED = ErrorText("the founder has retired this swarm's shared code", "ask the founder for an invitation")
+EXCLUDED = ErrorText("the host of this swarm has excluded this node", "ask the host why, or join another swarm")
 AWAITS_MEMBERS = ErrorText(
     "the restored founder admits nobody until members have told it the revocations since its backup",
     "start another machine of the swarm",
@@ -69,7 +74,7 @@ class Right(Enum):
 
 
 class AccessControl:
-    """In the public swarm, which has neither a secret nor invitations, it shows nothing and admits everyone."""
+    """In a public swarm, which has neither a secret nor invitations, it shows nothing."""
 
     def __init__(
         self, peer: PeerId, secret: bytes | None = None, invitation: Invitation | None = None, data_dir: Path | None = None
@@ -91,6 +96,11 @@ class AccessControl:
         swarm = swarm_id(secret) if secret else self._grant.founder.proof if self._grant else None
         self._path = data_dir / DIRECTORY / swarm.hex() if data_dir and swarm else None
         self._founders_key: Identity | None = None
+        self._data_dir = data_dir
+        self.host: PeerId | None = None
+        """The founder of this public swarm, once it is known."""
+        self.introducers: set[PeerId] = set()
+        """The peers that the user has named, and that are therefore believed about the host."""
         self.load()
 
     @classmethod
@@ -109,6 +119,11 @@ class AccessControl:
         return self._anchor is not None
 
     @property
+    def anchor(self) -> Anchor | None:
+        """What verifies orders and revocations, or None in a public swarm without a known host."""
+        return Founder(self.host, PUBLIC_PROOF) if self.host else self._anchor
+
+    @property
     def own_proof(self) -> bytes:
         """What any member can verify of this peer: its credential, or else its code signature."""
         return self.credential or self.code_signature
@@ -119,10 +134,44 @@ class AccessControl:
         own = ((CREDENTIAL_KEY if self.credential else SIGNATURE_KEY, self.own_proof),) if self.own_proof else ()
         return (*shared, *own)
 
+    # -- the host of a public swarm ------------------------------------------------------------------------------------
+
+    @property
+    def host_key(self) -> bytes:
+        """The host's public key as this peer tells it to others, or b""."""
+        return public_bytes_of(self.host) if self.host else b""
+
+    def expect(self, host: PeerId | None, introducers: Iterable[PeerId] = ()) -> None:
+        """Take the host that a join token names, if any, and the peers to believe otherwise. A pinned host never changes."""
+        self.introducers.update(introducers)
+        if host is None or self.anchor is not None:
+            return
+        self.host = host
+        self._path = self._data_dir / DIRECTORY / host if self._data_dir else None
+        self.load()
+
+    def hear_of_host(self, informant: PeerId, key: bytes) -> None:
+        """Pin the host with this public key, if the authenticated `informant` is an introducer and the first to name one."""
+        if informant not in self.introducers or self.is_private:
+            return
+        try:
+            host = peer_id_of(key)
+        except UsageError:  # It knows no host yet.
+            return
+        self.introducers.remove(informant)
+        self.expect(host)
+        if host != self.host:
+            advice = "if the swarm has a new host, join with the token that it prints"
+            log.warning("%s names the host %s, but %s is pinned and stays; %s", informant, host, self.host, advice)
+
     # -- checks --------------------------------------------------------------------------------------------------------
 
     def require_caller(self, caller: PeerId, metadata: Mapping[str, str | bytes], right: Right) -> None:
-        """Raise Refused, or NoPeers during a wait, unless a call's metadata gives its caller this right in a private swarm."""
+        """Raise Refused, or NoPeers during a wait, unless a call's metadata gives its caller this right."""
+        if not self.is_private:
+            if objection := self._public_objection(caller, right):
+                raise Refused(objection)
+            return
         grant = None
         if CREDENTIAL_KEY in metadata:
             if (grant := self.grant_of(caller, metadata[CREDENTIAL_KEY])) is None:
@@ -147,7 +196,7 @@ class AccessControl:
     def admits_node(self, record: PeerRecord) -> bool:
         """Return whether the peer of a record may serve."""
         if not self.is_private:
-            return True
+            return not self.revocations.excludes(record.peer)
         # A guest of version 1 cannot verify a code signature. Another release may show none, and gets no requests.
         if not record.credential and (self._code_key is None or record.is_set_aside):
             return not self._objection(None, Right.SERVE)
@@ -160,6 +209,8 @@ class AccessControl:
 
     def own_objection(self, right: Right) -> str:
         """Return why this peer lacks a right, as one line, or "" if it has it."""
+        if not self.is_private:
+            return self._public_objection(self._peer, right)
         grant = self._grant
         if grant and (not is_founder_of(self.secret, grant.founder) if self.secret else grant.came_with_secret):
             return FORGED
@@ -173,6 +224,9 @@ class AccessControl:
     def _has_code(self, peer: PeerId, signature: object) -> bool:
         key = self._code_key
         return key is not None and isinstance(signature, bytes) and is_code_signature(key, peer, signature)
+
+    def _public_objection(self, peer: PeerId, right: Right) -> str:
+        return EXCLUDED if right is not Right.LEARN and self.revocations.excludes(peer) else ""
 
     def _objection(self, grant: Grant | None, right: Right) -> str:
         if right is Right.LEARN:
@@ -198,7 +252,7 @@ class AccessControl:
         The founder signs the union of the two instead, since after a restore each may have what the other lacks.
         """
         found = verified_revocations(signed) if signed != self.signed_revocations else None
-        if found is None or not is_founder_of(self._anchor, found[0]):
+        if found is None or not is_founder_of(self.anchor, found[0]):
             return False
         founder, latest = found
         if self._founders_key and len((merged := self.revocations.merged_with(latest)).invitations) <= MAX_INVITATIONS:

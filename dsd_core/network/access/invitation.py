@@ -46,7 +46,7 @@ class Founder:
 
 
 Anchor: TypeAlias = bytes | Founder
-"""What a member recognises its founder by: the swarm's secret, or the founder that an invitation without the secret names."""
+"""What a member recognises its founder by: the swarm's secret, or the key in an invitation or a public swarm's token."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""The founder's record of the invitations that it has given, in its node's data directory."""
+"""The founder's record of the invitations that it has given, in its node's data directory, and its revocations."""
 
 import json
 import time
@@ -10,6 +10,7 @@ from typing import Any
 
 from dsd_core.errors import UsageError
 from dsd_core.membership.ids import Handle, PeerId, handle_of
+from dsd_core.membership.orders import PUBLIC_PROOF
 from dsd_core.network import private_file
 from dsd_core.network.access.control import AccessControl
 from dsd_core.network.access.founder import is_restored, next_sequence
@@ -151,11 +152,28 @@ class Ledger:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """Keep other commands out, so that none of them undoes this one's revocation."""
-        lock = self._path.with_suffix(".lock")
-        private_file.create(lock, b"")
-        with lock.open("r+b") as file:
-            with suppress(OSError):  # The disk has no locks.
-                lock_file(file.fileno(), wait=True)
-            self.access.load()
+        with _revising(self.access, self._path.with_suffix(".lock")):
             yield
+
+
+def revoke_nodes(data_dir: Path, host: Identity, access: AccessControl, nodes: Iterable[PeerId]) -> None:
+    """Add nodes to the revocations of the public swarm of `host`. Raises UsageError or StorageFull."""
+    with _revising(access, data_dir / DIRECTORY / f"{host.peer_id}.lock"):
+        before = access.revocations
+        revoked = before.invitations | set(map(handle_of, nodes))
+        if len(revoked) > MAX_INVITATIONS:
+            raise UsageError("this swarm's list of revocations is full", "start a new swarm")
+        sequence = next_sequence(before.sequence, supersedes_unknown=True)
+        access.learn(sign_revocations(host, PUBLIC_PROOF, Revocations(sequence, revoked)))
+        access.save()
+
+
+@contextmanager
+def _revising(access: AccessControl, lock: Path) -> Iterator[None]:
+    """Keep other commands out, so that none of them undoes this one's revocation."""
+    private_file.create(lock, b"")
+    with lock.open("r+b") as file:
+        with suppress(OSError):  # The disk has no locks.
+            lock_file(file.fileno(), wait=True)
+        access.load()
+        yield

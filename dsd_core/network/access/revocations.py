@@ -3,7 +3,8 @@
     the founder's signature (64)  version (1)  founder's key (32)  founder's proof (16)  sequence (8)  is retired (1)  handle*
 
 A handle is the first 10 bytes of an invitation's key. A restored founder cannot know the random keys that 0.5.0 gave out, so it
-adds two kinds: one revokes a whole name, and one exempts that person's next invitation.
+adds two kinds: one revokes a whole name, and one exempts that person's next invitation. The list of a public swarm's host has
+the handles of nodes' keys instead.
 """
 
 import hashlib
@@ -11,7 +12,7 @@ import struct
 from dataclasses import dataclass
 
 from dsd_core.errors import UsageError
-from dsd_core.membership.ids import HANDLE_BYTES, Handle, handle_of, peer_id_of, public_bytes_of
+from dsd_core.membership.ids import HANDLE_BYTES, Handle, PeerId, handle_of, peer_id_of, public_bytes_of
 from dsd_core.network.access.invitation import SIGNATURE_BYTES, Founder, Grant
 from dsd_core.network.identity import Identity, verify
 
@@ -34,6 +35,10 @@ class Revocations:
 
     def __contains__(self, grant: Grant) -> bool:
         return handle_of(grant.key) in self.invitations or self.revokes_only_by_name(grant)
+
+    def excludes(self, peer: PeerId) -> bool:
+        """Return whether a public swarm's host has revoked this key."""
+        return bool(self.invitations) and handle_of(peer) in self.invitations
 
     def revokes_only_by_name(self, grant: Grant) -> bool:
         """Return whether a grant is revoked although its key is not listed. A later list may exempt it."""

@@ -3,7 +3,8 @@
     "dsd1" base64url( field* checksum )        field = kind (1 byte)  length (2 bytes)  value
 
 Later releases may add fields. A reader skips an unknown field of an odd kind, and refuses one of an even kind. A seed's further
-addresses follow it in fields of an odd kind, and an invitation is of an even kind.
+addresses follow it in fields of an odd kind, and an invitation is of an even kind. A public swarm's host is of an odd kind: a
+version byte, and its public key.
 """
 
 import base64
@@ -39,8 +40,9 @@ _KEY_BYTES = 32
 _CHECKSUM_BYTES = 6
 """Length in bytes of the checksum that detects a mistyped or truncated join token."""
 
-_SEED, _SWARM, _SECRET, _FURTHER_ADDRESS, _INVITATION = 0, 2, 4, 5, 6
+_SEED, _SWARM, _SECRET, _FURTHER_ADDRESS, _INVITATION, _HOST_KEY = 0, 2, 4, 5, 6, 7
 """Type codes of a join token's fields."""
+_HOST_VERSION = b"\x01"
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +57,8 @@ class JoinToken:
     """A private swarm's shared secret, readable by anyone who sees the token."""
     invitation: Invitation | None = None
     """One person's invitation. Such a token may name no seeds."""
+    host: PeerId | None = None
+    """The key that signs a public swarm's orders and revocations."""
 
     def __post_init__(self) -> None:
         for address, peer in self.seeds:
@@ -77,6 +81,7 @@ class JoinToken:
         fields = list(self._seed_fields())
         fields += [(kind, value) for kind, value in ((_SWARM, self.swarm), (_SECRET, self.secret)) if value is not None]
         fields += [(_INVITATION, self.invitation.encode())] if self.invitation else []
+        fields += [(_HOST_KEY, _HOST_VERSION + public_bytes_of(self.host))] if self.host else []
         payload = b"".join(bytes([kind]) + len(value).to_bytes(2, "big") + value for kind, value in fields)
         text = _to_text(payload + _checksum(payload))
         if len(text) <= MAX_CHARACTERS:
@@ -109,12 +114,17 @@ class JoinToken:
                 seeds.append((_address(value[_KEY_BYTES:]), peer_id_of(value[:_KEY_BYTES])))
             elif kind == _FURTHER_ADDRESS and seeds:
                 seeds.append((_address(value), seeds[-1][1]))
-            elif kind in (_SWARM, _SECRET, _INVITATION) and kind not in single:
+            elif kind in (_SWARM, _SECRET, _INVITATION, _HOST_KEY) and kind not in single:
                 single[kind] = value
             elif kind % 2 == 0:
                 raise UsageError("the join token is of a newer release", "update DSD, or ask for another token")
         invitation = Invitation.decode(single[_INVITATION]) if _INVITATION in single else None
-        return cls(tuple(seeds), single.get(_SWARM), single.get(_SECRET), invitation)
+        return cls(tuple(seeds), single.get(_SWARM), single.get(_SECRET), invitation, _host(single.get(_HOST_KEY, b"")))
+
+
+def _host(value: bytes) -> PeerId | None:
+    """A later version is skipped, like any unknown field of an odd kind."""
+    return peer_id_of(value[1:]) if value[:1] == _HOST_VERSION else None
 
 
 def _payload(text: str) -> bytes:

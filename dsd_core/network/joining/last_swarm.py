@@ -11,6 +11,7 @@ from dsd_core.errors import UsageError
 from dsd_core.network import private_file
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
+from dsd_core.network.tls.known_peers import KnownPeers
 
 FILE = "swarm.token"
 SWARMS_FOLDER = "swarms"
@@ -42,13 +43,25 @@ class LastSwarm:
         """Return the seeds given by `--join`, or else those of the last swarm. Raises UsageError if they are invalid."""
         if not join:
             token, model = self._read()
-            return replace(Seeds.of(token), model=model)
+            return self._with_introducers(replace(Seeds.of(token), model=model))
         seeds = Seeds.parse(join)
         # The saved peers may be beyond the LAN of a code, and more recent than those of an invitation.
         if (seeds.code and not seeds.peers) or (seeds.invitation and not seeds.code):
             with suppress(UsageError):
                 return seeds.merged_with(self.seeds(()))
+        if not (seeds.anchor or seeds.host):  # The host that was pinned at the first contact stays.
+            with suppress(UsageError):
+                return replace(seeds, host=seeds.merged_with(self.seeds(())).host)
         return seeds
+
+    def _with_introducers(self, saved: Seeds) -> Seeds:
+        """Add those of the saved peers that the user has once named by their address. Any other may be a stranger."""
+        if self._path is None or saved.anchor or saved.host:
+            return saved
+        with suppress(UsageError):  # A damaged pin is reported when its address is dialled.
+            named = KnownPeers(self._path.parent).peers()
+            return replace(saved, introducers=frozenset(peer for _, peer in saved.peers if peer and peer in named))
+        return saved
 
     def of_private_swarm(self, seeds: Seeds) -> Seeds:
         """Return the saved seeds if they are of the private swarm of `seeds`, or else none.

@@ -25,6 +25,11 @@ class KnownPeers:
         content = private_file.read_text(path) if path else None
         return self._pinned.get(_key(address)) if path is None or content is None else _parse(content, path)
 
+    def peers(self) -> set[PeerId]:
+        """Return the ids that are pinned on the disk. Raises UsageError for a damaged file."""
+        paths = self._directory.glob("[!.]*") if self._directory else ()
+        return {_parse(private_file.read_text(path) or b"", path) for path in paths}
+
     def pin(self, address: Address, peer: PeerId) -> bool:
         """Pin a peer id to an address, and return whether the pin is new.
 

@@ -16,6 +16,8 @@ GAP_ROUNDS = 30.0
 """How long the nodes' spans may form no pipeline before the switch fails. They may still be agreeing, or replacing a node."""
 LOAD_ROUNDS = 1500.0
 """The most time from the order until the model serves: a drain of up to 600 s, and a load from a slow disk."""
+STRAGGLER_ROUNDS = 60.0
+"""How long a host waits for further volunteers once enough of them have the model. A later one follows on its own."""
 
 
 class Turn(Enum):
@@ -48,7 +50,10 @@ Action: TypeAlias = Turn | Downloads | TooLarge | DsdError
 
 
 class SwitchLeader:
-    """Leads the switch to the model `name`, which the founder proposed at `now`. Times are in gossip rounds."""
+    """Leads the switch to the model `name`, which the founder proposed at `now`. Times are in gossip rounds.
+
+    In a public swarm, a volunteer that fails or stalls holds nothing up as long as the others can serve the model.
+    """
 
     def __init__(self, name: str, size: ModelSize, now: float) -> None:
         self._name = name
@@ -61,6 +66,8 @@ class SwitchLeader:
         self._checked: list[SpanHolder] | None = None
         self._awaited: set[str] = set()
         self._fraction = 0.0
+        self._enough_since: float | None = None
+        """Since when the nodes that have finished the present step form a pipeline."""
 
     def step(self, records: Sequence[PeerRecord], order: Order, now: float) -> Action:
         """Decide from the peers' records and the founder's latest order. This may search all splits of a small swarm."""
@@ -69,7 +76,7 @@ class SwitchLeader:
         return self._while_loading(records, order, now)
 
     def _while_downloading(self, records: Sequence[PeerRecord], order: Order, now: float) -> Action:
-        if failure := _first_failure(records, order):
+        if failure := _first_failure(_indispensable(records, order), order):
             return failure
         if not switching.have_all_answered(records, order) and now < self._began_at + switching.ANSWER_ROUNDS:
             self._hopeful_at = now
@@ -79,22 +86,37 @@ class SwitchLeader:
             cause = f"the stored layers of {self._name} are incomplete, or no longer fit into the machines' memory"
             return NotCovered(cause, "`dsd use` on the founder places and downloads them anew")
         if members != self._checked and not switching.can_hold(members, self._size):
+            if failure := _first_failure(records, order):
+                return failure
             if self._checked is None:
                 return TooLarge(members)
             return PeerLost(f"a machine left during the download, and the rest cannot hold {self._name}", "start it, and retry")
         self._checked = members
         answers = [answer for _, answer in switching.answers(records, order) if any(answer.reach)]
-        if not all(answer.is_ready for answer in answers):
+        downloading = {each.peer for each, answer in switching.answers(records, order) if not answer.is_ready}
+        ready = [member for member in members if member.peer not in downloading]
+        is_enough = order.founder not in downloading and switching.form_pipeline(ready, self._num_layers)
+        if not (self._leaves_stragglers(order, now, is_enough=is_enough) or all(answer.is_ready for answer in answers)):
             self._hopeful_at = now
             return self._progress(answers)
         if switching.form_pipeline(members, self._num_layers):
             moving = switching.followers_to_move(records, order.wanted)
             self._awaited = {record.peer for record in moving if record.switch and record.switch.is_ready}
             self._began_at = self._hopeful_at = now
+            self._enough_since = None
             return Turn.ORDER
         if now > self._hopeful_at + GAP_ROUNDS:
             return OutOfCapacity(f"the machines found no split of {self._name}", "add a machine, or choose a smaller model")
         return Turn.WAIT
+
+    def _leaves_stragglers(self, order: Order, now: float, *, is_enough: bool) -> bool:
+        """Return whether a host goes on without the unfinished volunteers, given whether the others suffice."""
+        if not (order.is_public and is_enough):
+            self._enough_since = None
+            return False
+        if self._enough_since is None:
+            self._enough_since = now
+        return now >= self._enough_since + STRAGGLER_ROUNDS
 
     def _progress(self, answers: Sequence[SwitchInfo]) -> Downloads:
         """Sum up the downloads. If a machine starts again, as for other layers, the fraction waits until it catches up."""
@@ -107,19 +129,23 @@ class SwitchLeader:
         return Downloads(ready, len(answers), round(self._fraction * total), total)
 
     def _while_loading(self, records: Sequence[PeerRecord], order: Order, now: float) -> Action:
-        if failure := _first_failure([record for record in records if record.peer in self._awaited], order):
+        awaited = [record for record in records if record.peer in self._awaited]
+        if failure := _first_failure(_indispensable(awaited, order), order):
             return failure
         num_layers = self._num_layers
         held = members_of(each for each in switching.holders(records, order.current) if each.holding.num_layers == num_layers)
         pending: set[str] = {each.peer for each in switching.followers_to_move(records, order.current)}
         pending |= {each.peer for each in held if not each.is_serving}
         serving = [each for each in held if each.is_serving]
-        if pending.isdisjoint(self._awaited) and switching.form_pipeline(serving, num_layers):
+        pending -= {each.peer for each, answer in switching.answers(awaited, order) if answer.error}
+        is_served = switching.form_pipeline(serving, num_layers)
+        if self._leaves_stragglers(order, now, is_enough=is_served) or (is_served and pending.isdisjoint(self._awaited)):
             return Turn.FINISH
         if switching.form_pipeline(held, num_layers):
             self._hopeful_at = now
         elif now > self._hopeful_at + GAP_ROUNDS:
-            return PeerLost("a machine left while it loaded its layers, and no other has them", "see its log, and try again")
+            lost = PeerLost("a machine left while it loaded its layers, and no other has them", "see its log, and try again")
+            return _first_failure(awaited, order) or lost
         if now >= self._began_at + LOAD_ROUNDS:
             return TimedOut(
                 "the machines have not loaded their layers in time", "`dsd status` shows which, and its log says why"
@@ -129,6 +155,11 @@ class SwitchLeader:
 
 def machine_name(record: PeerRecord) -> str:
     return record.machine.name or str(record.addresses[0])
+
+
+def _indispensable(records: Sequence[PeerRecord], order: Order) -> Sequence[PeerRecord]:
+    """Return the nodes whose failure ends a switch at once. Any stranger could otherwise veto a public swarm's."""
+    return [record for record in records if record.peer == order.founder] if order.is_public else records
 
 
 def _first_failure(records: Sequence[PeerRecord], order: Order) -> ProcessFailed | None:

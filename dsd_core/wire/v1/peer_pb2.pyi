@@ -637,7 +637,7 @@ global___NatReport = NatReport
 
 @typing.final
 class Order(google.protobuf.message.Message):
-    """The founder's statement of a private swarm's model."""
+    """The founder's statement of its swarm's model."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -651,7 +651,7 @@ class Order(google.protobuf.message.Message):
     founder: builtins.bytes
     """The founder's public key, 32 bytes."""
     proof: builtins.bytes
-    """16 bytes which show that the swarm's secret was derived from that key."""
+    """16 bytes which show that the swarm's secret was derived from that key, or "dsd-public-swarm" from a public swarm's host."""
     sequence: builtins.int
     """The highest sequence number wins."""
     is_stored_only: builtins.bool
@@ -958,10 +958,13 @@ class ExchangeResponse(google.protobuf.message.Message):
     WANTED_FIELD_NUMBER: builtins.int
     SUSPECTED_FIELD_NUMBER: builtins.int
     REVOCATIONS_SEQUENCE_FIELD_NUMBER: builtins.int
+    HOST_FIELD_NUMBER: builtins.int
     wanted: builtins.bytes
     """Key prefixes of the records that this peer lacks. The caller sends them in another exchange."""
     revocations_sequence: builtins.int
     """The sequence number of this peer's revocations. A caller with another one calls ExchangeRevocations."""
+    host: builtins.bytes
+    """The public key of a public swarm's host, if this peer knows it. A caller believes only the peer that it has joined."""
     @property
     def records(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SignedRecord]:
         """Records that this peer has and the caller lacks."""
@@ -975,9 +978,10 @@ class ExchangeResponse(google.protobuf.message.Message):
         wanted: builtins.bytes = ...,
         suspected: global___Digest | None = ...,
         revocations_sequence: builtins.int | None = ...,
+        host: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_revocations_sequence", b"_revocations_sequence", "revocations_sequence", b"revocations_sequence", "suspected", b"suspected"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_revocations_sequence", b"_revocations_sequence", "records", b"records", "revocations_sequence", b"revocations_sequence", "suspected", b"suspected", "wanted", b"wanted"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_revocations_sequence", b"_revocations_sequence", "host", b"host", "records", b"records", "revocations_sequence", b"revocations_sequence", "suspected", b"suspected", "wanted", b"wanted"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_revocations_sequence", b"_revocations_sequence"]) -> typing.Literal["revocations_sequence"] | None: ...
 
 global___ExchangeResponse = ExchangeResponse
@@ -1061,12 +1065,14 @@ class ListPeersResponse(google.protobuf.message.Message):
     NEARBY_FIELD_NUMBER: builtins.int
     VERSION_FIELD_NUMBER: builtins.int
     REVOCATIONS_SEQUENCE_FIELD_NUMBER: builtins.int
+    HOST_FIELD_NUMBER: builtins.int
     omitted: builtins.int
     """How many matching live peers `records` and `nearby` leave out."""
     version: builtins.int
     """For AwaitChange, which peers that send no version lack."""
     revocations_sequence: builtins.int
     """See ExchangeResponse."""
+    host: builtins.bytes
     @property
     def records(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SignedRecord]: ...
     @property
@@ -1098,8 +1104,9 @@ class ListPeersResponse(google.protobuf.message.Message):
         nearby: collections.abc.Iterable[global___SignedRecord] | None = ...,
         version: builtins.int = ...,
         revocations_sequence: builtins.int = ...,
+        host: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["departed", b"departed", "nearby", b"nearby", "omitted", b"omitted", "records", b"records", "relays", b"relays", "revocations_sequence", b"revocations_sequence", "suspected", b"suspected", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["departed", b"departed", "host", b"host", "nearby", b"nearby", "omitted", b"omitted", "records", b"records", "relays", b"relays", "revocations_sequence", b"revocations_sequence", "suspected", b"suspected", "version", b"version"]) -> None: ...
 
 global___ListPeersResponse = ListPeersResponse
 

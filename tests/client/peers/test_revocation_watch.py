@@ -25,7 +25,7 @@ async def test_the_node_on_this_machine_confirms_nothing_at_any_address(world, m
     dialler = SimpleNamespace(holders={LOOPBACK: "own"}, answered=(), known=lambda _: [Contact(LAN, answering)])
     dialler.records, dialler.record_of = (), lambda _: None
     dialler.dial = AsyncMock(return_value=(answering, nullcontext()))
-    access = SimpleNamespace(is_private=True, is_list_confirmed=False)
+    access = SimpleNamespace(anchor=b"secret", is_list_confirmed=False)
     RevocationWatch(Directory([(LOOPBACK, named)]), dialler, access).refresh()
     await asyncio.sleep(1)
     assert (exchange.await_count, access.is_list_confirmed) == (1, is_confirmed)

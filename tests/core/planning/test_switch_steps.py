@@ -7,7 +7,7 @@ import pytest
 
 from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity, PeerLost, ProcessFailed, TimedOut
-from dsd_core.membership.orders import Order, OrderedModel, SwitchInfo
+from dsd_core.membership.orders import PUBLIC_PROOF, Order, OrderedModel, SwitchInfo
 from dsd_core.membership.profile import Point, Profile
 from dsd_core.membership.record import Capacity, Holding, MachineInfo, PeerRecord, PlacementInfo, Role, State
 from dsd_core.planning.memory.model_parts import Ends, ModelSize
@@ -21,7 +21,15 @@ from dsd_core.planning.switch.switch_follower import (
     Situation,
     SwitchFollower,
 )
-from dsd_core.planning.switch.switch_leader import GAP_ROUNDS, LOAD_ROUNDS, Downloads, SwitchLeader, TooLarge, Turn
+from dsd_core.planning.switch.switch_leader import (
+    GAP_ROUNDS,
+    LOAD_ROUNDS,
+    STRAGGLER_ROUNDS,
+    Downloads,
+    SwitchLeader,
+    TooLarge,
+    Turn,
+)
 from dsd_core.planning.switch.switching import ANSWER_ROUNDS, prospective_members
 from dsd_core.release import PROTOCOL_VERSION
 from dsd_node.placement.shortfall_message import describe_shortfall
@@ -163,3 +171,36 @@ def test_a_switch_splits_evenly_unless_requests_have_timed_one_machine_as_slower
     records = [node("a", fast), replace(node("b", slow), placement=PlacementInfo(is_estimated=is_estimated))]
     split = SplitChoice(8).choose(without_speed_noise(prospective_members(records, PROPOSED, 8)))
     assert [len(split.spans[record.peer]) for record in records] == lengths
+
+
+HOST_PROPOSED, HOST_ORDERED = (replace(order, founder="a" * 52, proof=PUBLIC_PROOF) for order in (PROPOSED, ORDERED))
+READY_PAIR = [node("a", answer(FIRST, is_ready=True)), node("b", answer(LAST, is_ready=True))]
+FAILED = SwitchInfo(2, error="the hub refuses", exit_code=7)
+
+
+def test_a_volunteers_failure_does_not_veto_the_hosts_switch():
+    assert SwitchLeader("new", SIZE, 0.0).step([*READY_PAIR, node("c", FAILED)], HOST_PROPOSED, 1.0) is Turn.ORDER
+
+
+@pytest.mark.parametrize(
+    ("records", "name"), [([READY_PAIR[0], node("c", FAILED)], "c"), ([node("a", FAILED), node("b", answer(fits=8))], "a")]
+)
+def test_the_failure_of_the_host_or_of_a_needed_volunteer_ends_the_switch_with_its_cause(records, name):
+    error = SwitchLeader("new", SIZE, 0.0).step(records, HOST_PROPOSED, 1.0)
+    assert (type(error), str(error)) == (ProcessFailed, f"on {name}: the hub refuses")
+
+
+def test_only_a_host_goes_on_without_a_node_that_never_ends_its_download():
+    records = [*READY_PAIR, node("c", answer(LAST))]
+    for order, expected in ((HOST_PROPOSED, Turn.ORDER), (PROPOSED, Downloads(2, 3, 0, 0))):
+        leader = SwitchLeader("new", SIZE, 0.0)
+        assert isinstance(leader.step(records, order, 1.0), Downloads)
+        assert leader.step(records, order, 1.0 + STRAGGLER_ROUNDS) == expected
+
+
+def test_a_hosts_switch_ends_although_a_ready_volunteer_never_loads():
+    leader, idler = SwitchLeader("new", SIZE, 0.0), node("c", answer(LAST, is_ready=True))
+    assert leader.step([*READY_PAIR, idler], HOST_PROPOSED, 1.0) is Turn.ORDER
+    records = [node("a", model=NEW, span=FIRST), node("b", model=NEW, span=LAST), idler]
+    assert leader.step(records, HOST_ORDERED, 2.0) is Turn.WAIT
+    assert leader.step(records, HOST_ORDERED, 2.0 + STRAGGLER_ROUNDS) is Turn.FINISH

@@ -169,6 +169,6 @@ def test_a_chat_goes_on_while_one_volunteer_pauses_and_another_leaves_and_return
     print(*statuses.values(), f"{len(chat.answers)} answers, the slowest in {chat.longest_seconds:.1f} s", before, sep="\n")
     logs = [each.log for each in (founder, volunteer, visitor, drafter)] + [(tmp_path / "desktop/dsd/home/dsd.log").read_text()]
     assert re.findall(r"Traceback|\[error", "".join(logs)) == []
-    assert guide.untyped == set()
+    assert {line.split()[2] for line in guide.untyped} == {"use", "revoke"}  # test_hosted_swarm.py types these.
     assert [total for total, earlier in asdict(before).items() if returned[total] < earlier] == []
     assert [each["served_requests"] > 0 for each in page["drafters"]] == [True]

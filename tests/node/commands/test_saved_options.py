@@ -164,7 +164,7 @@ VALUES = {
     "upload-limit": "5", "no-port-mapping": True, "no-lan": True, "activations": "fp32", "listen": "127.0.0.1:4100",
     "announce": "home.example.org:4100", "relay-port": "5100", "model": "smollm2", "layers": "0:3", "role": "target",
     "context-length": "512", "sessions": "1", "kv-cache-type": "q8_0", "cpu-moe": True, "swa-full": True, "dtype": "fp32",
-    "deterministic": True, "draft-head": "off", "expert-cache": "4", "expert-cache-cpu-share": "0.95",
+    "deterministic": True, "draft-head": "off", "expert-cache": "4", "expert-cache-cpu-share": "0.95", "follow": False,
 }  # fmt: skip
 ENDINGS = {
     "a stop": ("loaded", None),

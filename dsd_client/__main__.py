@@ -10,10 +10,10 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from dsd_client.commands.bench_options import with_comparison_options
 from dsd_client.commands.home_swarm import with_home_swarm
 from dsd_client.commands.options import (
     GenerationOptions,
-    Tolerances,
     with_bench_options,
     with_generation_options,
     with_image_options,
@@ -30,8 +30,9 @@ from dsd_core.cli.settings import Program, config
 from dsd_core.errors import UsageError
 
 PROGRAM = "dsd-client"
+COMPARISONS = ("modes", "adaptive", "papers")
 NOT_IN_REPORT = (
-    *("prompts", "repeats", "tolerances", "latency_factor", "as_json"),
+    *("prompts", "repeats", "tolerances", "latency_factor", "as_json", "modes", "delays", "nodes"),
     *("lookahead", "lanes", "standby", "drift_budget", "stop", "logit_bias"),
 )
 """The parameters of `bench` that `--report` does not take, so that reports can be compared. As settings they are ignored."""
@@ -135,52 +136,18 @@ def chat(words: tuple[str, ...], system: str | None, resume: bool, no_history: b
     "It describes the hardware, holds no address, key or machine name, and is not sent anywhere. "
     "[default in `dsd bench`, unless you name a comparison or one of its options]",
 )
-@click.option(
-    "--prompts",
-    type=UserPath(),
-    metavar="FILE",
-    help="JSON Lines file of prompts: GSM8K records, HumanEval records or strings. `bench adaptive` asks a string as a chat.",
-)
-@click.option(
-    "--limit", type=click.IntRange(1), default=8, show_default=True, metavar="N", help="Maximum number of prompts to use."
-)
-@click.option(
-    "--repeats",
-    type=click.IntRange(1),
-    default=3,
-    show_default=True,
-    metavar="N",
-    help="Number of runs per prompt; the table shows medians.",
-)
-@click.option("--out", type=UserPath(), metavar="DIR", help="Also write the results and a plot to this directory.")
-@click.option(
-    "--tolerances",
-    type=Tolerances(),
-    default="1,2,3",
-    show_default=True,
-    metavar="NATS,...",
-    help="Tolerances that `bench adaptive` compares, separated by commas.",
-)
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of a table.")
-@click.argument("what", type=click.Choice(["modes", "adaptive"]), default="modes", metavar="[modes|adaptive]")
-def bench(
-    what: str,
-    report: bool,
-    prompts: Path | None,
-    limit: int,
-    repeats: int,
-    out: Path | None,
-    tolerances: tuple[float, ...],
-    as_json: bool,
-    **given: Any,
-) -> None:
+@with_comparison_options
+@click.argument("what", type=click.Choice(COMPARISONS), default="modes", metavar="[modes|adaptive|papers]")
+def bench(what: str, report: bool, **given: Any) -> None:
     """Benchmark speculation or acceptance modes on your swarm, in interleaved runs on the same prompts.
 
     \b
     modes      Compare off, blocking, linear (streaming without branches) and streaming. Without --lookahead,
                the best K for blocking is tuned on half of the prompts, and the other half is measured.
     adaptive   Compare exact, adaptive, late and fixed acceptance at each tolerance. Reports speed, drift in
-               nats, and accuracy on GSM8K or on synthetic problems (the default with the embedded target).
+               nats, and accuracy.
+    papers     Fill the tables of the DSI and DSD papers, from off, DSI's schedule, and blocking with exact
+               and adaptive acceptance.
     """
     started = time.monotonic()  # On a busy machine, the imports take a good part of a report's time limit.
     from dsd_core.cli import command
@@ -190,14 +157,21 @@ def bench(
         from dsd_client.commands.bench_report import bench_report
 
         given = with_home_swarm(given, before_last_swarm=True)
-        command.run(bench_report(GenerationOptions.parse(given), out or Path(), limit, started))
+        command.run(bench_report(GenerationOptions.parse(given), given["out"] or Path(), given["limit"], started))
         return
+    _refuse_emulation_conflicts(has_delays=bool(given["delays"]))
     options = GenerationOptions.parse(given)
-    from dsd_client.commands.bench import Bench, bench, bench_adaptive
+    from dsd_client.commands.bench import Bench, bench
 
-    setup = Bench(prompts, limit, repeats, out, as_json)
-    factor = given["latency_factor"]
-    command.run(bench(options, setup) if what == "modes" else bench_adaptive(options, setup, tolerances, factor))
+    command.run(bench(options, Bench.parse(what, given)))
+
+
+def _refuse_emulation_conflicts(*, has_delays: bool) -> None:
+    source = click.get_current_context().get_parameter_source
+    if has_delays and source("join") is ParameterSource.COMMANDLINE:
+        raise UsageError("--delay starts its own swarm, and cannot be combined with --join", "leave one of them out")
+    if not has_delays and source("nodes") is ParameterSource.COMMANDLINE:
+        raise UsageError("--nodes is for the swarm that --delay starts", "add --delay, which may be 0")
 
 
 def _refuse_report_conflicts(what: str, max_new_tokens: int | None) -> None:

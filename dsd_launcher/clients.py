@@ -5,7 +5,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from dsd_client.__main__ import NOT_IN_REPORT
+from dsd_client.__main__ import COMPARISONS, NOT_IN_REPORT
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.errors import NoPeers, Refused
 from dsd_core.local_state.home_files import Phase, State
@@ -28,7 +28,7 @@ FIRST_NEWS_SECONDS = 2.0
 def with_report(arguments: Sequence[str]) -> list[str]:
     """Add --report to the arguments of `bench` unless they ask for a comparison, which has no time limit."""
     options = (option for option in client_cli.commands["bench"].params if option.name in NOT_IN_REPORT)
-    of_comparison = {"modes", "adaptive", *(flag for option in options for flag in option.opts)}
+    of_comparison = {*COMPARISONS, *(flag for option in options for flag in option.opts)}
     is_comparison = any(argument.partition("=")[0] in of_comparison for argument in arguments)
     return [*arguments] if is_comparison else ["--report", *arguments]
 
@@ -36,9 +36,11 @@ def with_report(arguments: Sequence[str]) -> list[str]:
 def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:
     """Run the command `name` of `dsd-client` in this process. The user's `arguments` override the setup."""
     flags = {argument.partition("=")[0] for argument in arguments}
-    if flags.isdisjoint(("-h", "--help", "--join")) and (node := _volunteers_node(home)):
+    starts_own_swarm = flags >= {"--delay", "--model"}
+    uses_home = flags.isdisjoint(("-h", "--help", "--join")) and not starts_own_swarm
+    if uses_home and (node := _volunteers_node(home)):
         os.environ["DSD_JOIN"] = join_token_of(*node)
-    elif flags.isdisjoint(("-h", "--help", "--join")):
+    elif uses_home:
         setup = home.require_setup()
         if setup.model is None:
             _wait_for_first_news(home)

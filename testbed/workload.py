@@ -8,8 +8,9 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from dsd_client.bench.comparison import MODES, Comparison, Mode, Plan
-from dsd_client.bench.report import ComparisonReport, require_plots
+from dsd_client.bench.comparison import Comparison, Plan
+from dsd_client.bench.modes import MODES, Mode
+from dsd_client.bench.report import ComparisonReport, print_tables, require_plots
 
 WIDTH = 120
 
@@ -61,7 +62,7 @@ class Workload:
 
     def publish(self, report: ComparisonReport, *tables: Table) -> None:
         """Print the report and any further tables, and save the report if `--out` was given."""
-        Console(width=WIDTH).print(report.table(), *tables)
+        print_tables(report.table(), *tables)
         if self.out is not None:
             report.write(self.out)
 

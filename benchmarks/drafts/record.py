@@ -13,7 +13,7 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 
-from dsd_client.bench.questions import read_prompts
+from dsd_client.bench.questions import read_questions
 from dsd_client.chat.history import ChatHistory
 from dsd_client.target_model import TargetModel
 from dsd_core.speculation.drafting.belief import Sharpness
@@ -40,7 +40,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--temperature", type=float, default=0.0, metavar="T", help="sampling temperature")
     given = parser.parse_args(arguments)
     target = TargetModel.load(given.model)
-    prompts = [chat_prompt(target, question) for question in read_prompts(given.file, given.prompts)]
+    prompts = [chat_prompt(target, question.text) for question in read_questions(given.file, given.prompts)]
     recorded, sharpness = [], Sharpness()
     with ExitStack() as stack:
         span = stack.enter_context(closing(_load(given.model)))

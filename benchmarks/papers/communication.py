@@ -9,12 +9,11 @@ frames' round trips minus compute time.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Sequence
+from dataclasses import asdict
 
-from rich.table import Table
-
-from dsd_client.bench.comparison import BLOCKING, OFF, Comparison
+from dsd_client.bench.modes import BLOCKING, OFF
+from dsd_client.bench.papers_report import Traffic, traffic_table
 from dsd_client.bench.report import ComparisonReport
 from testbed.emulation.linked_swarm import compare_at, sleeping_drafts, sleeping_swarm
 from testbed.emulation.sleeping_model import Agreement
@@ -24,33 +23,6 @@ from testbed.workload import Workload, numbers
 TRAVERSAL_MS = 2.0
 STEP_MS = 0.5
 PAPERS_LOOKAHEAD = 8
-
-
-@dataclass(frozen=True, slots=True)
-class Traffic:
-    """The traversals and network time (ms) per token of plain and blocking decoding on the same swarm."""
-
-    stages: int
-    hop_ms: float
-    plain_traversals: float
-    """Traversals per token without speculation. With blocks they fall to 1 / k."""
-    block_traversals: float
-    plain_network_ms: float
-    block_network_ms: float
-
-    @classmethod
-    def of(cls, comparison: Comparison, stages: int, hop_ms: float) -> "Traffic":
-        plain, block = comparison.figures[OFF.name], comparison.figures[BLOCKING.name]
-        traversals = plain.traversals_per_token, block.traversals_per_token
-        return cls(stages, hop_ms, *traversals, plain.network_ms_per_token, block.network_ms_per_token)
-
-    @property
-    def saved_ms(self) -> float:
-        return self.plain_network_ms - self.block_network_ms
-
-    def law_ms(self, hops: int) -> float:
-        """Return the predicted saving per token in ms: hops * t1 * (k - 1) / k."""
-        return hops * self.hop_ms * (1 - self.block_traversals)
 
 
 async def main(arguments: Sequence[str] | None = None) -> None:
@@ -72,18 +44,6 @@ async def main(arguments: Sequence[str] | None = None) -> None:
                 report.details["traffic"] = {name: asdict(found) for name, found in traffic.items()}
                 workload.note(report, cell, compared)
     workload.publish(report, traffic_table(traffic))
-
-
-def traffic_table(traffic: Mapping[str, Traffic]) -> Table:
-    """Tabulate traversals and network time per token beside the predicted saving."""
-    measured = ("traversals/token: off", "blocks", "ms in the network: off", "blocks", "saved")
-    table = Table("", *measured, "law, N - 1", "law, N + 1", title="Communication per token, and the law at the measured k")
-    for cell, found in traffic.items():
-        laws = found.law_ms(found.stages - 1), found.law_ms(found.stages + 1)
-        times = (found.plain_network_ms, found.block_network_ms, found.saved_ms, *laws)
-        traversals = (f"{found.plain_traversals:.2f}", f"{found.block_traversals:.2f}")
-        table.add_row(cell, *traversals, *(f"{milliseconds:.1f}" for milliseconds in times))
-    return table
 
 
 if __name__ == "__main__":

@@ -22,8 +22,10 @@ from dataclasses import asdict, dataclass
 from rich.table import Table
 
 from benchmarks.option_types import names_from
-from dsd_client.bench.comparison import BLOCKING, OFF, STREAMING, Comparison, Mode, compare
-from dsd_client.bench.report import ComparisonReport
+from dsd_client.bench.comparison import Comparison, compare
+from dsd_client.bench.modes import BLOCKING, DSI, LINEAR, OFF, STREAMING, Mode
+from dsd_client.bench.papers_report import DsiSpeedups, dsi_bound_ms
+from dsd_client.bench.report import ComparisonReport, times
 from dsd_client.client import Client
 from testbed.emulation.linked_swarm import sleeping_drafts, sleeping_prompts, sleeping_swarm
 from testbed.emulation.sleeping_model import Agreement
@@ -50,11 +52,6 @@ class Row:
     @property
     def name(self) -> str:
         return f"{self.models}, {self.data}"
-
-    @property
-    def bound_ms(self) -> float:
-        """The TPOT bound of the paper's Proposition 1, in ms."""
-        return self.rate * self.drafter_ms + (1 - self.rate) * self.target_ms
 
 
 ROWS = (
@@ -87,19 +84,6 @@ CONTROLS = {
 """Variants of the row with the highest published speedup. Its target is the fastest, so overhead shows most."""
 
 
-@dataclass(frozen=True, slots=True)
-class Speedup:
-    """The measured speedups of DSI over the other modes."""
-
-    plain: float
-    clean: float
-    """The speedup over SI with bonus and correction tokens, at its best k."""
-    charged: float
-    """The speedup over SI with the accounting of the authors' simulator."""
-    over_bound: float
-    """DSI's TPOT divided by the bound of Proposition 1."""
-
-
 async def main(arguments: Sequence[str] | None = None) -> None:
     parser = Workload.parser(__doc__)
     parser.add_argument("--rows", type=numbers, default=[], metavar="N,...", help="table rows, from 1")
@@ -115,15 +99,15 @@ async def main(arguments: Sequence[str] | None = None) -> None:
         workload.note(report, row.name, await _compared(models, given.lanes, workload, (OFF, BLOCKING)))
     for name in controls:
         workload.note(report, name, await _compared(CONTROLS[name], given.lanes, workload, (OFF,)))
-    speedups = {row.name: speedup(row, report.cells[row.name]) for row in rows}
-    report.details["rows"] = {row.name: {**asdict(row), "measured": asdict(speedups[row.name])} for row in rows}
-    tables = _table(rows, speedups), _control_table({name: report.cells[name] for name in controls})
+    speedups = {row.name: DsiSpeedups.of(report.cells[row.name]) for row in rows}
+    report.details["rows"] = {row.name: {**asdict(row), "measured": speedups[row.name].as_json()} for row in rows}
+    tables = _table(rows, report.cells), _control_table({name: report.cells[name] for name in controls})
     workload.publish(report, *(table for table in tables if table.row_count))
 
 
 async def _compared(models: Models, lanes: int, workload: Workload, baselines: Sequence[Mode]) -> Comparison:
     """Compare `baselines` with DSI, which is linear streaming, and with tree streaming, which goes beyond the paper."""
-    dsi = Mode("DSI", {"speculation": "streaming", "candidates": 1, "lanes": lanes})
+    dsi = Mode(DSI.name, {**LINEAR.options, "lanes": lanes})
     modes = *baselines, dsi, Mode(STREAMING.name, {**STREAMING.options, "lanes": lanes})
     drafts = sleeping_drafts(models.agreement, models.drafter_ms / 1e3)
     async with (
@@ -133,33 +117,22 @@ async def _compared(models: Models, lanes: int, workload: Workload, baselines: S
         return await compare(client, workload.plan(sleeping_prompts(workload.prompts), modes))
 
 
-def speedup(row: Row, compared: Comparison) -> Speedup:
-    """Compute DSI's speedups. The extra forward pass per rejection in the authors' SI costs one plain decode step."""
-    plain, si, dsi = (compared.figures[name] for name in (OFF.name, BLOCKING.name, "DSI"))
-    charged_si = (si.ms_per_token + si.rejections_per_token * plain.ms_per_token) / si.accepted_per_token
-    charged_dsi = dsi.ms_per_token / dsi.accepted_per_token
-    return Speedup(
-        plain=plain.ms_per_token / dsi.ms_per_token,
-        clean=si.ms_per_token / dsi.ms_per_token,
-        charged=charged_si / charged_dsi,
-        over_bound=dsi.ms_per_token / row.bound_ms,
-    )
-
-
-def _table(rows: Sequence[Row], speedups: dict[str, Speedup]) -> Table:
-    names = ("off / DSI", "clean SI / DSI", "simulated", "as charged", "published", "DSI / Prop. 1")
+def _table(rows: Sequence[Row], cells: Mapping[str, Comparison]) -> Table:
+    names = ("off / DSI", "clean SI / DSI", "simulated", "as charged", "published", "DSI, ms", "Prop. 1, ms")
     table = Table("", *names, title="TPOT relative to DSI")
     for row in rows:
-        found = speedups[row.name]
-        figures = (found.plain, found.clean, row.simulated, found.charged, row.published, found.over_bound)
-        table.add_row(row.name, *(f"{figure:.2f}" for figure in figures))
+        found = DsiSpeedups.of(cells[row.name])
+        measured_ms = cells[row.name].figures[DSI.name].ms_per_token
+        bound_ms = dsi_bound_ms(row.target_ms, row.drafter_ms, row.rate)
+        ratios = times(found.plain), times(found.clean), f"{row.simulated:.2f}", times(found.charged), f"{row.published:.2f}"
+        table.add_row(row.name, *ratios, f"{measured_ms:.1f}", f"{bound_ms:.1f}")
     return table
 
 
 def _control_table(controls: Mapping[str, Comparison]) -> Table:
     table = Table("drafter", "off / DSI", "off / streaming", title="TPOT with a bad drafter")
     for name, compared in controls.items():
-        table.add_row(name, *(f"{compared.speedup(mode, OFF.name) or 0:.3f}" for mode in ("DSI", STREAMING.name)))
+        table.add_row(name, *(times(compared.speedup(mode, OFF.name)) for mode in (DSI.name, STREAMING.name)))
     return table
 
 

@@ -8,7 +8,7 @@ The answers are computed in batches without a network, and their time is replaye
 does to later drafts. The speeds "against the exact answers" include this, and vary with the texts. A drafter with another
 tokenizer is translated, as a client would do it; the replay does not charge its further passes.
 
-The models' outputs are saved under --out, so the same command resumes. Intervals are at 95 %, bootstrapped over prompts.
+The models' outputs are saved under --out, so the same command resumes. Intervals are at 95 %, by the jackknife over prompts.
 Granite's template puts the date into each prompt, so its runs resume only on the same day. `llama-quantize` must be on PATH.
 
 The rule applies its full tolerance to the drafts that would likely be in flight. `blocking` would not send all of them, so its

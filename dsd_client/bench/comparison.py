@@ -1,73 +1,33 @@
 """Benchmarks speculation modes on the same swarm and prompts, interleaved so that all run under the same conditions."""
 
 import secrets
-import statistics
 import time
-from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from dsd_client.chat.history import ChatHistory
-from dsd_client.chat.output_structure import OutputStructure
+from dsd_client.bench.figures import Answer, Figure, Totals, figure_of, is_empty, ms_per_token
+from dsd_client.bench.intervals import Ratio, ratio_of_sums
+from dsd_client.bench.modes import BLOCKING, MODES, OFF, Mode
+from dsd_client.bench.questions import Prompt
+from dsd_client.chat.output_parser import text_in
 from dsd_client.client import Client
-from dsd_client.conversation_options import AcceptanceMode, ConversationOptions
-from dsd_client.results import Stats
-from dsd_client.target_model import TargetModel
+from dsd_client.conversation_options import ConversationOptions
+from dsd_client.results import Result
 from dsd_core.errors import PromptTooLong
 from dsd_core.speculation.sampling.sampling import SamplingParams
 
+WARM_UP_TOKENS = 8
+"""The length of the untimed completion that opens the connections and loads the drafter."""
 LOOKAHEADS = (1, 2, 3, 4, 5, 6, 8, 10, 12, 16, 20, 24)
 """The draft lengths k, in tokens per round, that the sweep for blocking speculation tries."""
 WORSE = 1.02
 """The multiple of the best TPOT above which a draft length counts as worse. Two worse ones in a row end the sweep."""
-
-
-@dataclass(frozen=True, slots=True)
-class Mode:
-    """A decoding configuration, with the name that it has in reports."""
-
-    name: str
-    options: ConversationOptions
-    exact: str = ""
-    """The name of the exact mode that this mode relaxes, or "" if it is exact itself."""
-
-    def relaxed(self, nats: float, factor: float | None = None, acceptance: AcceptanceMode = "adaptive") -> "Mode":
-        """Return this mode with relaxed acceptance and a tolerance of `nats`, scaled by `factor` or else by measured
-        latency."""
-        lax: ConversationOptions = {"acceptance": acceptance, "tolerance": nats, "latency_factor": factor}
-        rule = "" if acceptance == "adaptive" else f"{acceptance} "
-        return Mode(f"{self.name}, {rule}{nats:g} nats", {**self.options, **lax}, exact=self.name)
-
-    def of_caller(self, caller: str) -> "Mode":
-        """Return this mode under its own caller id, so that it cannot draft from the cached completions of other runs."""
-        return replace(self, options={**self.options, "caller": caller})
-
-    @property
-    def is_blocking(self) -> bool:
-        return self.options.get("speculation") == "blocking"
-
-
-OFF = Mode("off", {"speculation": "off"})
-BLOCKING = Mode("blocking", {"speculation": "blocking"})
-LINEAR = Mode("linear", {"speculation": "streaming", "candidates": 1})
-"""Streaming speculation without branches, as in the DSI paper."""
-STREAMING = Mode("streaming", {"speculation": "streaming"})
-MODES: tuple[Mode, ...] = (OFF, BLOCKING, LINEAR, STREAMING)
-HEAD_ALONE = Mode("head alone", {"speculation": "streaming", "head_drafts": "only"})
-NO_HEAD = Mode("no head", {"speculation": "streaming", "head_drafts": "off"})
-HEAD_MODES = (HEAD_ALONE, NO_HEAD)
-"""The two sources of drafts between which `streaming` chooses if the last stage has a draft head."""
-
-
-class ChatPrompt(list[int]):
-    """The tokens of one user message in the chat template, with what reads its answer as a chat would."""
-
-    def __init__(self, target: TargetModel, message: str) -> None:
-        history = ChatHistory(target)
-        super().__init__(history.prompt(message))
-        self.structure = OutputStructure(history.output_format)
-        self.marks = history.output_format.marks(target.tokenizer)
+SAVED_STATS = (
+    *("seed", "schedule", "schedule_reason", "drafter", "acceptance_mode", "latency_factor", "seconds_to_first_token"),
+    *("prompt_tokens", "new_tokens", "accepted", "rejections", "frames", "relaxed", "drift_nats"),
+)
+"""The fields of `Stats` that are saved with each run. None of them names a peer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,68 +50,8 @@ class Plan:
         return (self.plain_tokens or self.max_new_tokens) if mode.name == OFF.name else self.max_new_tokens
 
 
-@dataclass(frozen=True, slots=True)
-class Answer:
-    """One timed completion. `seconds` and `tokens` are counted from the first commit, so they exclude prefill."""
-
-    seconds: float
-    tokens: int
-    token_ids: tuple[int, ...]
-    stats: Stats
-    text: str = ""
-
-
 Answers = dict[str, list[list[Answer]]]
 """Timed completions, indexed by mode name, repeat and prompt."""
-
-
-@dataclass(frozen=True, slots=True)
-class Figure:
-    """The statistics of one mode. TPOT (`ms_per_token`) is the median over repeats, each of which covers all prompts."""
-
-    mode: str
-    ms_per_token: float
-    slowest_ms_per_token: float
-    fastest_ms_per_token: float
-    first_token_ms: float
-    acceptance: float
-    """The acceptance rate of all completions together, as in `Stats.acceptance`."""
-    accepted_per_token: float
-    rejections_per_token: float
-    wasted_per_token: float
-    """The number of tree tokens sent to the target but not committed, per committed token."""
-    tokens: int
-    same_text: bool
-    """Whether the output tokens equal those of the first mode, up to the shorter length."""
-    lookahead: int | None = None
-    """The draft length k that blocking speculation ran with."""
-    exact: str = ""
-    """The name of the exact mode that this mode relaxes, or ""."""
-    latency_factor: float = 0.0
-    relaxed_per_token: float = 0.0
-    nats_per_token: float = 0.0
-    """The drift from accepting drafts that the target did not choose, in nats per output token."""
-    relaxed_note: str = ""
-    """Why no token was relaxed in a mode that asks for it, or ""."""
-    largest_nats: float = 0.0
-    """The largest drift of a single relaxed token, in nats."""
-    traversals_per_token: float = 0.0
-    """The number of frames sent per output token, excluding each completion's first token."""
-    network_ms_per_token: float = 0.0
-    """Frame round-trip time minus stage compute time, in ms per token. Overlapping frames are each counted in full."""
-
-    drafts: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
-    """The tokens per frame and the first-choice hit rate of each draft source."""
-
-    schedule: str = ""
-    """The `Stats.schedule` of the most tokens, which was chosen for `schedule_reason`."""
-    schedule_reason: str = ""
-    predicted_ms_per_token: float = 0.0
-    """The TPOT that the policy predicted for all completions together; 0 if it made no prediction."""
-
-    @property
-    def name(self) -> str:
-        return self.mode if self.lookahead is None else f"{self.mode}, k = {self.lookahead}"
 
 
 @dataclass(slots=True)
@@ -163,32 +63,72 @@ class Comparison:
     """The TPOT of blocking speculation in ms for each draft length k, measured on the tuning prompts."""
     prompts: Sequence[str | Sequence[int]] = ()
     """The prompts on which the modes were compared."""
-    texts: dict[str, list[str]] = field(default_factory=dict)
-    """Each mode's completions of `prompts` in the first repeat."""
+    modes: Sequence[Mode] = ()
+    answers: Answers = field(default_factory=dict)
 
     def fill(self, modes: Sequence[Mode], prompts: Sequence[str | Sequence[int]], answers: Answers) -> None:
         """Compute the figures from completions that all `modes` have finished."""
         texts = [answer.token_ids for answer in answers[modes[0].name][0]]
         self.prompts = prompts[: len(texts)]
-        for mode in modes:
-            self.figures[mode.name] = _figure(mode, answers[mode.name], texts)
-            self.texts[mode.name] = [answer.text for answer in answers[mode.name][0]]
+        self.modes = modes
+        self.answers = answers
+        self.figures = {mode.name: figure_of(mode, answers[mode.name], texts) for mode in modes}
 
-    def speedup(self, mode: str, than: str) -> float | None:
-        """Return the speedup of `mode` over `than`.
+    def ratio(self, statistic: Callable[..., float], *modes: str) -> Ratio | None:
+        """Return `statistic` of the `Totals` of each of `modes`, with its interval over the runs, which are paired.
 
-        Return None if either was not run, or has no TPOT because each of its completions came in a single commit.
+        Return None if a mode was not run, or has no TPOT because each of its completions came in a single commit.
         """
-        took = [self.figures[name].ms_per_token if name in self.figures else 0.0 for name in (than, mode)]
-        return took[0] / took[1] if all(took) else None
+        if not self.answers.keys() >= set(modes):
+            return None
+        runs = [[answer for repeat in self.answers[mode] for answer in repeat] for mode in modes]
+        timed = [paired for paired in zip(*runs, strict=True) if any(answer.tokens for answer in paired)]
+        rows = [[value for answer in paired for value in answer.totals] for paired in timed]
+        width = len(Totals._fields)
 
-    @property
-    def empty_answers(self) -> int:
-        """The number of prompts to which some mode has given no text."""
-        return sum(not all(text.strip() for text in texts) for texts in zip(*self.texts.values(), strict=True))
+        def of_sums(*sums: float) -> float:
+            return statistic(*(Totals(*sums[start : start + width]) for start in range(0, len(sums), width)))
+
+        return ratio_of_sums(rows, of_sums)
+
+    def speedup(self, mode: str, than: str) -> Ratio | None:
+        """Return the TPOT of `than` over that of `mode`, or None if they are the same mode; see `ratio`."""
+        return None if mode == than else self.ratio(lambda own, other: other.tpot / own.tpot, mode, than)
 
     def as_json(self) -> dict[str, Any]:
-        return {"figures": {name: asdict(figure) for name, figure in self.figures.items()}, "sweep": self.sweep}
+        return {
+            "figures": {name: asdict(figure) for name, figure in self.figures.items()},
+            "speedups": {name: self._speedups(figure) for name, figure in self.figures.items()},
+            "sweep": self.sweep,
+            "modes": {mode.name: _options_as_json(mode.options) for mode in self.modes},
+            "prompts": [prompt.question.record if isinstance(prompt, Prompt) else prompt for prompt in self.prompts],
+            "runs": [
+                {"mode": mode, "repeat": repeat, "prompt": prompt, **_run_as_json(answer)}
+                for mode, repeats in self.answers.items()
+                for repeat, answers in enumerate(repeats)
+                for prompt, answer in enumerate(answers)
+            ],
+        }
+
+    def _speedups(self, figure: Figure) -> dict[str, Any]:
+        ratios = {than: self.speedup(figure.mode, than) for than in (OFF.name, BLOCKING.name, figure.exact)}
+        return {than: ratio.as_json() for than, ratio in ratios.items() if ratio is not None}
+
+
+def _options_as_json(options: ConversationOptions) -> dict[str, Any]:
+    """Return a mode's options, with a plug-in as its `repr`."""
+    return {name: value if isinstance(value, str | int | float | None) else repr(value) for name, value in options.items()}
+
+
+def _run_as_json(answer: Answer) -> dict[str, Any]:
+    own = {name: getattr(answer, name) for name in ("text", "token_ids", "is_correct", "is_empty", "seconds", "tokens")}
+    return own | {name: getattr(answer.stats, name) for name in SAVED_STATS}
+
+
+async def warm_up(client: Client, plan: Plan) -> None:
+    """Make an untimed request, so that no mode pays for what happens only once."""
+    short = replace(plan, max_new_tokens=min(WARM_UP_TOKENS, plan.max_new_tokens), plain_tokens=None)
+    await _answer(client, plan.prompts[0], plan.modes[-1].of_caller("warm-up"), short)
 
 
 async def compare(
@@ -200,7 +140,7 @@ async def compare(
     that were complete by then.
     """
     comparison = into or Comparison()
-    plan = replace(plan, sampling=_seeded(plan.sampling or client.target.sampling))
+    plan = replace(plan, sampling=seeded(plan.sampling or client.target.sampling))
     prompts, lookahead = plan.prompts, plan.lookahead
     blocking = next((mode for mode in plan.modes if mode.is_blocking), None)
     if blocking and lookahead is None and len(prompts) > 1:
@@ -217,12 +157,10 @@ async def compare(
     return comparison
 
 
-def fitting(
-    target: TargetModel, prompts: Sequence[str | Sequence[int]], max_new_tokens: int, context_length: int | None = None
-) -> list[str | Sequence[int]]:
+def fitting(prompts: Sequence[Prompt], max_new_tokens: int, context_length: int) -> list[Prompt]:
     """Return the prompts that fit the context together with `max_new_tokens`. Raises PromptTooLong if none does."""
-    limit = (context_length or target.shape.max_positions) - max_new_tokens
-    short = [prompt for prompt in prompts if len(target.tokens(prompt)) <= limit]
+    limit = context_length - max_new_tokens
+    short = [prompt for prompt in prompts if len(prompt) <= limit]
     if not short:
         raise PromptTooLong(f"each prompt has more than {limit} tokens", "shorten them", "set a lower --max-new-tokens")
     return short
@@ -252,7 +190,7 @@ def _keep_complete(answers: Answers) -> bool:
     return prompts > 0
 
 
-def _seeded(sampling: SamplingParams) -> SamplingParams:
+def seeded(sampling: SamplingParams) -> SamplingParams:
     return sampling if sampling.seed is not None else replace(sampling, seed=secrets.randbits(64))
 
 
@@ -263,7 +201,7 @@ async def _sweep(client: Client, blocking: Mode, plan: Plan, say: Callable[[str]
     for k in LOOKAHEADS:
         say(f"blocking's best lookahead: {k}")
         mode = _with_lookahead(blocking, k).of_caller(f"k = {k}")
-        times[k] = _ms_per_token([await _answer(client, prompt, mode, plan) for prompt in plan.prompts])
+        times[k] = ms_per_token([await _answer(client, prompt, mode, plan) for prompt in plan.prompts])
         worse = worse + 1 if times[k] > WORSE * min(times.values()) else 0
         if worse == 2:
             break
@@ -275,92 +213,34 @@ def _with_lookahead(mode: Mode, lookahead: int | None) -> Mode:
 
 
 async def _answer(client: Client, prompt: str | Sequence[int], mode: Mode, plan: Plan) -> Answer:
-    count = plan.tokens(mode)
-    commits: list[tuple[float, int]] = []
     options = ConversationOptions(sampling=plan.sampling, **mode.options)
-    structure, marks = (prompt.structure, prompt.marks) if isinstance(prompt, ChatPrompt) else (None, frozenset[int]())
+    chat = prompt.chat if isinstance(prompt, Prompt) else None
     request = client.question(
-        prompt, max_new_tokens=count, stop=plan.stop, marks=marks, structure=structure, at_once=False, **options
+        prompt,
+        max_new_tokens=plan.tokens(mode),
+        stop=(*plan.stop, *chat.stop) if chat else plan.stop,
+        marks=chat.marks if chat else (),
+        structure=chat.structure if chat else None,
+        at_once=False,
+        **options,
     )
+    commits: list[tuple[float, int]] = []
     async with request as (chunks, answers):
         async for chunk in chunks:
             commits.append((time.perf_counter(), len(chunk.tokens)))
         result = answers.result
-    seconds, count = commits[-1][0] - commits[0][0], len(result.tokens) - commits[0][1]
-    return Answer(seconds, count, tuple(result.token_ids), result.stats, result.text)
+    started, first_tokens = commits[0]
+    seconds = commits[-1][0] - started
+    is_correct = _grade(prompt, result) if isinstance(prompt, Prompt) else None
+    timed_tokens = len(result.tokens) - first_tokens
+    return Answer(seconds, timed_tokens, tuple(result.token_ids), result.stats, result.text, is_empty(result), is_correct)
 
 
-def _figure(mode: Mode, repeats: Sequence[Sequence[Answer]], texts: Sequence[tuple[int, ...]]) -> Figure:
-    times = [_ms_per_token(answers) for answers in repeats]
-    stats = [answer.stats for answers in repeats for answer in answers]
-    tokens = sum(s.new_tokens for s in stats)
-    after_the_first = max(1, tokens - len(stats))
-    accepted, rejections = sum(s.accepted for s in stats), sum(s.rejections for s in stats)
-    verified = sum(s.verified for s in stats)
-    schedule, schedule_reason = _main_schedule(stats)
-    return Figure(
-        mode=mode.name,
-        ms_per_token=statistics.median(times),
-        slowest_ms_per_token=max(times),
-        fastest_ms_per_token=min(times),
-        first_token_ms=1e3 * statistics.median(s.seconds_to_first_token for s in stats),
-        acceptance=accepted / verified if verified else 0.0,
-        accepted_per_token=accepted / tokens,
-        rejections_per_token=rejections / tokens,
-        wasted_per_token=sum(s.wasted for s in stats) / tokens,
-        tokens=tokens,
-        same_text=all(_agree(answers, texts) for answers in repeats),
-        lookahead=mode.options.get("lookahead"),
-        exact=mode.exact,
-        latency_factor=statistics.median(s.latency_factor for s in stats),
-        relaxed_per_token=sum(s.relaxed for s in stats) / tokens,
-        nats_per_token=sum(s.drift_nats for s in stats) / tokens,
-        relaxed_note="" if any(s.relaxed for s in stats) else statistics.mode(s.relaxed_note for s in stats),
-        largest_nats=max(s.drift_max_nats for s in stats),
-        traversals_per_token=sum(s.frames for s in stats) / after_the_first,
-        network_ms_per_token=1e3 * sum(s.network_seconds for s in stats) / after_the_first,
-        drafts=_by_kind(stats),
-        schedule=schedule,
-        schedule_reason=schedule_reason,
-        predicted_ms_per_token=_predicted_ms_per_token([answer for answers in repeats for answer in answers]),
-    )
-
-
-def _main_schedule(stats: Sequence[Stats]) -> tuple[str, str]:
-    """Return the schedule of the most tokens with its reason, or two empty strings."""
-    tokens = Counter[tuple[str, str]]()
-    for one in stats:
-        if one.schedule:
-            tokens[one.schedule, one.schedule_reason] += one.new_tokens
-    return max(tokens, key=tokens.__getitem__, default=("", ""))
-
-
-def _predicted_ms_per_token(answers: Sequence[Answer]) -> float:
-    """Return the predicted TPOT in ms, with the weights of `_ms_per_token`."""
-    predicted = [answer for answer in answers if answer.stats.predicted_tokens_per_second]
-    seconds = sum(answer.tokens / answer.stats.predicted_tokens_per_second for answer in predicted)
-    return 1e3 * seconds / max(1, sum(answer.tokens for answer in predicted))
-
-
-def _by_kind(stats: Sequence[Stats]) -> dict[str, dict[str, float]]:
-    """Aggregate the tokens per frame and the first-choice hit rate of each draft source over all completions."""
-    kinds = dict.fromkeys(kind for one in stats for kind in one.drafts)
-    return {kind: _of_kind(kind, stats) for kind in kinds}
-
-
-def _of_kind(kind: str, stats: Sequence[Stats]) -> dict[str, float]:
-    known = [(one.frames, one.drafts[kind]) for one in stats if kind in one.drafts]
-    tokens = sum(frames * source["tokens_per_frame"] for frames, source in known)
-    judged = sum(source["judged"] for _, source in known)
-    right = sum(source["judged"] * source["right"] for _, source in known)
-    return {"tokens_per_frame": tokens / max(1, sum(one.frames for one in stats)), "right": right / max(1, judged)}
-
-
-def _ms_per_token(answers: Sequence[Answer]) -> float:
-    """Return the TPOT of all completions together in ms, so that long ones weigh more than short ones."""
-    return 1e3 * sum(answer.seconds for answer in answers) / max(1, sum(answer.tokens for answer in answers))
-
-
-def _agree(answers: Sequence[Answer], texts: Sequence[tuple[int, ...]]) -> bool:
-    pairs = [(answer.token_ids, text) for answer, text in zip(answers, texts, strict=True)]
-    return all(one[: len(other)] == other[: len(one)] for one, other in pairs)
+def _grade(prompt: Prompt, result: Result) -> bool | None:
+    """Grade a completion without its reasoning, which may mention any answer."""
+    if prompt.question.grader is None:
+        return None
+    if prompt.chat is None:
+        return prompt.question.grader(result.text)
+    reader = prompt.chat.reader()
+    return prompt.question.grader(text_in([*reader.push(result.text), *reader.flush()]))

@@ -5,8 +5,9 @@ from collections.abc import Iterable, Sequence
 from statistics import median
 
 from dsd_client.bench import expert_cache
-from dsd_client.bench.comparison import OFF, STREAMING, Comparison
-from dsd_client.bench.report import schedule_line, times
+from dsd_client.bench.comparison import Comparison
+from dsd_client.bench.modes import OFF, STREAMING
+from dsd_client.bench.report import acceptance_rate, schedule_line, times
 from dsd_client.bench.swarm_facts import CLIENT, LinkFacts, MachineFacts, SwarmFacts, public_drafter_name
 from dsd_client.bench.timed_run import Ending, Prefill, TimedRun
 from dsd_client.results import Stats
@@ -29,8 +30,11 @@ MODES = {
     "head alone": "streaming with only the draft head",
     "no head": "streaming without the draft head",
 }
-SPEED_HEADER = "mode", "TTFT (ms)", "TPOT (ms)", "tokens/s", "speedup", "drafts accepted", "same text", "graphs reused"
-BRIEF_COLUMNS = 6
+SPEED_HEADER = (
+    *("mode", "TTFT (ms)", "TPOT (ms)", "tokens/s", "speedup", "drafts accepted", "schedule"),
+    *("same text", "graphs reused"),
+)
+BRIEF_COLUMNS = 7
 ENDINGS = {
     Ending.TIME_LIMIT: "The time limit ended the run",
     Ending.FAILURE: "A failure ended the run",
@@ -102,6 +106,8 @@ def _cuts(run: TimedRun) -> str:
         notes.append(f"Modes left out: {', '.join(absent)}.")
     if short := [topic for topic, turn in paired.items() if any(timing.is_cut for timing in turn.values())]:
         notes.append(f"Completions shortened for all modes to save time: {', '.join(short)}.")
+    if run.empty_topics:
+        notes.append(f"Empty answers, which measure nothing: {', '.join(run.empty_topics)}.")
     if run.has_changed_route:
         notes.append("Some tokens came from another pipeline than the one described below.")
     return "\n".join(["**This run is incomplete.**\n", *(f"- {note}" for note in notes)]) if notes else ""
@@ -124,7 +130,8 @@ def _speed_rows(run: TimedRun, comparison: Comparison) -> list[Sequence[str]]:
             _tpot(figure.ms_per_token),
             f"{1e3 / figure.ms_per_token:.1f}" if figure.ms_per_token else "-",
             times(comparison.speedup(name, OFF.name)),
-            f"{figure.acceptance:.0%}" if figure.accepted_per_token or figure.rejections_per_token else "-",
+            acceptance_rate(figure),
+            figure.schedule_names,
             "yes" if figure.same_text else "no",
             UNKNOWN if (reuse := run.graph_reuse(name)) is None else f"{reuse:.0%}",
         )
@@ -144,7 +151,8 @@ def _speed(run: TimedRun, comparison: Comparison) -> list[str]:
     ]
     return [
         _table(SPEED_HEADER, _speed_rows(run, comparison)),
-        "TTFT is the median time to the first token, and TPOT the mean time per later token. Speedup is against off. "
+        "TTFT is the median time to the first token, and TPOT the mean time per later token. "
+        "Speedup is against off, with its 95 % interval over the prompts. "
         "Same text compares the output with the first mode's; rounding, which depends on the batch size, can change it. "
         "Graphs reused is the share of the last stage's passes for which llama.cpp built no new graph.",
         _plot(comparison),

@@ -1,9 +1,8 @@
-"""Evaluation sets with graders: synthetic word problems, GSM8K questions and HumanEval functions."""
+"""The questions of a benchmark: the user's file of JSON Lines, synthetic word problems, or built-in chat prompts."""
 
-import ast
+import asyncio
 import json
-import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -11,105 +10,65 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from pydantic import ValidationError
+
+from dsd_client.bench.grading import Grader, continues_program, grader_of
+from dsd_client.chat.messages import Message
+from dsd_client.chat.request import PreparedChat, ToolChoice, prepare_chat
+from dsd_client.client import Client
+from dsd_client.images.prompt import ImagePrompt
 from dsd_core.errors import UsageError
 from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, read_text
-from dsd_engine.weights.toy_model.word_problems import DataSplit, draw, final_number, is_correct
+from dsd_engine.chat.template import template_source
+from dsd_engine.weights.toy_model.word_problems import DataSplit, draw, is_correct
 
-_BETWEEN_THOUSANDS = re.compile(r"(?<=\d),(?=\d{3})")
-
-Judge = Callable[[str], bool]
-"""A grader, which tests whether a completion of its prompt is correct."""
+LINE_FORMATS = "write a string, or an object with messages, question, prompt, text or raw"
 
 
 @dataclass(frozen=True, slots=True)
-class EvalSet:
-    """A named evaluation set. `judges` maps each prompt that can be graded to its grader."""
+class Question:
+    """What to ask, and how to grade the answer."""
 
-    name: str
-    prompts: Sequence[str]
-    judges: Mapping[str, Judge]
+    record: Any
+    """The question as it was given, for the saved runs."""
+    text: str = ""
+    """The raw prompt. It is used without `messages`, or if the model has no chat template."""
+    messages: Sequence[Message] = ()
+    grader: Grader | None = None
 
-    @property
-    def prose(self) -> frozenset[str]:
-        """The prompts that cannot be graded. They are a user's messages, and belong in the chat template."""
-        return frozenset(self.prompts).difference(self.judges)
-
-    def right(self, prompts: Sequence[str], texts: Sequence[str]) -> list[bool] | None:
-        """Grade each text as the completion of its prompt. Return None unless every prompt has a grader."""
-        if not self.judges.keys() >= set(prompts):
-            return None
-        return [self.judges[prompt](text) for prompt, text in zip(prompts, texts, strict=True)]
+    @classmethod
+    def of_user(cls, message: str) -> "Question":
+        return cls(message, message, _user_turn(message))
 
 
-def synthetic_problems(count: int, seed: int = 1) -> EvalSet:
+class Prompt(list[int]):
+    """The token ids of a question. `chat` says how to read the answer, unless the prompt is raw."""
+
+    def __init__(self, tokens: Iterable[int], question: Question, chat: PreparedChat | None = None) -> None:
+        super().__init__(tokens)
+        self.question = question
+        self.chat = chat
+
+
+async def prompt_of(client: Client, question: Question) -> Prompt:
+    """Tokenize a question, through the model's chat template wherever both allow it. Raises UsageError."""
+    if question.text and not (question.messages and template_source(client.target.tokenizer)):
+        return Prompt(await asyncio.to_thread(client.target.tokens, question.text), question)
+    chat = await prepare_chat(client, question.messages, ToolChoice.of([], None))
+    if isinstance(chat.prompt, ImagePrompt):
+        raise UsageError("bench does not take images", "leave them out of the messages")
+    return Prompt(chat.prompt, question, chat)
+
+
+def synthetic_problems(count: int, seed: int = 1) -> list[Question]:
     """Generate `count` word problems that are held out from the embedded target model's training data."""
     rng = Random(seed)
     problems = [draw(rng, DataSplit.HELD_OUT) for _ in range(count)]
-    judges = {problem.prompt: partial(is_correct, problem) for problem in problems}
-    return EvalSet("made-up word problems", [problem.prompt for problem in problems], judges)
+    return [Question({"raw": each.prompt}, each.prompt, grader=partial(is_correct, each)) for each in problems]
 
 
-def read_eval_set(path: Path, limit: int | None = None) -> EvalSet:
-    """Load an evaluation set from a JSON Lines file.
-
-    GSM8K is graded by the final number. HumanEval is graded only by whether the code parses as Python, apart from its last
-    line. Any other line is prose.
-    """
-    records = read_records(path, limit)
-    judges = {prompt: judge for prompt, record in records if (judge := _judge(prompt, record)) is not None}
-    return EvalSet(path.stem, [prompt if prompt in judges else _message(prompt, record) for prompt, record in records], judges)
-
-
-def _message(prompt: str, record: Any) -> str:
-    """Return a question without the format that `_record` gives it, since the chat template supplies one."""
-    match record:
-        case {"question": str(question)} if prompt == _in_format(question):
-            return question
-        case _:
-            return prompt
-
-
-def _in_format(question: str) -> str:
-    return f"Question: {question}\nAnswer:"
-
-
-def _judge(prompt: str, record: Any) -> Judge | None:
-    match record:
-        case {"question": str(), "answer": str(answer)}:
-            number = _final_number(answer)
-            return None if number is None else lambda text: _final_number(text) == number
-        case {"prompt": str(), "entry_point": str()}:
-            return lambda text: _parses(prompt + text)
-        case _:
-            return None
-
-
-def _final_number(text: str) -> int | None:
-    return final_number(_BETWEEN_THOUSANDS.sub("", text))
-
-
-def _parses(program: str) -> bool:
-    """Test whether a program parses as Python, with or without its last line, which may be truncated."""
-    for text in (program, program.rsplit("\n", 1)[0]):
-        try:
-            ast.parse(text)
-        except (SyntaxError, ValueError, RecursionError, MemoryError):
-            continue
-        return True
-    return False
-
-
-def read_prompts(path: Path, limit: int | None = None) -> list[str]:
-    """Load the first `limit` prompts of a JSON Lines file.
-
-    Each line is a string, or an object with `prompt` (HumanEval), `text`, `turns` (MT-Bench) or `question` (GSM8K). A question
-    is put in the format that the embedded models were trained on. Raises UsageError for an unreadable, empty or malformed file.
-    """
-    return [prompt for prompt, _ in read_records(path, limit)]
-
-
-def read_records(path: Path, limit: int | None = None) -> list[tuple[str, Any]]:
-    """Load the first `limit` (prompt, parsed line) pairs of a JSON Lines file. Raises UsageError for an unusable file."""
+def read_questions(path: Path, limit: int | None = None) -> list[Question]:
+    """Load the first `limit` questions of a JSON Lines file. Raises UsageError for an unreadable, empty or malformed file."""
     try:
         lines = read_text(path).split("\n")
     except NotText as error:
@@ -117,21 +76,52 @@ def read_records(path: Path, limit: int | None = None) -> list[tuple[str, Any]]:
     except OSError as error:
         raise UsageError(f"{path} cannot be read ({error})", "name a file of JSON lines") from None
     filled = ((number, line) for number, line in enumerate(lines, 1) if line.strip()[:1] not in ("", "#"))
-    records = [_record(line, f"{path}, line {number}") for number, line in islice(filled, limit)]
-    if not records:
+    questions = [_question(line, f"{path}, line {number}") for number, line in islice(filled, limit)]
+    if not questions:
         raise UsageError(f"{path} has no prompts", "write one per line, as JSON")
-    return records
+    return questions
 
 
-def _record(line: str, where: str) -> tuple[str, Any]:
+def _question(line: str, where: str) -> Question:
     try:
         record: Any = json.loads(line)
     except (ValueError, RecursionError):
-        raise UsageError(f"{where} is not JSON", "write a string, or an object with prompt, text or question") from None
+        raise UsageError(f"{where} is not JSON", LINE_FORMATS) from None
+    grader = _grader(record, where)
     match record:
+        case {"messages": [_, *_] as messages}:
+            return Question(record, "", _messages(messages, where), grader)
+        case {"prompt": str(text), "entry_point": str()} if text:  # HumanEval. A chat would only copy the signature.
+            return Question(record, text, grader=partial(continues_program, text))
+        case {"raw": str(text)} if text:
+            return Question(record, text, grader=grader)
         case str(text) | {"prompt": str(text)} | {"text": str(text)} | {"turns": [str(text), *_]} if text:
-            return text, record
-        case {"question": str(question)} if question:
-            return _in_format(question), record
+            return Question(record, text, _user_turn(text), grader)
+        case {"question": str(text)} if text:
+            return Question(record, f"Question: {text}\nAnswer:", _user_turn(text), grader)
         case _:
-            raise UsageError(f"{where} holds no prompt", "write a string, or an object with prompt, text or question")
+            raise UsageError(f"{where} holds no prompt", LINE_FORMATS)
+
+
+def _user_turn(text: str) -> list[Message]:
+    return [Message.model_validate({"role": "user", "content": text})]
+
+
+def _messages(given: Sequence[Any], where: str) -> list[Message]:
+    try:
+        messages = [Message.model_validate(each) for each in given]
+    except ValidationError:
+        raise UsageError(f"{where} has an invalid message", "give each a role and a content, as in OpenAI's API") from None
+    if messages[-1].role == "assistant":
+        raise UsageError(f"{where} ends with the assistant's message", "remove it, or move its text to the field answer")
+    return messages
+
+
+def _grader(record: Any, where: str) -> Grader | None:
+    answer = record.get("answer") if isinstance(record, dict) else None
+    if answer is None:
+        return None
+    answers = answer if isinstance(answer, list) else [answer]
+    if not answers or not all(type(each) in (str, int, float) and str(each).strip() for each in answers):
+        raise UsageError(f"{where} has an answer that cannot be graded", "write a text, a number or a list of them")
+    return grader_of([str(each) for each in answers])

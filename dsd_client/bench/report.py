@@ -1,20 +1,28 @@
 """Reports benchmark comparisons as a table, as JSON and as a plot."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any
 
 from rich import box
+from rich.console import Console
 from rich.table import Column, Table
+from rich.text import Text
 
-from dsd_client.bench.comparison import BLOCKING, OFF, Comparison, Figure
+from dsd_client.bench.comparison import Comparison
+from dsd_client.bench.figures import Figure
+from dsd_client.bench.intervals import Ratio
+from dsd_client.bench.modes import BLOCKING, OFF
 from dsd_core.errors import UsageError
 from dsd_core.system.install_command import install_command
 
 INCHES_PER_BAR = 0.32
+MIN_TABLE_WIDTH = 180
+"""The width that tables may take, in characters. Truncating them to a narrow terminal would make them unreadable."""
+RATIOS = "Ratios are of the time per token, with 95 % intervals over the paired runs."
 
 
 @dataclass(slots=True)
@@ -30,16 +38,14 @@ class ComparisonReport:
 
     def table(self) -> Table:
         names = ("ms/token", "x off", "x blocking", "accepted", "wasted", "TTFT ms", "same")
-        figures = [Column(name, justify="right", no_wrap=True) for name in names]
-        table = Table(Column("mode", no_wrap=True), *figures, title=self.title, box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
-        for cell, comparison in self.cells.items():
-            if cell:
-                table.add_row(f"[bold]{cell}")
-            for name in comparison.figures:
-                table.add_row(*_row(comparison, name))
-            table.add_section()
-        table.caption = "\n".join(_caption(cell, comparison) for cell, comparison in self.cells.items()) or None
+        table = table_of_modes(self.title, names, self.cells, _speed_rows)
+        captions = [_caption(cell, comparison) for cell, comparison in self.cells.items()]
+        table.caption = Text("\n".join(filter(None, (RATIOS, *captions))), "table.caption")
         return table
+
+    def tables(self) -> list[Table]:
+        """Return all tables of the report, that of the speeds first."""
+        return [self.table()]
 
     def as_json(self) -> dict[str, Any]:
         cells = {cell: comparison.as_json() for cell, comparison in self.cells.items()}
@@ -70,7 +76,7 @@ class ComparisonReport:
         axes.set_xticks(range(len(self.cells)), list(self.cells), rotation=20)
         axes.set_yscale("log")
         axes.set_ylabel("ms / token")
-        axes.set_title(self.title)
+        axes.set_title(self.title, parse_math=False)
         axes.legend()
         drawing.savefig(path, dpi=120)
 
@@ -102,18 +108,46 @@ def require_plots() -> None:
         raise UsageError("plots need matplotlib", "do without --out", f"run: {install_command('matplotlib')}") from None
 
 
-def _row(comparison: Comparison, name: str) -> Sequence[str]:
-    figure = comparison.figures[name]
-    return (
-        figure.name,
-        f"{figure.ms_per_token:.1f}",
-        times(comparison.speedup(name, OFF.name)),
-        times(comparison.speedup(name, BLOCKING.name)),
-        f"{figure.acceptance:.0%}" if figure.accepted_per_token or figure.rejections_per_token else "-",
-        f"{figure.wasted_per_token:.1f}",
-        f"{figure.first_token_ms:.0f}",
-        "yes" if figure.same_text else "NO",
-    )
+def print_tables(*tables: Table) -> None:
+    console = Console()
+    console.width = max(console.width, MIN_TABLE_WIDTH)
+    console.print(*tables)
+
+
+Rows = Iterable[tuple[Figure, Sequence[str]]]
+"""The modes that a table shows, each with the values of its columns."""
+
+
+def table_of_modes(
+    title: str, names: Sequence[str], cells: Mapping[str, Comparison], rows: Callable[[Comparison], Rows]
+) -> Table:
+    """Return a table with a section per cell, in which each row begins with its mode and the schedules that ran."""
+    labels = [Column(name, no_wrap=True) for name in ("mode", "schedule")]
+    figures = [Column(name, justify="right", no_wrap=True) for name in names]
+    table = Table(*labels, *figures, title=Text(title, "table.title"), box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
+    table.caption_justify = "left"
+    for cell, comparison in cells.items():
+        if cell:
+            table.add_row(f"[bold]{cell}")
+        for figure, values in rows(comparison):
+            table.add_row(figure.name, figure.schedule_names, *values)
+        table.add_section()
+    return table
+
+
+def _speed_rows(comparison: Comparison) -> Rows:
+    for name, figure in comparison.figures.items():
+        same = "yes" if figure.same_text else "no" if figure.exact else "NO"
+        values = (
+            milliseconds(figure.ms_per_token),
+            times(comparison.speedup(name, OFF.name)),
+            times(comparison.speedup(name, BLOCKING.name)),
+            acceptance_rate(figure),
+            f"{figure.wasted_per_token:.1f}",
+            f"{figure.first_token_ms:.0f}",
+            "EMPTY" if figure.empty_answers else same,
+        )
+        yield figure, values
 
 
 def schedule_line(figure: Figure) -> str:
@@ -135,5 +169,13 @@ def _caption(cell: str, comparison: Comparison) -> str:
     return "\n".join([cell, *lines] if cell and lines else lines)
 
 
-def times(factor: float | None) -> str:
-    return "-" if factor is None else f"{factor:.2f}"
+def times(ratio: Ratio | None) -> str:
+    return "-" if ratio is None else str(ratio)
+
+
+def milliseconds(value: float) -> str:
+    return f"{value:.1f}" if value else "-"
+
+
+def acceptance_rate(figure: Figure) -> str:
+    return f"{figure.acceptance:.0%}" if figure.accepted_per_token or figure.rejections_per_token else "-"

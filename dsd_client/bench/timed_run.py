@@ -7,8 +7,10 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from itertools import cycle, islice
 
-from dsd_client.bench.comparison import OFF, STREAMING, Answer, Comparison, Mode
+from dsd_client.bench.comparison import Comparison
 from dsd_client.bench.deep_turns import DeepTurns
+from dsd_client.bench.figures import Answer, is_empty
+from dsd_client.bench.modes import OFF, STREAMING, Mode
 from dsd_client.chat.messages import Message
 from dsd_client.chat.request import ToolChoice, prepare_chat
 from dsd_client.client import Client
@@ -112,6 +114,12 @@ class TimedRun:
         """The turns that have a completion of every mode that the first turn has."""
         first = next(iter(self.turns.values()), {})
         return {topic: turn for topic, turn in self.turns.items() if turn and turn.keys() == first.keys()}
+
+    @property
+    def empty_topics(self) -> list[str]:
+        """The topics to which some mode gave an empty answer."""
+        finished = {topic: [each.result for each in turn.values() if not each.is_cut] for topic, turn in self.turns.items()}
+        return [topic for topic, results in finished.items() if any(map(is_empty, results))]
 
     def compare(self, topics: Sequence[str]) -> Comparison:
         """Compare the modes on some of the `paired` topics. Each turn counts up to the length of its shortest completion."""

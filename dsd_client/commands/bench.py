@@ -2,137 +2,179 @@
 
 import json
 import sys
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from importlib.metadata import version
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 from rich.console import Console
 
 from dsd_client.bench.acceptance_report import AcceptanceReport
-from dsd_client.bench.comparison import (
-    HEAD_MODES,
-    LINEAR,
-    MODES,
-    OFF,
-    STREAMING,
-    ChatPrompt,
-    Comparison,
-    Mode,
-    Plan,
-    compare,
-    fitting,
-)
-from dsd_client.bench.questions import EvalSet, read_eval_set, read_prompts, synthetic_problems
-from dsd_client.bench.report import ComparisonReport, require_report_directory
+from dsd_client.bench.comparison import Comparison, Plan, compare, fitting, seeded, warm_up
+from dsd_client.bench.modes import BLOCKING, DSI, HEAD_MODES, LINEAR, MODES, OFF, STREAMING, Mode
+from dsd_client.bench.papers_report import PapersReport, Traffic
+from dsd_client.bench.questions import Question, prompt_of, read_questions, synthetic_problems
+from dsd_client.bench.report import print_tables, require_report_directory
+from dsd_client.bench.timed_run import PROMPTS
 from dsd_client.client import Client
-from dsd_client.commands.demo import PROMPTS
 from dsd_client.commands.options import GenerationOptions
 from dsd_client.conversation_options import AcceptanceMode, ConversationOptions
-from dsd_core.errors import UsageError
-from dsd_engine.chat.template import template_source
+from dsd_client.emulation.linked_swarm import linked_swarm
+from dsd_core.errors import DsdError, UsageError
 from dsd_engine.weights import toy_model
 
-BASELINE_MODES: tuple[AcceptanceMode, ...] = ("late", "fixed")
-MIN_TABLE_WIDTH = 120
-"""Minimum width of a result table, in characters. Truncating it to a narrow terminal would make it unreadable."""
-EMPTY_ANSWERS = "warning: {} of {} prompts got an empty answer, which measures nothing; use other prompts, or check --stop"
-
-Report = Callable[[str, Comparison], ComparisonReport]
-"""A function that builds a report from a description of the run and its measurements."""
+BASELINE_RULES: tuple[AcceptanceMode, ...] = ("late", "fixed")
+NODE_START_SECONDS = 3600.0
+"""The time limit for starting the emulated swarm, whose nodes may first download a large model."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bench:
-    """The inputs and outputs of a benchmark run. Results go to stdout as a table or JSON, and to files in `out`."""
+    """The inputs and outputs of a benchmark run. Results go to stdout as tables or JSON, and to files in `out`."""
 
     prompts: Path | None
     limit: int
     repeats: int
     out: Path | None
     as_json: bool
+    what: str = "modes"
+    modes: Sequence[Mode] = ()
+    """The exact modes that the user has named."""
+    tolerances: Sequence[float] = ()
+    delays: Sequence[float] = ()
+    """The one-way delays of an emulated swarm of `nodes` stages, in ms. Without any, the user's swarm is measured."""
+    nodes: int = 2
 
-    def __post_init__(self) -> None:
-        if self.out is not None:
-            require_report_directory(self.out)
+    @classmethod
+    def parse(cls, what: str, given: Mapping[str, Any]) -> "Bench":
+        names = ("prompts", "limit", "repeats", "out", "as_json", "tolerances", "nodes")
+        as_given = {name: given[name] for name in names}
+        return cls(what=what, modes=given["modes"] or (), delays=given["delays"] or (), **as_given)
 
-    async def measure(
-        self,
-        options: GenerationOptions,
-        prompts: Sequence[str],
-        modes: Sequence[Mode],
-        report: Report | None = None,
-        messages: Collection[str] = (),
-    ) -> tuple[str, Comparison]:
-        """Run every mode on the prompts, and return the target model's name and the measurements.
+    def rows(self, *, has_draft_head: bool) -> list[Mode]:
+        """Return the modes to compare, the exact ones first."""
+        if self.what == "papers":
+            exact = {mode.name: mode for mode in (OFF, BLOCKING, DSI, *self.modes)}
+            return [*exact.values(), *(BLOCKING.relaxed(nats) for nats in self.tolerances)]
+        if self.what == "adaptive":
+            modes = self.modes or (OFF, LINEAR, STREAMING)
+            drafting = [mode for mode in modes if mode != OFF]
+            relaxed = [mode.relaxed(nats) for mode in drafting for nats in self.tolerances]
+            rivals = [mode.relaxed(nats, rule) for mode in drafting[:1] for rule in BASELINE_RULES for nats in self.tolerances]
+            return [*modes, *relaxed, *rivals]
+        return list(self.modes or (*MODES, *(HEAD_MODES if has_draft_head else ())))
 
-        If `report` is given, completed measurements are published even when the run is interrupted. Progress goes to stderr.
-        The prompts among `messages` go through the model's chat template, if it has one.
-        """
+
+async def bench(options: GenerationOptions, setup: Bench) -> None:
+    """Run the comparison, and publish what was measured even if it is interrupted. Progress goes to stderr.
+
+    Raises DsdError afterwards if an answer was empty.
+    """
+    if setup.out is not None:
+        require_report_directory(setup.out)
+    run = _Run(options, setup)
+    try:
+        with Console(stderr=True).status("starting") as status:
+            for delay_ms in setup.delays:
+                await run.on_emulated_swarm(delay_ms, status.update)
+            if not setup.delays:
+                await run.measure("", options.client, status.update)
+    finally:
+        run.publish()
+    figures = [figure for comparison in run.report.cells.values() for figure in comparison.figures.values()]
+    if empty := sum(figure.empty_answers for figure in figures):
+        raise DsdError(f"{empty} answers were empty, which measures nothing", "check the prompts, --stop and the chat template")
+
+
+class _Run:
+    """One call of `bench`, which adds a cell to its report for each swarm or delay."""
+
+    def __init__(self, options: GenerationOptions, setup: Bench) -> None:
+        self._options = options
+        self._setup = setup
+        self._questions = read_questions(setup.prompts, setup.limit) if setup.prompts else None
+        self._plan: Plan | None = None
+        """All cells share it, and so its seed."""
+        kind = PapersReport if setup.what == "papers" else AcceptanceReport
+        self.report = kind("bench" if setup.what == "modes" else setup.what, "")
+
+    async def on_emulated_swarm(self, delay_ms: float, say: Callable[[str], None]) -> None:
+        """Measure a swarm of its own for this delay, since nodes remember the latency of their links."""
+        model, stages = self._options.client["model"], self._setup.nodes
+        if not model:
+            raise UsageError("--delay starts a swarm, which needs a model", "name one with --model")
+        lanes = self._options.conversation["lanes"] or 1
+        cell = f"{delay_ms:g} ms, emulated"
+        say(f"starting {lanes * stages} nodes, {delay_ms:g} ms apart")
+        async with linked_swarm(model, stages, lanes=lanes, delay=delay_ms / 1e3, start_seconds=NODE_START_SECONDS) as linked:
+            # Without a data directory, this swarm does not become the one that later commands join.
+            own = {"join": linked.swarm.joins, "trust": linked.swarm.peers, "data_dir": None, "insecure_loopback": False}
+            comparison = await self.measure(cell, {**self._options.client, **own}, say)
+        if isinstance(self.report, PapersReport):
+            self.report.traffic[cell] = Traffic.of(comparison, stages, delay_ms)
+
+    async def measure(self, cell: str, client_options: Mapping[str, Any], say: Callable[[str], None]) -> Comparison:
+        """Compare the modes with a new client, which knows no costs of an earlier cell."""
         comparison = Comparison()
-        async with Client(**{**options.client, "keep": False}) as client:  # No prefix cache: every mode must prefill.
-            in_chat = messages if template_source(client.target.tokenizer) else ()
-            asked = [ChatPrompt(client.target, prompt) if prompt in in_chat else prompt for prompt in prompts]
-            fits = fitting(client.target, asked, options.max_new_tokens, await client.context_length())
-            if len(fits) < len(prompts):
-                print(f"{len(prompts) - len(fits)} of {len(prompts)} prompts are too long, and left out", file=sys.stderr)
-            if modes is MODES and await client.has_draft_head():
-                modes = (*MODES, *HEAD_MODES)
-            shared = cast(ConversationOptions, dict(options.conversation))
-            lookahead = shared.pop("lookahead")  # It applies only to blocking speculation.
-            plan = Plan(
-                prompts=fits,
-                modes=[replace(mode, options={**shared, **mode.options}) for mode in modes],
-                max_new_tokens=options.max_new_tokens,
-                repeats=self.repeats,
-                lookahead=lookahead,
-                stop=options.stop,
-                sampling=replace(client.target.sampling, **options.sampling),
-            )
+        async with Client(**{**client_options, "keep": False}) as client:  # No prefix cache: every mode must prefill.
+            if self._plan is None:
+                self._plan = await self._make_plan(client)
+                self._describe(client, self._plan)
+            say("warming up")
+            await warm_up(client, self._plan)
             try:
-                with Console(stderr=True).status("measuring") as status:
-                    await compare(client, plan, say=status.update, into=comparison)
+                return await compare(client, self._plan, say, into=comparison)
             finally:
-                if report and comparison.figures:
-                    self.publish(report(f"{client.target.name}, prompts: {len(fits)}", comparison))
-            if empty := comparison.empty_answers:
-                print(EMPTY_ANSWERS.format(empty, len(comparison.prompts)), file=sys.stderr)
-            return client.target.name, comparison
+                if comparison.figures:
+                    self.report.cells[cell] = comparison
 
-    def publish(self, report: ComparisonReport) -> None:
-        console = Console()
-        console.width = max(console.width, MIN_TABLE_WIDTH)
-        print(json.dumps(report.as_json())) if self.as_json else console.print(report.table())
-        if self.out is not None:
-            report.write(self.out)
+    async def _make_plan(self, client: Client) -> Plan:
+        options = self._options
+        questions = self._questions or _built_in_questions(client.target.name, self._setup.limit)
+        prompts = [await prompt_of(client, question) for question in questions]
+        fits = fitting(prompts, options.max_new_tokens, await client.context_length())
+        if len(fits) < len(prompts):
+            print(f"{len(prompts) - len(fits)} of {len(prompts)} prompts are too long, and left out", file=sys.stderr)
+        shared = cast(ConversationOptions, dict(options.conversation))
+        lookahead = shared.pop("lookahead")  # It applies only to blocking speculation.
+        modes = self._setup.rows(has_draft_head=await client.has_draft_head())
+        return Plan(
+            prompts=fits,
+            modes=[replace(mode, options={**shared, **mode.options}) for mode in modes],
+            max_new_tokens=options.max_new_tokens,
+            repeats=self._setup.repeats,
+            lookahead=lookahead,
+            stop=options.stop,
+            sampling=seeded(replace(client.target.sampling, **options.sampling)),
+        )
+
+    def _describe(self, client: Client, plan: Plan) -> None:
+        setup = self._setup
+        place = f", {setup.nodes} stages on this machine" if setup.delays else ""
+        self.report.title = f"{client.target.name}{place}, prompts: {len(plan.prompts)}"
+        self.report.details["settings"] = {
+            "dsd": version("dsd"),
+            "model": client.target.name,
+            "sampling": plan.sampling and asdict(plan.sampling),
+            "max_new_tokens": plan.max_new_tokens,
+            "stop": plan.stop,
+            "repeats": plan.repeats,
+            "emulation": {"nodes": setup.nodes, "delays_ms": setup.delays} if setup.delays else None,
+        }
+
+    def publish(self) -> None:
+        if not self.report.cells:
+            return
+        if self._setup.as_json:
+            print(json.dumps(self.report.as_json()))
+        else:
+            print_tables(*self.report.tables())
+        if self._setup.out is not None:
+            self.report.write(self._setup.out)
 
 
-async def bench(options: GenerationOptions, bench: Bench) -> None:
-    """Benchmark every speculation mode and publish the report."""
-    prompts = read_prompts(bench.prompts, bench.limit) if bench.prompts else PROMPTS[: bench.limit]
-    await bench.measure(options, prompts, MODES, lambda about, found: ComparisonReport("bench", about, {"": found}))
-
-
-async def bench_adaptive(
-    options: GenerationOptions, bench: Bench, tolerances: Sequence[float], latency_factor: float | None
-) -> None:
-    """Benchmark adaptive acceptance against exact, late and fixed acceptance, at each of `tolerances` (nats)."""
-    if bench.prompts is None and not options.client["model"]:
-        options = replace(options, client={**options.client, "model": toy_model.TARGET_NAME})
-    questions = _questions(options, bench)
-    relaxed = [mode.relaxed(nats, latency_factor) for mode in (LINEAR, STREAMING) for nats in tolerances]
-    relaxed += [LINEAR.relaxed(nats, latency_factor, rival) for rival in BASELINE_MODES for nats in tolerances]
-
-    def report(about: str, found: Comparison) -> AcceptanceReport:
-        title = f"{about}, {questions.name}: right, lost and unchanged against the exact mode"
-        return AcceptanceReport("adaptive", title, {"": found}, questions={"": questions})
-
-    await bench.measure(options, questions.prompts, (OFF, LINEAR, STREAMING, *relaxed), report, questions.prose)
-
-
-def _questions(options: GenerationOptions, bench: Bench) -> EvalSet:
-    if bench.prompts:
-        return read_eval_set(bench.prompts, bench.limit)
-    if toy_model.name_of(options.client["model"]) == toy_model.TARGET_NAME:
-        return synthetic_problems(bench.limit)
-    raise UsageError("synthetic problems suit only the embedded target", "pass your own file with --prompts")
+def _built_in_questions(model: str, limit: int) -> list[Question]:
+    if toy_model.name_of(model) == toy_model.TARGET_NAME:
+        return synthetic_problems(limit)
+    return [Question.of_user(message) for message in PROMPTS.values()][:limit]

@@ -14,9 +14,9 @@ from rich.console import Console
 from rich.markdown import Markdown
 from rich.text import Text
 
-from dsd_client.bench.comparison import HEAD_MODES, MODES
 from dsd_client.bench.expert_cache import measuring_expert_caches
 from dsd_client.bench.markdown_report import render, render_brief
+from dsd_client.bench.modes import HEAD_MODES, MODES
 from dsd_client.bench.report import require_writable_directory, unwritable
 from dsd_client.bench.stage_profile import graph_counts
 from dsd_client.bench.swarm_facts import gather_facts
@@ -90,6 +90,8 @@ async def bench_report(options: GenerationOptions, directory: Path, max_prompts:
             _publish(render(facts, run), render_brief(run), directory)
     if run.failures:
         raise next(iter(run.failures.values()))
+    if run.empty_topics:
+        raise DsdError(f"{len(run.empty_topics)} prompts got an empty answer", "check the model's chat template")
 
 
 async def _measure_depth(run: TimedRun, options: GenerationOptions, deadline: float, say: Callable[[str], None]) -> None:

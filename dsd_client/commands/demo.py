@@ -1,13 +1,9 @@
 """`dsd-client demo`: run a swarm on one machine, prompt a real chat model, and compare the speculation modes."""
 
 import asyncio
-import random
-import socket
 import statistics
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import islice
 
 from rich.console import Console
 from rich.table import Table
@@ -15,11 +11,9 @@ from rich.table import Table
 from dsd_client.chat.history import ChatHistory
 from dsd_client.client import Client
 from dsd_client.conversation_options import SPECULATIONS
-from dsd_client.emulation.link import Link
-from dsd_client.emulation.local_swarm import LocalSwarm, spans
+from dsd_client.emulation.linked_swarm import linked_swarm
 from dsd_client.results import Result
 from dsd_client.terminal import colors
-from dsd_core.address import Address
 from dsd_core.errors import ModelNotFound, StorageFull, UsageError
 from dsd_engine.loader.capabilities import gguf_architecture
 from dsd_engine.loader.find import find_model
@@ -104,13 +98,12 @@ async def _show(console: Console, part: _Part, delay_ms: float) -> None:
     """Start a local swarm for one model, stream a completion, and print the comparison of speculation modes."""
     console.print(f"Starting {NODES} nodes, {delay_ms:g} ms apart (emulated), each with a third of {part.name} ...")
     model = await asyncio.to_thread(find_model, part.model)
-    layers, same_text = model.shape.num_layers, await asyncio.to_thread(_same_text_options, model)
+    same_text = await asyncio.to_thread(_same_text_options, model)
     async with (
-        _links(NODES, delay_ms / 1e3) as options,
-        LocalSwarm(model.name, spans(layers, NODES), options=[[*each, *same_text] for each in options]) as swarm,
-        Client(swarm.joins, model.name, trust=swarm.peers) as client,
+        linked_swarm(model.name, NODES, delay=delay_ms / 1e3, options=same_text) as linked,
+        Client(linked.swarm.joins, model.name, trust=linked.swarm.peers) as client,
     ):
-        for node in swarm.nodes:
+        for node in linked.swarm.nodes:
             console.print(f"  layers {node.layers.start}:{node.layers.stop}  {node.address}  pid {node.pid}")
         prompts = part.inputs(client)
         console.print(f"\n{part.opening()}", end="", highlight=False, markup=False)
@@ -149,26 +142,6 @@ async def _compare_modes(client: Client, prompts: Sequence[str | Sequence[int]])
     for mode in SPECULATIONS:
         table.add_row(mode, *_row(results[mode]), "yes" if [result.text for result in results[mode]] == plain else "no")
     return table
-
-
-@asynccontextmanager
-async def _links(count: int, delay: float) -> AsyncIterator[list[list[str]]]:
-    """Start `count` emulated links with `delay` seconds of latency, and yield the options that put a node behind each."""
-    async with AsyncExitStack() as links:
-        options = []
-        for port in islice(_free_ports(), count):
-            target = Address("127.0.0.1", port)
-            link = await links.enter_async_context(Link(target, delay=delay))
-            options.append(["--listen", str(target), "--announce", str(link.address)])
-        yield options
-
-
-def _free_ports() -> Iterator[int]:
-    """Yield distinct free ports below the ephemeral range, so that no outgoing connection takes one in the meantime."""
-    for port in random.sample(range(20_000, 32_000), 1000):
-        with suppress(OSError):
-            socket.create_server(("127.0.0.1", port)).close()
-            yield port
 
 
 def _row(results: Sequence[Result]) -> Sequence[str]:

@@ -54,15 +54,6 @@ class LaneCount(click.ParamType[int | None]):
         return None if value in (None, "auto") else click.IntRange(min=1).convert(value, param, ctx)
 
 
-class Tolerances(click.ParamType[tuple[float, ...]]):
-    """The value of `--tolerances`: non-negative numbers of nats, separated by commas."""
-
-    name = "tolerances"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[float, ...]:
-        return tuple(click.FloatRange(0).convert(part, param, ctx) for part in value.split(","))
-
-
 class TokenBias(click.ParamType[tuple[int, float]]):
     """The value of `--logit-bias`: a token id and the bias added to its logit."""
 

@@ -15,7 +15,7 @@ from dsd_core.network.seeds import Seeds
 from dsd_core.system.tasks import cancel_all
 
 START_SECONDS = 120.0
-"""Seconds that a node may take until it is ready."""
+"""Seconds that a node may take until it is ready, by default."""
 STOP_SECONDS = 5.0
 """Seconds that a node may take to end before it is killed."""
 
@@ -52,11 +52,13 @@ class LocalSwarm:
         options: Sequence[Sequence[str]] = (),
         program: str = "dsd_node",
         default_threads: bool = False,
+        start_seconds: float = START_SECONDS,
     ) -> None:
         self._model = os.fspath(model)
         self._spans = spans
         self._options = options or [()] * len(spans)
         self._program = program
+        self._start_seconds = start_seconds
         threads = threads or max(1, (os.cpu_count() or 1) // len(spans))
         self._thread_limit = {} if default_threads else {"OMP_NUM_THREADS": str(threads)}
         self._keys = tempfile.TemporaryDirectory(prefix="dsd-")
@@ -109,7 +111,7 @@ class LocalSwarm:
         env = self._thread_limit | {"DSD_KEEP": "0", "DSD_NO_PORT_MAPPING": "1"}
         process = await start_child(self._program, "start", *arguments, stdout=asyncio.subprocess.PIPE, stderr=log, env=env)
         try:
-            return await _ready(process, log)
+            return await _ready(process, log, self._start_seconds)
         except BaseException:
             await stop_child(process, STOP_SECONDS)
             raise
@@ -121,13 +123,13 @@ async def _abandon(starts: Sequence[asyncio.Task[LocalNode]]) -> None:
     await asyncio.gather(*(_stop(node) for node in ended if isinstance(node, LocalNode)))
 
 
-async def _ready(process: asyncio.subprocess.Process, log: IO[bytes]) -> LocalNode:
+async def _ready(process: asyncio.subprocess.Process, log: IO[bytes], seconds: float) -> LocalNode:
     assert process.stdout is not None
     try:
-        async with asyncio.timeout(START_SECONDS):
+        async with asyncio.timeout(seconds):
             line = await process.stdout.readline()
     except TimeoutError:
-        raise TimedOut(f"a node was not ready after {START_SECONDS:.0f} s", "the machine may be overloaded") from None
+        raise TimedOut(f"a node was not ready after {seconds:.0f} s", "the machine may be overloaded") from None
     if not line:
         raise DsdError(f"a node did not start: {_last_line(log)}")
     ready = json.loads(line)

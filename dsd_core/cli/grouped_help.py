@@ -13,6 +13,7 @@ GROUPS = {
         "--model --chat-template --yarn --layers --role --draft-head --recommend-drafter --share-weights --upload-limit "
         "--auto-switch --follow"
     ),
+    "Emulated swarm": "--delay --nodes",
     "Images": "--mmproj --image-max-tokens",
     "Hardware": (
         "--device --dtype --deterministic --memory --context-length --sessions --kv-cache-type "

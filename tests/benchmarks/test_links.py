@@ -10,8 +10,8 @@ from dataclasses import dataclass
 import pytest
 
 from dsd_client.emulation.link import MAX_BUFFERED_BYTES, Link
+from dsd_client.emulation.link_process import LinkProcess
 from dsd_core.address import Address
-from testbed.emulation.link_process import LinkProcess
 from tests.conftest import eventually, time_limit
 
 

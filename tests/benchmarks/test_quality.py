@@ -12,8 +12,7 @@ import pytest
 from benchmarks.real_models import main
 from benchmarks.real_models.answers import translator_of
 from benchmarks.real_models.divergence import quantised_divergence, relaxed_divergence
-from benchmarks.real_models.grading import final_number
-from benchmarks.real_models.intervals import accuracy_change, mean_interval, ratio_of_means, ratio_of_rates
+from benchmarks.real_models.intervals import accuracy_change, ratio_of_means, ratio_of_rates
 from benchmarks.real_models.model_files import Pair
 from benchmarks.real_models.prompts import Prompt, read_texts
 from benchmarks.real_models.quality import load_batched, load_whole
@@ -22,7 +21,8 @@ from benchmarks.real_models.quality_batch import Batcher
 from benchmarks.real_models.recorded_drafters import TranslatedDrafter
 from benchmarks.real_models.recording import Position, Recording, finish_all
 from benchmarks.real_models.replay import replayed_seconds
-from dsd_client.bench.acceptance_report import PairedLoss
+from dsd_client.bench.grading import final_number
+from dsd_client.bench.intervals import PairedLoss, mean_interval
 from dsd_client.drafters.local import load_drafter
 from dsd_client.session.token_classes import token_texts
 from dsd_client.target_model import TargetModel
@@ -146,7 +146,9 @@ def test_the_estimated_divergence_is_that_of_a_known_shift():
 
 def test_a_ratio_of_means_is_as_uncertain_as_the_pairs_differ():
     assert ratio_of_means([2, 4, 20], [1, 2, 10]) == pytest.approx((2, 2, 2))
-    assert ratio_of_means([1, 3] * 2, [2] * 4) == pytest.approx((1, 0.5, 1.5))
+    # Without one pair, the ratio is 7/6 or 5/6. The jackknife's standard error is sqrt(3) times half their distance.
+    margin = 3.18 * math.sqrt(3) * math.log(7 / 5) / 2
+    assert ratio_of_means([1, 3] * 2, [2] * 4) == pytest.approx((1, math.exp(-margin), math.exp(margin)))
     normal = [each / 2 for each in mean_interval([1, 3] * 200)]
     assert ratio_of_means([1, 3] * 200, [2] * 400) == pytest.approx(normal, abs=0.005)
 

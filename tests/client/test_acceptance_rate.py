@@ -2,7 +2,8 @@
 
 from rich.console import Console
 
-from dsd_client.bench import comparison
+from dsd_client.bench.figures import figure_of
+from dsd_client.bench.modes import OFF
 from dsd_client.commands.generate import summary
 from dsd_client.gateway.protocol.events import Finished
 from dsd_client.gateway.protocol.telemetry import telemetry
@@ -19,7 +20,7 @@ def test_the_acceptance_rate_excludes_alternatives_and_discarded_drafts():
     assert "21% of drafts accepted" in console.export_text()
     assert "20 of 95 drafts accepted" in summary(stats)
     on_page = telemetry([Finished(0, Result((), "", FinishReason.LENGTH, stats), ())])
-    in_bench = comparison._figure(comparison.OFF, [[timed]], [timed.token_ids])
+    in_bench = figure_of(OFF, [[timed]], [timed.token_ids])
     assert stats.acceptance == on_page["acceptance"] == in_bench.acceptance == 20 / 95
     assert on_page["drafted"] == 894
 

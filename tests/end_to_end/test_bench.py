@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.bench.comparison import MODES
+from dsd_client.bench.modes import MODES
 from tests.conftest import TinyModel
 from tests.end_to_end.conftest import Commands
 
@@ -77,9 +77,21 @@ def test_an_unwritable_output_directory_is_refused_before_connecting(commands: C
 
 
 @pytest.mark.faults("commands")
-def test_bench_adaptive_requires_prompts_for_a_custom_model(commands: Commands, join: list[str]) -> None:
-    found = commands.run("dsd-client", "bench", "adaptive", *join)
-    assert "--prompts" in found.assert_failed(2)
+def test_bench_papers_starts_a_delayed_swarm_and_fills_both_papers_tables(commands: Commands, tmp_path: Path) -> None:
+    given = ["--model", "dsd-embedded", "--delay", "20", "--limit", "3", "--lookahead", "3", "--tolerances", "2", *QUICK]
+    given += ["--modes", "idle-drafting,taking-turns,pipelined-trees", "--out", str(tmp_path / "out")]
+    found = commands.run("dsd-client", "bench", "papers", *given)
+    assert found.code == 0, found.err
+    assert all(title in found.out for title in ("DSI (arXiv 2405.14105)", "DSD (arXiv 2511.11733)", "Communication per token"))
+    report = json.loads((tmp_path / "out" / "papers.json").read_text())
+    figures = report["cells"]["20 ms, emulated"]["figures"]
+    forced = {name: [name] for name in ("idle drafting", "taking turns", "pipelined trees")}
+    assert {name: figure["schedules"] for name, figure in figures.items()} == forced | {
+        "off": ["plain"], "blocking": ["rounds"], "DSI": ["pipelined trees"], "blocking, 2 nats": ["rounds"]
+    }  # fmt: skip
+    assert figures["off"]["network_ms_per_token"] > 3 * 20, "a token crosses three links"
+    assert figures["DSI"]["accepted_per_token"] > 0
+    assert report["dsi"]["20 ms, emulated"]["clean"]["interval"]
 
 
 @pytest.mark.faults("commands")

@@ -26,7 +26,7 @@ HOME_PAGES = ("HOME", "SWARMS", "INSTALL", "GPUS")
 
 def test_bench_writes_a_report_unless_a_comparison_is_asked_for():
     assert with_report(["--limit", "2"]) == ["--report", "--limit", "2"]
-    for arguments in (["modes"], ["adaptive"], ["--json"], ["--prompts=mine.jsonl"]):
+    for arguments in (["modes"], ["adaptive"], ["papers"], ["--delay", "50"], ["--json"], ["--prompts=mine.jsonl"]):
         assert with_report(arguments) == arguments
 
 

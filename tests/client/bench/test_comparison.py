@@ -8,13 +8,15 @@ import pytest
 
 from dsd_client import SamplingParams
 from dsd_client.bench import comparison
-from dsd_client.bench.comparison import BLOCKING, LOOKAHEADS, MODES, OFF, Answer, Comparison, Mode, Plan, compare
+from dsd_client.bench.comparison import LOOKAHEADS, Comparison, Plan, compare
+from dsd_client.bench.figures import Answer, figure_of
+from dsd_client.bench.modes import BLOCKING, MODES, OFF, Mode
 from dsd_client.bench.report import ComparisonReport
 from dsd_client.results import Stats
 from dsd_core.errors import PeerLost, UsageError
 from tests.client.conftest import Clients
 
-NO_STATS: dict[str, Any] = dict.fromkeys(Stats.__slots__, 0) | {"drafts": {}}
+NO_STATS: dict[str, Any] = dict.fromkeys(Stats.__slots__, 0) | {"drafts": {}, "policy": {}}
 
 
 def answer(seconds: float, token_ids: tuple[int, ...], **stats: Any) -> Answer:
@@ -23,15 +25,15 @@ def answer(seconds: float, token_ids: tuple[int, ...], **stats: Any) -> Answer:
     return Answer(seconds, len(token_ids) - 1, token_ids, given)
 
 
-def test_ms_per_token_is_weighted_by_tokens_and_is_the_median_of_the_repeats() -> None:
+def test_ms_per_token_is_weighted_by_tokens_over_all_repeats() -> None:
     mode = Mode("a", {})
     repeats = [
         [answer(0.1, (1, 2)), answer(0.3, (1, 2, 3, 4))],
         [answer(0.5, (1, 2)), answer(0.3, (1, 2, 3, 4))],
         [answer(9.0, (1, 2)), answer(0.3, (1, 2, 3, 4))],
     ]
-    figure = comparison._figure(mode, repeats, [(1, 2), (1, 2, 3, 4)])
-    assert figure.ms_per_token == pytest.approx(200)
+    figure = figure_of(mode, repeats, [(1, 2), (1, 2, 3, 4)])
+    assert figure.ms_per_token == pytest.approx(10_500 / 12)
     assert (figure.fastest_ms_per_token, figure.slowest_ms_per_token) == (pytest.approx(100), pytest.approx(2325))
     assert figure.same_text
 
@@ -39,20 +41,21 @@ def test_ms_per_token_is_weighted_by_tokens_and_is_the_median_of_the_repeats() -
 def test_the_schedule_of_the_most_tokens_is_shown_with_the_predicted_and_the_measured_time() -> None:
     short = answer(0.1, (1, 2), schedule="plain", schedule_reason="of this", predicted_tokens_per_second=10.0)
     long = answer(0.3, (1, 2, 3, 4), schedule="rounds", schedule_reason="of that", predicted_tokens_per_second=20.0)
-    figure = comparison._figure(Mode("a", {}), [[short, long]], [(1, 2), (1, 2, 3, 4)])
+    figure = figure_of(Mode("a", {}), [[short, long]], [(1, 2), (1, 2, 3, 4)])
     table = ComparisonReport("name", "title", {"": Comparison({"a": figure})}).table()
-    assert table.caption == "a: rounds, because of that; 62.5 ms per token predicted, 100.0 measured"
+    assert table.caption.plain.endswith("a: rounds, because of that; 62.5 ms per token predicted, 100.0 measured")
+    assert list(table.columns[1].cells) == ["rounds, plain"]
 
 
 def test_waste_and_acceptance_are_counted_over_all_answers() -> None:
     answers = [answer(1, (1, 2, 3, 4), accepted=3, rejections=1, wasted=6), answer(1, (1, 2, 3, 4), bonus=4, wasted=2)]
-    figure = comparison._figure(OFF, [answers], [(1, 2, 3, 4)] * 2)
+    figure = figure_of(OFF, [answers], [(1, 2, 3, 4)] * 2)
     assert (figure.acceptance, figure.accepted_per_token, figure.wasted_per_token) == (0.75, 3 / 8, 1.0)
 
 
 @pytest.mark.parametrize(("text", "same"), [((1, 2, 3, 4), True), ((1, 2), True), ((1, 9), False)])
 def test_outputs_are_compared_up_to_the_shorter_length(text: tuple[int, ...], same: bool) -> None:
-    assert comparison._figure(OFF, [[answer(1, (1, 2, 3))]], [text]).same_text is same
+    assert figure_of(OFF, [[answer(1, (1, 2, 3))]], [text]).same_text is same
 
 
 @pytest.mark.parametrize(("answers", "prompts", "tokens"), [(3, 0, 0), (4, 1, 8), (11, 2, 16), (12, 3, 24), (23, 3, 24)])
@@ -122,8 +125,8 @@ async def test_the_lookahead_is_tuned_on_half_of_the_prompts_and_measured_on_the
 @pytest.fixture
 def report() -> ComparisonReport:
     found = Comparison(sweep={1: 30.0, 2: 20.0})
-    for mode, seconds in ((OFF, 0.4), (Mode(BLOCKING.name, {"lookahead": 2}), 0.1)):
-        found.figures[mode.name] = comparison._figure(mode, [[answer(seconds, (1, 2, 3), accepted=2)]], [(1, 2, 3)])
+    answers = {"off": [[answer(0.4, (1, 2, 3))]], "blocking": [[answer(0.1, (1, 2, 3), accepted=2)]]}
+    found.fill([OFF, Mode(BLOCKING.name, {"lookahead": 2})], ["a prompt"], answers)
     return ComparisonReport("trial", "A trial", {"N=1": found, "N=4": found}, {"rate": 0.7})
 
 
@@ -140,8 +143,8 @@ def test_a_report_is_written_as_json_and_as_a_plot(report: ComparisonReport, tmp
 def test_the_table_shows_each_modes_speedup_over_the_baselines(report: ComparisonReport) -> None:
     columns = [list(column.cells) for column in report.table().columns]
     assert columns[0] == ["[bold]N=1", "off", "blocking, k = 2", "[bold]N=4", "off", "blocking, k = 2"]
-    assert columns[1][1:3] == ["200.0", "50.0"]
-    assert (columns[2][1:3], columns[3][1:3]) == (["1.00", "4.00"], ["0.25", "1.00"])
+    assert columns[2][1:3] == ["200.0", "50.0"]
+    assert (columns[3][1:3], columns[4][1:3]) == (["-", "4.00 (too few runs)"], ["0.25 (too few runs)", "-"])
 
 
 def test_an_unwritable_report_directory_is_refused(report: ComparisonReport, tmp_path: Path) -> None:
@@ -153,7 +156,6 @@ def test_an_unwritable_report_directory_is_refused(report: ComparisonReport, tmp
 def test_a_mode_with_zero_decode_time_has_no_speedup() -> None:
     """A short completion can arrive whole with the first frame's verdicts."""
     found = Comparison()
-    for mode, seconds in ((OFF, 0.4), (BLOCKING, 0.0)):
-        found.figures[mode.name] = comparison._figure(mode, [[answer(seconds, (1, 2, 3))]], [(1, 2, 3)])
+    found.fill([OFF, BLOCKING], ["a prompt"], {"off": [[answer(0.4, (1, 2, 3))]], "blocking": [[answer(0.0, (1, 2, 3))]]})
     columns = [list(column.cells) for column in ComparisonReport("trial", "A trial", {"": found}).table().columns]
-    assert columns[2:4] == [["1.00", "-"], ["-", "-"]]
+    assert columns[2:5] == [["200.0", "-"], ["-", "-"], ["-", "-"]]

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.bench.acceptance_report import PairedLoss
-from dsd_client.bench.questions import read_eval_set, synthetic_problems
+from dsd_client.bench.intervals import PairedLoss
+from dsd_client.bench.questions import read_questions, synthetic_problems
 
 GSM8K = {"question": "How many?", "answer": "999 + 1 = <<999+1=1000>>1,000\n#### 1,000"}
 HUMAN_EVAL = {"task_id": "HumanEval/0", "prompt": "def one():\n    return", "entry_point": "one"}
@@ -19,12 +19,10 @@ def written(tmp_path: Path, *records: object) -> Path:
 
 
 def test_synthetic_problems_are_seeded_and_graded_by_their_final_number() -> None:
-    questions = synthetic_problems(3, seed=5)
-    assert questions.prompts == synthetic_problems(3, seed=5).prompts != synthetic_problems(3, seed=6).prompts
-    assert questions.right(questions.prompts, ["#### -1", "none", "#### 1000"]) == [False] * 3
-    [prompt] = synthetic_problems(1).prompts
-    judge = synthetic_problems(1).judges[prompt]
-    assert [number for number in range(101) if judge(f"It is\n#### {number}")] != []
+    texts = [[question.text for question in synthetic_problems(3, seed)] for seed in (5, 5, 6)]
+    assert texts[0] == texts[1] != texts[2]
+    [question] = synthetic_problems(1)
+    assert len([number for number in range(-1, 101) if question.grader(f"It is\n#### {number}")]) == 1
 
 
 @pytest.mark.parametrize(
@@ -33,19 +31,21 @@ def test_synthetic_problems_are_seeded_and_graded_by_their_final_number() -> Non
         (GSM8K, " 999 + 1\n#### 1000", True),
         (GSM8K, "#### 1,000", True),
         (GSM8K, "#### 1", False),
+        (GSM8K, "There are 1,000 of them.", True),
+        ({"question": "How many?", "answer": 7}, "Not 7 but 17", False),
+        ({"question": "Where?", "answer": "Paris"}, "It is **paris**.", True),
+        ({"question": "Where?", "answer": "Paris"}, "Ask a Parisian.", False),
+        ({"question": "Where?", "answer": "巴黎"}, "首都是巴黎。", True),
+        ({"question": "Which?", "answer": "A"}, "B is a good choice", False),
+        ({"raw": "Where?", "answer": ["New York", "NYC"]}, "In New\nYork", True),
+        ({"messages": [{"role": "user", "content": "Which?"}], "answer": "C++"}, "Use C++.", True),
         (HUMAN_EVAL, " 1\n\nprint(", True),
         (HUMAN_EVAL, " )(\n\n", False),
     ],
 )
-def test_gsm8k_and_humaneval_records_are_graded(tmp_path: Path, record: dict[str, str], text: str, right: bool) -> None:
-    questions = read_eval_set(written(tmp_path, record))
-    assert questions.right(questions.prompts, [text]) == [right]
-    assert questions.name == "some"
-
-
-def test_a_set_with_a_bare_prompt_is_not_graded(tmp_path: Path) -> None:
-    questions = read_eval_set(written(tmp_path, "once upon a time", HUMAN_EVAL))
-    assert questions.right(questions.prompts, ["", ""]) is None
+def test_a_record_is_graded_by_its_answer(tmp_path: Path, record: dict[str, str], text: str, right: bool) -> None:
+    [question] = read_questions(written(tmp_path, record))
+    assert question.grader(text) is right
 
 
 def test_paired_loss_counts_lost_and_gained_answers() -> None:
@@ -63,5 +63,7 @@ def test_the_upper_bound_is_positive_when_no_answer_was_lost() -> None:
 @pytest.mark.parametrize(
     "record", ["Why?", {"text": "Why?"}, {"prompt": "Why?"}, {"question": "Why?"}, {"turns": ["Why?", "So?"]}]
 )
-def test_a_prompt_that_cannot_be_graded_is_prose(tmp_path: Path, record: object) -> None:
-    assert read_eval_set(written(tmp_path, GSM8K, record, HUMAN_EVAL)).prose == {"Why?"}
+def test_a_prompt_is_a_users_message_unless_it_is_code_or_raw(tmp_path: Path, record: object) -> None:
+    questions = read_questions(written(tmp_path, record, GSM8K, HUMAN_EVAL, {"raw": "Why?"}))
+    assert [[message.text for message in each.messages] for each in questions] == [["Why?"], ["How many?"], [], []]
+    assert questions[0].grader is None

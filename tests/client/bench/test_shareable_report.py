@@ -13,8 +13,8 @@ from markdown_it import MarkdownIt
 
 from dsd_client.__main__ import cli
 from dsd_client.bench import deep_turns, timed_run
-from dsd_client.bench.comparison import MODES
 from dsd_client.bench.markdown_report import render, render_brief
+from dsd_client.bench.modes import MODES
 from dsd_client.bench.swarm_facts import CLIENT, MachineFacts, facts_of, public_drafter_name, public_model_name
 from dsd_client.bench.timed_run import PROMPTS, Ending, TimedRun
 from dsd_client.commands.bench_report import BUDGET_SECONDS, Countdown, _publish, write_new_file
@@ -58,7 +58,8 @@ class JumpingSelector(selectors.DefaultSelector):
 class ScriptedClient:
     """Commits `burst` tokens at a time. `script(mode, number of its request)` gives the TTFT and TPOT in seconds, or raises."""
 
-    def __init__(self, script, burst=4, route=ROUTE):
+    def __init__(self, script, burst=4, route=ROUTE, text="An answer."):
+        self._text = text
         self._script, self._burst, self._route, self._callers = script, burst, route, []
 
     async def context_length(self):
@@ -81,7 +82,8 @@ class ScriptedClient:
                 await asyncio.sleep(count * tpot)
                 yield SimpleNamespace(tokens=[0] * count, route=self._route)
 
-        yield chunks(), SimpleNamespace(result=SimpleNamespace(token_ids=[0] * max_new_tokens, stats=stats))
+        result = SimpleNamespace(token_ids=[0] * max_new_tokens, stats=stats, text=self._text, finish_reason=None)
+        yield chunks(), SimpleNamespace(result=result)
 
 
 @pytest.fixture
@@ -134,9 +136,15 @@ def test_a_complete_run_reports_and_plots_the_ttft_and_tpot_of_each_mode(measure
     report = render(facts(), run)
     assert run.ending is Ending.COMPLETE
     assert "incomplete" not in report
-    assert "| off (no speculation) | 500 | 100.0 | 10.0 | 1.00 | - | yes |" in report
-    assert "| streaming (the default) | 500 | 25.0 | 40.0 | 4.00 | - | yes |" in report
+    assert "| off (no speculation) | 500 | 100.0 | 10.0 | - | - | - | yes |" in report
+    assert "| streaming (the default) | 500 | 25.0 | 40.0 | 4.00 (4.00 to 4.00) | - | - | yes |" in report
     assert "bar [100.0, 25.0, 25.0, 25.0]" in report
+
+
+def test_empty_answers_make_a_run_incomplete(measure):
+    run, _ = measure(lambda *_: (0.5, 0.1), text="")
+    assert run.empty_topics == list(PROMPTS)
+    assert "Empty answers, which measure nothing: explain, code" in render_brief(run)
 
 
 @pytest.mark.parametrize(("ttft", "tpot"), [(1, 0.5), (10, 2), (50, 1)])
@@ -216,7 +224,7 @@ def test_graph_reuse_is_the_difference_of_the_counts_around_a_completion(measure
         return GraphCounts(1000 + number * step[0], 1000 + number * step[1])
 
     run, _ = measure(lambda *_: (0.5, 0.1), count_graphs=count_graphs)
-    assert f"| off (no speculation) | 500 | 100.0 | 10.0 | 1.00 | - | yes | {shown} |" in render(facts(), run)
+    assert f"| off (no speculation) | 500 | 100.0 | 10.0 | - | - | - | yes | {shown} |" in render(facts(), run)
 
 
 class CachingClient:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.bench.questions import read_prompts
+from dsd_client.bench.questions import read_questions
 from dsd_client.commands.generate import read_schema
 from dsd_client.documents.extractor import decode_text
 from dsd_client.gateway.http.keys import read_keys
@@ -27,7 +27,7 @@ READERS = {
     "config.toml": ('[node]\nname = "Köln"\n', lambda file: read_table(file, "node")),
     "keys": ("first # Jürgen\nsecond\n", read_keys),
     "schema.json": ('{"type": "object",\n"description": "Größe"}\n', read_schema),
-    "prompts.jsonl": ('"One"\n"Fähre"\n', read_prompts),
+    "prompts.jsonl": ('"One"\n"Fähre"\n', read_questions),
     "notes.csv": ("Ort;Größe\nKöln;12\n", lambda file: decode_text(file.read_bytes())),
     "chat_template.jinja": (TEMPLATE, lambda file: read_templates(Directory(file.parent))["default"]),
     "config.json": ('{"name":\n"Größe"}\n', lambda file: read_json(Directory(file.parent), file.name)),

@@ -1,0 +1,99 @@
+"""95 % confidence intervals for paired runs."""
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from statistics import NormalDist, fmean, stdev
+from typing import NamedTuple
+
+import numpy as np
+
+Z_95, ONE_SIDED_Z_95 = NormalDist().inv_cdf(0.975), 1.645
+T_95, T_95_EXCESS = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36), 2.7
+"""Student's quantiles for 1 to 7 degrees of freedom. For n of them beyond that, Z_95 + T_95_EXCESS / n is within 0.5 %."""
+MIN_RUNS = 3
+"""The fewest runs that get an interval. Two that agree by chance would give a narrow one."""
+
+
+class Ratio(NamedTuple):
+    """A measured ratio and its 95 % interval, which is unbounded if there were too few runs."""
+
+    value: float
+    low: float = 0.0
+    high: float = math.inf
+
+    def __str__(self) -> str:
+        interval = "too few runs" if self.high == math.inf else f"{self.low:.2f} to {self.high:.2f}"
+        return f"{self.value:.2f} ({interval})"
+
+    def as_json(self) -> dict[str, object]:
+        return {"value": self.value, "interval": None if self.high == math.inf else [self.low, self.high]}
+
+
+def ratio_of_sums(runs: Sequence[Sequence[float]], statistic: Callable[..., float]) -> Ratio | None:
+    """Return `statistic` of the column sums of `runs`, shape [runs, columns], or None unless that is a positive number.
+
+    The interval is the jackknife's, with Student's t on the logarithm. For a dozen runs, a bootstrap's would be too narrow.
+    """
+    if not runs:
+        return None
+    rows = np.asarray(runs, np.float64)
+    sums = rows.sum(axis=0)
+    whole = _log_of(statistic, sums.tolist())
+    if whole is None:
+        return None
+    value = statistic(*sums.tolist())
+    without_one = [each for rest in (sums - rows).tolist() if (each := _log_of(statistic, rest)) is not None]
+    if len(rows) < MIN_RUNS or len(without_one) < len(rows):
+        return Ratio(value)
+    margin = (len(rows) - 1) * _margin_of_mean(without_one)
+    return Ratio(value, math.exp(whole - margin), math.exp(whole + margin))
+
+
+def _log_of(statistic: Callable[..., float], sums: Sequence[float]) -> float | None:
+    try:
+        return math.log(statistic(*sums))
+    except (ZeroDivisionError, ValueError):
+        return None
+
+
+def mean_interval(values: Sequence[float]) -> tuple[float, float, float]:
+    """Return the mean and its interval by Student's t."""
+    mean = fmean(values)
+    margin = _margin_of_mean(values) if len(values) > 1 else math.inf
+    return mean, mean - margin, mean + margin
+
+
+def _margin_of_mean(values: Sequence[float]) -> float:
+    freedom = len(values) - 1
+    quantile = T_95[freedom - 1] if freedom <= len(T_95) else Z_95 + T_95_EXCESS / freedom
+    return quantile * stdev(values) / math.sqrt(len(values))
+
+
+@dataclass(frozen=True, slots=True)
+class PairedLoss:
+    """A paired accuracy comparison on `count` problems: `lost` became incorrect, and `gained` became correct."""
+
+    count: int
+    lost: int
+    gained: int
+
+    @classmethod
+    def between(cls, before: Sequence[bool], after: Sequence[bool]) -> "PairedLoss":
+        pairs = list(zip(before, after, strict=True))
+        lost = sum(was and not is_now for was, is_now in pairs)
+        return cls(len(pairs), lost, sum(is_now and not was for was, is_now in pairs))
+
+    @property
+    def share(self) -> float:
+        """The net accuracy loss as a fraction of all problems. It is negative if accuracy improved."""
+        return (self.lost - self.gained) / self.count
+
+    @property
+    def upper_bound(self) -> float:
+        """The one-sided 95 % upper bound of the loss, by the normal approximation on the discordant pairs.
+
+        If nothing was lost, the bound is at least 3 / `count` (the rule of three).
+        """
+        spread = math.sqrt(max(self.lost + self.gained - (self.lost - self.gained) ** 2 / self.count, 0.0)) / self.count
+        return min(max(self.share + ONE_SIDED_Z_95 * spread, 0.0 if self.lost else 3 / self.count), 1.0)

@@ -1,0 +1,105 @@
+"""What `bench` asks, prints and saves, with a client whose answers are scripted."""
+
+import json
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+
+from dsd_client.__main__ import cli
+from dsd_client.commands import bench
+from dsd_client.results import Stats
+from dsd_client.target_model import TargetModel
+from dsd_core.cli.settings import settable
+from dsd_core.errors import DsdError, UsageError
+from dsd_core.speculation.events import FinishReason
+from dsd_engine.weights import toy_model
+from tests.client.bench.test_comparison import NO_STATS
+
+pytestmark = pytest.mark.faults("commands")
+SYSTEM, USER = {"role": "system", "content": "Be brief."}, {"role": "user", "content": "Where?"}
+
+
+@pytest.fixture
+def swarm(monkeypatch, tmp_path):
+    """A swarm that answers every request with its `text`, and lists each prompt with its options in `asked`."""
+    target = TargetModel.load(toy_model.TARGET_NAME)
+    client = MagicMock(target=target, context_length=AsyncMock(return_value=512), has_draft_head=AsyncMock(return_value=False))
+    client.__aenter__.return_value = client
+
+    @asynccontextmanager
+    async def question(prompt, **options):
+        swarm.asked.append((target.tokenizer.decode(prompt), options))
+        tokens = list(swarm.text) or [""]
+        own = {"new_tokens": len(tokens), "seed": options["sampling"].seed, "schedule": options.get("schedule", "rounds")}
+        stats = Stats(**NO_STATS | own | {"relaxed_note": ""})
+        result = SimpleNamespace(tokens=tokens, token_ids=[1], text=swarm.text, finish_reason=FinishReason.STOP, stats=stats)
+
+        async def chunks():
+            for token in tokens:
+                yield SimpleNamespace(tokens=[token])
+
+        yield chunks(), SimpleNamespace(result=result)
+
+    def run(*arguments, lines=("Where?",)):
+        (path := tmp_path / "prompts.jsonl").write_text("\n".join(map(json.dumps, lines)))
+        given = ["--data-dir", str(tmp_path), "--prompts", str(path), "--lookahead", "2", "--max-new-tokens", "16"]
+        cli.main(["bench", *arguments, *given], standalone_mode=False)
+
+    client.question = question
+    monkeypatch.setattr(bench, "Client", lambda **_: client)
+    swarm = SimpleNamespace(asked=[], text="In Paris.", run=run)
+    return swarm
+
+
+@pytest.mark.parametrize("what", ["modes", "adaptive", "papers"])
+@pytest.mark.parametrize("line", ["Where?", {"messages": [USER]}, {"question": "Where?", "answer": "Paris"}], ids=str)
+def test_prompts_go_through_the_chat_template(swarm, what, line):
+    swarm.run(what, "--repeats", "1", lines=[line])
+    assert all("Question: Where?\nAnswer:" in prompt and options["structure"] for prompt, options in swarm.asked)
+
+
+@pytest.mark.parametrize("what", ["modes", "adaptive", "papers"])
+def test_empty_answers_fail_the_benchmark_and_show_no_speed(swarm, what, capsys):
+    swarm.text = ""
+    with pytest.raises(DsdError, match="answers were empty"):
+        swarm.run(what)
+    rows = [line.split() for line in capsys.readouterr().out.splitlines() if "EMPTY" in line]
+    assert rows[0] == ["off", "rounds", "-", "-", "-", "-", "0.0", "0", "EMPTY"]
+    assert len(rows) >= 4
+
+
+@pytest.mark.parametrize(("repeats", "said", "unsaid"), [("1", "too few runs", " to "), ("3", " to ", "too few runs")])
+def test_every_ratio_has_an_interval_or_says_that_there_were_too_few_runs(swarm, capsys, repeats, said, unsaid):
+    swarm.run("adaptive", "--repeats", repeats, "--tolerances", "3")
+    rows = [line for line in capsys.readouterr().out.splitlines() if "3 nats" in line]
+    assert len(rows) == 2 * 4
+    assert all(said in row and unsaid not in row and "rounds" in row for row in rows)
+
+
+def test_each_run_is_saved_with_its_text_grade_seed_and_settings(swarm, capsys):
+    lines = [{"messages": [SYSTEM, USER], "answer": "Paris"}, {"question": "Where?", "answer": "Rome"}, "Why?"]
+    swarm.run("--modes", "plain,dsi,Taking Turns,off", "--repeats", "2", "--temperature", "0.5", "--json", lines=lines)
+    report = json.loads(capsys.readouterr().out)
+    cell, sampling = report["cells"][""], report["settings"]["sampling"]
+    assert cell["prompts"] == lines
+    assert {name: mode.get("schedule") for name, mode in cell["modes"].items()} == {
+        "off": None, "DSI": "pipelined trees", "taking turns": "taking turns"
+    }  # fmt: skip
+    runs = [(run["repeat"], run["prompt"], run["is_correct"]) for run in cell["runs"] if run["mode"] == "DSI"]
+    assert runs == [(repeat, *graded) for repeat in (0, 1) for graded in enumerate((True, False, None))]
+    assert {(run["text"], run["seed"]) for run in cell["runs"]} == {("In Paris.", sampling["seed"])}
+    assert (sampling["temperature"], report["quality"][""]["DSI"]["right"]) == (0.5, 0.5)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "remedy"), [("--delay 5", "--model"), ("--delay 5 --join 127.0.0.1:1", "--join"), ("--nodes 3", "--delay")]
+)
+def test_an_emulated_swarm_needs_a_delay_and_a_model_and_joins_no_other(swarm, arguments, remedy):
+    with pytest.raises(UsageError, match=remedy):
+        swarm.run(*arguments.split())
+
+
+def test_no_setting_makes_bench_start_a_swarm():
+    assert "delay" not in settable(cli.commands["bench"])

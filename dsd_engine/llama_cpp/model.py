@@ -151,14 +151,17 @@ class GgufModel:
 
 def _weights_id(weights: Weights, revision: str) -> str:
     stamps, others = [], []
+    adapter = weights.file.adapter if isinstance(weights.file, ConvertedFile) else None
     for part in weights.files:
         for file in part.checkpoint_files if isinstance(part, ConvertedFile) else [part]:
             if not isinstance(file, LocalFile):
                 others.append(file.identity)
-            elif revision and (checksum := blob_checksum(file.path)):
+            elif (revision or adapter) and (checksum := blob_checksum(file.path)):
                 others.append(checksum)
             else:
                 stamps.append(file.stamp or file_stamp(file.path))
+    if adapter:  # Its commit does not pin its base.
+        return adapter.mark(weights_id(adapter.base.commit, stamps, others))
     return weights_id(revision, stamps, others)
 
 

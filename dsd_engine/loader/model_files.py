@@ -29,6 +29,8 @@ def lacks_template(model: Model) -> bool:
     if isinstance(model, GgufModel):
         header, key = model.weights.header, TEMPLATE_KEYS["default"]
         return header.value("tokenizer.ggml.model") not in (None, "none") and not (header.value(key) or key in model.overrides)
+    if getattr(model, "adapter", None):  # It may bring a template, and that may not be downloaded yet.
+        return False
     repository = getattr(model, "repository", None)
     if repository is None or TOKENIZER_CONFIG not in repository.files or TEMPLATE_FILES["default"] in repository.files:
         return False

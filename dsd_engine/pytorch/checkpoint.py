@@ -16,11 +16,12 @@ import torch
 from dsd_core.errors import InvalidWeights, UnsupportedModel
 from dsd_engine.pytorch.families import family_of
 from dsd_engine.pytorch.stored_model import StoredModel
-from dsd_engine.pytorch.weight_file import DTYPES, WeightFile
+from dsd_engine.pytorch.weight_file import DTYPES, STAGING_BYTES, WeightFile
 from dsd_engine.weights.hub.checksums import require_intact
 from dsd_engine.weights.hub.file_stamp import require_unchanged
 from dsd_engine.weights.hub.repair import how_to_repair
 from dsd_engine.weights.hub.tensor_names import BASE, HEAD, decoder_names, standard_names, unused_tensor
+from dsd_engine.weights.lora.update import AdapterFile, LowRankUpdate
 
 Progress = Callable[[int, int], None]
 """A progress callback, called with the bytes loaded so far and the total bytes to load."""
@@ -50,6 +51,10 @@ class Checkpoint:
 
     def of_span(self, layers: range) -> set[str]:
         return {*self._base_of(layers).values(), *([self.head] if layers.stop == self._source.num_layers else ())}
+
+    def files_of(self, layers: range) -> set[str]:
+        """Return the checkpoint's files that a span needs. An LM head that an adapter adds is in none of them."""
+        return {self._source.files[name] for name in self.of_span(layers) if name in self._source.files}
 
     def elements(self, names: Iterable[str]) -> int:
         """Count the weights in some tensors. Older checkpoints hold masks too, as booleans."""
@@ -135,9 +140,22 @@ class WeightReader(ExitStack):
         if self._blank:
             return weight.zero_()
         for name, part in zip(names, weight.view(len(names), *self._source.tensors[names[0]].shape), strict=True):
-            self._open(self._source.files[name]).read(name, part)
+            self._read_merged(name, part)
             self._on_read(part.nbytes)
         return weight
+
+    def _read_merged(self, name: str, into: torch.Tensor) -> None:
+        adapter = self._source.adapter
+        if adapter is None or (patch := adapter.patches.get(name)) is None:
+            return self._open(self._source.files[name]).read(name, into)
+        if patch.is_saved:
+            with WeightFile(adapter.file.path) as file:
+                file.read(patch.source, into)
+            adapter.file.require_unchanged()
+        else:
+            self._open(self._source.files[name]).read(patch.source, into)
+        if patch.update is not None:
+            _add_update(into.view(-1, into.shape[-1]), patch.update, adapter.file)
 
     def _open(self, file: str) -> WeightFile:
         if not self._files:
@@ -155,6 +173,16 @@ class WeightReader(ExitStack):
         """Raise InvalidWeights if a file that was read is no longer the one that was fingerprinted."""
         for file in self._files.keys() & self._source.stamps.keys():
             require_unchanged(self._source.repository.directory / file, self._source.stamps[file])
+
+
+def _add_update(weight: torch.Tensor, update: LowRankUpdate, file: AdapterFile) -> None:
+    """Merge a LoRA update into `weight` [rows, width] on its device: in float32, and so in chunks of bounded size."""
+    step = max(1, STAGING_BYTES // (weight.shape[1] * torch.float32.itemsize))
+    for start in range(0, len(weight), step):
+        chunk = weight[start : start + step]
+        for place, left, right in update.factors(file, range(start, start + len(chunk))):
+            factors = (torch.tensor(factor, device=weight.device) for factor in (left, right))
+            chunk[place] = torch.addmm(chunk[place].float(), *factors)
 
 
 @dataclass(frozen=True, slots=True)

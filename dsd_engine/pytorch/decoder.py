@@ -109,7 +109,7 @@ def load_decoder(
 
     def download() -> None:
         if progress is not None:  # Otherwise each file is fetched when it is opened, with the hub's own bar.
-            source.repository.fetch_weights({source.files[name] for name in checkpoint.of_span(layers)}, progress)
+            source.repository.fetch_weights(checkpoint.files_of(layers), progress)
 
     with WeightReader(source, device, download, on_read, blank=blank) as reader:
         has_head = layers.stop == source.num_layers

@@ -23,7 +23,7 @@ from dsd_engine.pytorch.import_lock import IMPORT_LOCK
 from dsd_engine.pytorch.stored_model import StoredModel
 from dsd_engine.pytorch.tokenizer import load_tokenizer
 from dsd_engine.weights import toy_model
-from dsd_engine.weights.hub.checkpoint_files import MERGE_ADAPTER, read_config, read_generation_config
+from dsd_engine.weights.hub.checkpoint_files import MERGE_ADAPTER, read_config
 from dsd_engine.weights.hub.decoder_config import decoder_settings
 from dsd_engine.weights.hub.file_stamp import file_stamp
 from dsd_engine.weights.hub.fingerprint import fingerprint, sample_range
@@ -31,6 +31,7 @@ from dsd_engine.weights.hub.names import is_hub_id
 from dsd_engine.weights.hub.repository import CONFIG, Directory, Repository, one_line, weight_files
 from dsd_engine.weights.hub.safetensors_header import TensorShape
 from dsd_engine.weights.hub.suggestions import known_models, sibling_model_directories, suggest_name
+from dsd_engine.weights.lora.adapter import Adapter, open_adapter
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig, PreTrainedTokenizerBase
@@ -70,7 +71,7 @@ class ModelSource(StoredModel):
 
     def generation_settings(self) -> Mapping[str, Any]:
         """Return the settings of generation_config.json, taking `eos_token_id` from the decoder's config if it is absent."""
-        settings = read_generation_config(self.repository)
+        settings = self.text_files.generation()
         named = settings.get("eos_token_id")
         return settings | {"eos_token_id": self.config.eos_token_id if named is None else named}
 
@@ -84,7 +85,19 @@ def resolve(model: str) -> ModelSource:
     repository = Directory(toy_model.DIRECTORIES[name]) if name in toy_model.DIRECTORIES else _repository(model)
     if {Path(file).suffix for file in repository.files} & {".gguf", ".safetensors"} == {".gguf"}:
         raise ModelNotFound(f"{repository} has only GGUF weights", f"add a quantisation, as in {repository}:Q4_K_M")
-    settings = read_config(repository)
+    if (adapter := open_adapter(repository)) is None:
+        return _open_checkpoint(name, repository, read_config(repository))
+    return _merged(_open_checkpoint(name, adapter.base, dict(adapter.config)), adapter)
+
+
+def _merged(base: ModelSource, adapter: Adapter) -> ModelSource:
+    """Return the model that results from merging an adapter into its base."""
+    tensors = {**base.tensors, **{name: patch.stored for name, patch in adapter.patches.items()}}
+    files = {**base.files, **{name: base.files[patch.source] for name, patch in adapter.patches.items() if not patch.is_saved}}
+    return replace(base, tensors=tensors, files=files, manifest_hash=adapter.mark(base.manifest_hash), adapter=adapter)
+
+
+def _open_checkpoint(name: str, repository: Repository, settings: dict[str, Any]) -> ModelSource:
     config = _text_config(settings, repository)
     shards = weight_files(repository)
     stamps = {file: file_stamp(repository.directory / file) for file in shards if not _is_pinned(repository, file)}

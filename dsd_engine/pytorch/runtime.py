@@ -105,7 +105,7 @@ class TorchRuntime:
         return FileClaim()  # DSD never deletes from the Hugging Face cache.
 
     def _files(self, layers: range) -> set[str]:
-        return {self.source.files[name] for name in Checkpoint(self.source).of_span(layers)}
+        return Checkpoint(self.source).files_of(layers)
 
     def load_blank(self, layers: range) -> Span:
         with device_errors(self.torch_device):

@@ -10,6 +10,8 @@ from dsd_engine.pytorch import families
 from dsd_engine.weights.hub.repository import Repository
 from dsd_engine.weights.hub.safetensors_header import TensorShape
 from dsd_engine.weights.hub.weights_id import weights_id
+from dsd_engine.weights.lora.adapter import Adapter
+from dsd_engine.weights.lora.text_files import TextFiles
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig
@@ -35,6 +37,8 @@ class StoredModel:
     """The `file_stamp` that each weight file had when it was fingerprinted, except those that the hub's checksums cover."""
     settings: ModelSettings = field(default_factory=ModelSettings)
     """The owner's settings. `config` reflects them, and `manifest_hash` does not."""
+    adapter: Adapter | None = None
+    """The LoRA adapter that is merged into the weights. `repository` and `files` are then those of its base."""
 
     @property
     def architecture(self) -> str:
@@ -42,11 +46,16 @@ class StoredModel:
 
     @property
     def revision(self) -> str:
-        return self.repository.commit
+        return (self.adapter or self).repository.commit
 
     @property
     def weights_id(self) -> str:
-        return weights_id(self.revision, self.stamps.values())
+        of_base = weights_id(self.repository.commit, self.stamps.values())
+        return self.adapter.mark(of_base) if self.adapter else of_base
+
+    @property
+    def text_files(self) -> TextFiles:
+        return TextFiles(self.repository, self.adapter.repository if self.adapter else None)
 
     @property
     def shape(self) -> ModelShape:

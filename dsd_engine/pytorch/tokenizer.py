@@ -6,7 +6,7 @@ from dsd_core.errors import ModelNotFound
 from dsd_core.system.written_text import SAVE_AS_UTF_8
 from dsd_engine.pytorch.import_lock import IMPORT_LOCK
 from dsd_engine.pytorch.stored_model import StoredModel
-from dsd_engine.weights.hub.checkpoint_files import TEMPLATE_FILES, has_optional, missing_tokenizer, read_templates
+from dsd_engine.weights.hub.checkpoint_files import TEMPLATE_FILES, has_optional, missing_tokenizer
 from dsd_engine.weights.hub.repository import one_line
 
 if TYPE_CHECKING:
@@ -30,33 +30,34 @@ VOCABULARIES = (("tokenizer.json",), ("tokenizer.model",), ("tekken.json",), ("v
 
 def load_tokenizer(source: StoredModel) -> "PreTrainedTokenizerBase":
     """Fetch and load the tokenizer alone. Raises ModelNotFound if the model comes without a usable one."""
+    repository = source.text_files.tokenizer
     for file in TOKENIZER_FILES:
         if file == TEMPLATE_FILES["tool_use"]:
-            has_optional(source.repository, file)
+            has_optional(repository, file)
         else:
-            source.repository.fetch(file)
-    if not any(all((source.repository.directory / file).exists() for file in files) for files in VOCABULARIES):
-        raise missing_tokenizer(source.repository)
+            repository.fetch(file)
+    if not any(all((repository.directory / file).exists() for file in files) for files in VOCABULARIES):
+        raise missing_tokenizer(repository)
     try:
         with IMPORT_LOCK:
             from transformers import AutoTokenizer
 
             tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
-                source.repository.directory,
+                repository.directory,
                 local_files_only=True,
                 trust_remote_code=False,
                 fix_mistral_regex=True,  # affects only tokenizers that transformers knows to have a wrong regex
             )
     except UnicodeDecodeError:
-        raise ModelNotFound(f"a file of the tokenizer in {source.repository} is not UTF-8", SAVE_AS_UTF_8) from None
+        raise ModelNotFound(f"a file of the tokenizer in {repository} is not UTF-8", SAVE_AS_UTF_8) from None
     except (OSError, ValueError, KeyError, TypeError, ImportError) as error:
         raise ModelNotFound(
-            f"{source.repository} has no usable tokenizer ({one_line(error)})", "choose a model that comes with one"
+            f"{repository} has no usable tokenizer ({one_line(error)})", "choose a model that comes with one"
         ) from error
     if tokenizer.get_vocab().keys() <= {*tokenizer.get_added_vocab(), *tokenizer.all_special_tokens}:
-        raise missing_tokenizer(source.repository)  # The tokenizer's class reads none of the files that are here.
+        raise missing_tokenizer(repository)  # The tokenizer's class reads none of the files that are here.
     # transformers keeps a template's BOM, and leaves chat_template.json to the processor.
-    templates = read_templates(source.repository)
+    templates = source.text_files.templates()
     if isinstance(tokenizer.chat_template, dict):
         tokenizer.chat_template |= templates
     else:

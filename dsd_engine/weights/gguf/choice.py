@@ -9,6 +9,7 @@ from dsd_core.errors import DsdError, ModelNotFound
 from dsd_core.system.shell import quote
 from dsd_engine.weights.gguf.conversion.numbers import QUANTISATIONS
 from dsd_engine.weights.gguf.weights import part_names
+from dsd_engine.weights.hub.checkpoint_files import ADAPTER_CONFIG
 from dsd_engine.weights.hub.suggestions import suggest_name
 
 DEFAULT_QUANTISATION = "Q4_K_M"
@@ -93,7 +94,7 @@ def to_convert(files: Iterable[str], wanted: str, place: str) -> str:
     """
     names = list(files)
     models = models_among(names)
-    if not wanted or not any(PurePosixPath(name).suffix == ".safetensors" for name in names if "/" not in name):
+    if not wanted or not any(name.endswith((".safetensors", ADAPTER_CONFIG)) for name in names if "/" not in name):
         return ""
     if wanted.upper() in QUANTISATIONS:
         return "" if matching(models, wanted) else wanted.upper()

@@ -11,6 +11,7 @@ from dsd_engine.weights.hub.repository import CONFIG, INDEX, SINGLE_FILE, Reposi
 log = logging.getLogger(__name__)
 
 ADAPTER_CONFIG, TOKENIZER_CONFIG = "adapter_config.json", "tokenizer_config.json"
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
 TEMPLATE_FILES = {"default": "chat_template.jinja", "tool_use": "additional_chat_templates/tool_use.jinja"}
 """The files of the two templates between which transformers and llama.cpp choose by themselves."""
 PROCESSOR_TEMPLATE = "chat_template.json"
@@ -35,19 +36,22 @@ def read_config(repository: Repository) -> dict[str, Any]:
     return settings
 
 
+def is_adapter(repository: Repository) -> bool:
+    """Return whether a repository has an adapter's configuration, and no model's weights beside it."""
+    has_model = any(file.startswith("model") and file.endswith(".safetensors") for file in repository.files)
+    return ADAPTER_CONFIG in repository.files and not has_model
+
+
 def _refuse_adapter(repository: Repository) -> None:
-    """Raise UnsupportedModel for a PEFT adapter, which transformers would apply to the weights beside it or to its base.
+    """Raise UnsupportedModel for an adapter where a whole model is expected. Weights beside one may or may not be merged.
 
     A merged model often keeps the adapter's configuration, which changes nothing without its weights.
     """
-    has_adapter = any(file.startswith("adapter_model.") for file in repository.files)
-    if not has_adapter or (adapter := read_json(repository, ADAPTER_CONFIG)) is None:
-        return
-    base = f"{adapter.get('base_model_name_or_path') or 'another model'!r:.100}"
-    remedies = [MERGE_ADAPTER]
-    if repository.files & {SINGLE_FILE, INDEX}:
-        remedies.append(f"if the weights beside it are merged already, name a copy without {ADAPTER_CONFIG}")
-    raise UnsupportedModel(f"{repository} has an adapter of {base}, which DSD cannot apply", *remedies)
+    if is_adapter(repository):
+        raise UnsupportedModel(f"{repository} is an adapter, and not a whole model", MERGE_ADAPTER)
+    if ADAPTER_CONFIG in repository.files and any(file.startswith("adapter_model.") for file in repository.files):
+        remedy = f"if its weights are merged already, name a copy without {ADAPTER_CONFIG}"
+        raise UnsupportedModel(f"{repository} has both a model and an adapter", MERGE_ADAPTER, remedy)
 
 
 def _quantisation(settings: Mapping[str, Any]) -> str:

@@ -17,7 +17,7 @@ _WRAPPERS = re.compile(r"^(module\.)+|(?<![^.])(_orig_mod|_checkpoint_wrapped_mo
 _LAYER = re.compile(r"model\.layers\.(\d{1,6})\.")
 _HARMLESS = re.compile(
     r"(^|\.)rotary_emb\.(original_)?inv_freq$|\.attention\.(masked_)?bias$"
-    r"|^(model\.)?((vision|audio)_\w+|embed_(vision|audio)|multi_modal_projector|connector|mtp)\."
+    r"|^(model\.)?((vision|audio)_\w+|visual|embed_(vision|audio)|multi_modal_projector|connector|mtp)\."
 )
 """What does not change a decoder's logits for text: buffers that follow from the config, such as GPT-NeoX's causal mask, the
 encoders of images and sound, and a draft head."""
@@ -72,9 +72,14 @@ def decoder_names(names: Mapping[str, str], num_layers: int, place: str) -> dict
         if layer and int(layer[1]) >= num_layers:
             if layer[0] + _DRAFT_LAYER_MARK not in names:
                 raise unused_tensor(place, stored_name)
-        elif not _HARMLESS.search(name):
+        elif not is_harmless(name):
             needed[name] = stored_name
     return needed
+
+
+def is_harmless(name: str) -> bool:
+    """Return whether leaving out a tensor keeps the decoder's logits for text."""
+    return _HARMLESS.search(name) is not None
 
 
 def unused_tensor(place: str, name: str) -> UnsupportedModel:

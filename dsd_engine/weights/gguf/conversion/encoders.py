@@ -10,8 +10,9 @@ from dataclasses import replace
 from typing import Any
 
 from dsd_core.errors import InvalidWeights, UnsupportedModel
-from dsd_engine.weights.gguf.conversion.file import ConvertedFile, Source, require_convertible, stored_tensors
+from dsd_engine.weights.gguf.conversion.file import ConvertedFile, require_convertible, stored_tensors
 from dsd_engine.weights.gguf.conversion.numbers import F32, type_for
+from dsd_engine.weights.gguf.conversion.source import Source
 from dsd_engine.weights.gguf.embedding_file import MAX_SEQ_LENGTH, TOKEN_TYPES, TOKENIZER_JSON, EmbeddingShape, Pooling
 from dsd_engine.weights.gguf.format import StoredFile, TensorShape, Value, encode
 from dsd_engine.weights.hub.repair import how_to_repair

@@ -7,81 +7,36 @@ vocabulary and the checksummed span files are derived from it as from any other 
 import hashlib
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import replace
 from functools import cached_property, partial
 from math import prod
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from dsd_core.errors import UnsupportedModel
+from dsd_engine.weights.floats import FLOATS
 from dsd_engine.weights.gguf.conversion import vision
 from dsd_engine.weights.gguf.conversion.architectures import EMBEDDING, EXPERT_HALVES, FUSED_EXPERTS, ROUTER, Config
-from dsd_engine.weights.gguf.conversion.numbers import F32, FLOATS, to_floats, to_type, type_for
-from dsd_engine.weights.gguf.conversion.tied_head import Located, is_copy
+from dsd_engine.weights.gguf.conversion.numbers import F32, type_for
+from dsd_engine.weights.gguf.conversion.source import Source
+from dsd_engine.weights.gguf.conversion.tied_head import is_copy
 from dsd_engine.weights.gguf.conversion.tokenizer import TokenizerFiles
 from dsd_engine.weights.gguf.format import StoredFile, StoredTensor, TensorShape, encode, lay_out
 from dsd_engine.weights.gguf.local_file import LocalFile
 from dsd_engine.weights.hub import safetensors_header
-from dsd_engine.weights.hub.checkpoint_files import (
-    TOKENIZER_CONFIG,
-    has_optional,
-    read_config,
-    read_generation_config,
-    read_templates,
-)
+from dsd_engine.weights.hub.checkpoint_files import TOKENIZER_CONFIG, has_optional, read_config
 from dsd_engine.weights.hub.repository import Repository, read_json, weight_files
 from dsd_engine.weights.hub.tensor_names import HEAD, decoder_names, standard_names, unwrapped
+from dsd_engine.weights.lora.adapter import Adapter, open_adapter
+from dsd_engine.weights.lora.text_files import TextFiles
 
 SPECIAL_TOKENS = "special_tokens_map.json"
 ROPE_FACTORS = "rope_freqs.weight"
+ADAPTER_DIGEST = "adapter_digest"
+"""A hyperparameter that llama.cpp ignores. It gives each adapter its own manifest hash, span files and caches."""
 CONVERTED_ELEMENTS = 1 << 20
 """Tensor elements converted at a time: 4 MiB in float32."""
-
-
-@dataclass(frozen=True, slots=True)
-class Source:
-    """The checkpoint tensor from which a GGUF tensor is converted."""
-
-    file: StoredFile
-    stored: safetensors_header.StoredTensor
-    head_rows: int
-    """Rows per attention head if the rows are permuted for RoPE, otherwise 1."""
-    half: int | None = None
-    """For a fused tensor [experts, 2 * rows, width], which half of each expert's rows is taken: 0 or 1."""
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        if self.half is None:
-            return self.stored.shape
-        experts, rows, width = self.stored.shape
-        return experts, rows // 2, width
-
-    @property
-    def width(self) -> int:
-        return self.stored.shape[-1]
-
-    @property
-    def rows(self) -> int:
-        return prod(self.shape[:-1])
-
-    def convert(self, rows: range, kind: int, read: Callable[[int, int], bytes]) -> bytes:
-        """Read `rows`, which must cover whole attention heads, and encode them in the GGUF tensor type `kind`."""
-        row_bytes = self.stored.nbytes // prod(self.stored.shape[:-1])
-        stored = b"".join(read(self.stored.start + run.start * row_bytes, len(run) * row_bytes) for run in self._runs(rows))
-        weights = to_floats(stored, self.stored.dtype).reshape(len(rows), self.width)
-        return to_type(_permute_for_rope(weights, self.head_rows), kind)
-
-    def _runs(self, rows: range) -> Iterator[range]:
-        """Yield the runs of checkpoint rows that hold `rows`."""
-        if self.half is None:
-            yield rows
-            return
-        per_expert = self.shape[1]
-        for expert in range(rows.start // per_expert, -(-rows.stop // per_expert)):
-            skipped = (expert + self.half) * per_expert
-            yield range(max(rows.start, expert * per_expert) + skipped, min(rows.stop, (expert + 1) * per_expert) + skipped)
 
 
 class ConvertedFile:
@@ -102,6 +57,8 @@ class ConvertedFile:
         """Converts the checkpoint's vision half, if it has one. Nodes never call it."""
         self.generation: Mapping[str, Any] = {}
         """The checkpoint's generation settings. The header has only some of them."""
+        self.adapter: Adapter | None = None
+        """The LoRA adapter that is merged into the weights."""
 
     def __str__(self) -> str:
         return self._name
@@ -196,22 +153,25 @@ class ConvertedFile:
 def convert(repository: Repository, open_file: Callable[[str], StoredFile], quantisation: str) -> ConvertedFile:
     """Return a repository's checkpoint as a virtual GGUF file in `quantisation`, a key of QUANTISATIONS.
 
-    `open_file` opens a weight file by name. Raises UnsupportedModel if the architecture or tokenizer cannot be converted, and
-    InvalidWeights if the files are malformed.
+    `open_file` opens a weight file by name. A LoRA adapter is merged into its base before that is quantised. Raises
+    UnsupportedModel if the architecture or tokenizer cannot be converted, and InvalidWeights if the files are malformed.
     """
     place = str(repository)
-    settings = read_config(repository)
+    adapter = open_adapter(repository)
+    base = adapter.base if adapter else repository
+    settings = adapter.config if adapter else read_config(repository)
     has_projector = vision.has_projector(settings)
     config = Config(settings, place)
+    tensors = _merged_tensors(adapter) if adapter else _tensors(repository, open_file)
     sources: dict[str, Source] = {}
-    for standard_name, (file, stored) in _decoder_tensors(repository, open_file, config).items():
+    for standard_name, source in _decoder_tensors(tensors, base, config, adapter).items():
         name = config.name_of(standard_name)
-        require_convertible(file, standard_name, stored, ranks=(3,) if name.endswith("_exps.weight") else (1, 2))
+        require_convertible(source.file, standard_name, source.stored, ranks=(3,) if name.endswith("_exps.weight") else (1, 2))
         if name.endswith(FUSED_EXPERTS):
             for half, ending in enumerate(EXPERT_HALVES):
-                sources[name.replace(FUSED_EXPERTS, ending)] = Source(file, stored, 1, half)
+                sources[name.replace(FUSED_EXPERTS, ending)] = replace(source, half=half)
         else:
-            sources[name] = Source(file, stored, config.permuted_head_rows(name, stored.shape))
+            sources[name] = replace(source, head_rows=config.permuted_head_rows(name, source.shape))
     # Routers stay exact, since a rounding error there selects another expert.
     shapes = {
         name: TensorShape(F32 if name.endswith(ROUTER) else type_for(quantisation, source.shape), source.shape[::-1])
@@ -221,37 +181,73 @@ def convert(repository: Repository, open_file: Callable[[str], StoredFile], quan
     if (factors := config.rope_factors()) is not None:
         shapes[ROPE_FACTORS], contents[ROPE_FACTORS] = TensorShape(F32, factors.shape), factors.tobytes()
     values = {"general.architecture": config.name, **config.hyperparameters()}
-    metadata = {key: encode(value) for key, value in values.items()} | _tokenizer(repository, config.vocab_size, has_projector)
+    if adapter:
+        values[f"{config.name}.{ADAPTER_DIGEST}"] = adapter.digest
+    text_files = TextFiles(base, repository if adapter else None)
+    metadata = {key: encode(value) for key, value in values.items()} | _tokenizer(text_files, config.vocab_size, has_projector)
     converted = ConvertedFile(place, metadata, shapes, contents)
-    converted.generation = read_generation_config(repository)
+    converted.generation = text_files.generation()
+    converted.adapter = adapter
     if has_projector:
-        converted.projector = partial(_convert_projector, repository, open_file, quantisation, settings)
+        converted.projector = partial(_convert_projector, base, tensors, quantisation, settings, adapter)
     return converted
 
 
-def _decoder_tensors(repository: Repository, open_file: Callable[[str], StoredFile], config: Config) -> dict[str, Located]:
+def _tensors(repository: Repository, open_file: Callable[[str], StoredFile]) -> dict[str, Source]:
+    return {name: Source(file, stored) for file, name, stored in stored_tensors(repository, open_file)}
+
+
+def _merged_tensors(adapter: Adapter) -> dict[str, Source]:
+    """Return the tensors of an adapter's base, with the adapter's changes."""
+    of_base = _tensors(adapter.base, _opener(adapter.base))
+    own_file = LocalFile(adapter.file.path, adapter.file.path.stat().st_size, adapter.file.stamp)
+    merged = dict(of_base)
+    for name, patch in adapter.patches.items():
+        file = own_file if patch.is_saved else of_base[unwrapped(patch.source)].file
+        merge = partial(patch.update.add_to, adapter.file) if patch.update else None
+        merged[unwrapped(name)] = Source(file, patch.stored, merge=merge)
+    return merged
+
+
+def _opener(base: Repository) -> Callable[[str], StoredFile]:
+    if not base.commit:
+        return lambda file: LocalFile.open(base.directory / file)
+    from dsd_engine.weights.gguf.hub import HubFiles  # Slow to import, and a local base does not need it.
+
+    return HubFiles.find(str(base), base.commit).open
+
+
+def _decoder_tensors(
+    tensors: Mapping[str, Source], base: Repository, config: Config, adapter: Adapter | None
+) -> dict[str, Source]:
     """Return the decoder's tensors by standard name, in storage order. A head that is the embedding is left out."""
-    located = {name: (file, stored) for file, name, stored in stored_tensors(repository, open_file)}
-    names = standard_names(located, str(repository), is_tied=config.is_tied is not False)
-    names = decoder_names(names, config.num_layers, str(repository))
-    head, embedding = names[HEAD], names[EMBEDDING]
-    is_from_hub = bool(repository.commit)
-    if head == embedding or (config.is_tied and is_copy(located[head], located[embedding], is_from_hub=is_from_hub)):
+    names = standard_names(tensors, str(base), is_tied=config.is_tied is not False)
+    names = decoder_names(names, config.num_layers, str(base))
+    ends = names[HEAD], names[EMBEDDING]
+    head, embedding = ((tensors[end].file, tensors[end].stored) for end in ends)
+    may_be_copy = config.is_tied and not (adapter and any(unwrapped(name) in ends for name in adapter.patches))
+    if ends[0] == ends[1] or (may_be_copy and is_copy(head, embedding, is_from_hub=bool(base.commit))):
         del names[HEAD]
-    return {name: located[stored_name] for name, stored_name in names.items()}
+    return {name: tensors[stored_name] for name, stored_name in names.items()}
 
 
 def _convert_projector(
-    repository: Repository, open_file: Callable[[str], StoredFile], quantisation: str, settings: Mapping[str, Any]
+    repository: Repository,
+    tensors: Mapping[str, Source],
+    quantisation: str,
+    settings: Mapping[str, Any],
+    adapter: Adapter | None,
 ) -> ConvertedFile:
     place = str(repository)
     values = vision.projector_metadata(settings, read_json(repository, vision.PREPROCESSOR) or {}, place)
+    if adapter:
+        values[f"clip.{ADAPTER_DIGEST}"] = adapter.digest
     sources, shapes = dict[str, Source](), dict[str, TensorShape]()
-    for file, stored_name, stored in stored_tensors(repository, open_file):
+    for stored_name, source in tensors.items():
         if (name := vision.projector_tensor(stored_name, place)) is not None:
-            require_convertible(file, stored_name, stored, ranks=(1, 2, 4))
-            kind = F32 if name in vision.UNQUANTISED else type_for(quantisation, stored.shape)
-            sources[name], shapes[name] = Source(file, stored, 1), TensorShape(kind, stored.shape[::-1])
+            require_convertible(source.file, stored_name, source.stored, ranks=(1, 2, 4))
+            kind = F32 if name in vision.UNQUANTISED else type_for(quantisation, source.shape)
+            sources[name], shapes[name] = source, TensorShape(kind, source.shape[::-1])
     return ConvertedFile(place, {key: encode(value) for key, value in values.items()}, shapes, sources)
 
 
@@ -279,26 +275,14 @@ def _header(file: StoredFile) -> Mapping[str, safetensors_header.StoredTensor]:
     return safetensors_header.read_remote_header(file.beginning, file.size, str(file))
 
 
-def _tokenizer(repository: Repository, rows: int, has_processor: bool) -> dict[str, bytes]:
+def _tokenizer(text_files: TextFiles, rows: int, has_processor: bool) -> dict[str, bytes]:
+    repository = text_files.tokenizer
     tokenizer = read_json(repository, "tokenizer.json")
     if tokenizer is None:
         return {"tokenizer.ggml.model": encode("none")}
     config = read_json(repository, TOKENIZER_CONFIG) or {}
     if "added_tokens_decoder" not in config and has_optional(repository, SPECIAL_TOKENS):  # Only then transformers reads it.
         config |= read_json(repository, SPECIAL_TOKENS) or {}
-    files = TokenizerFiles(
-        tokenizer,
-        config,
-        read_templates(repository, has_processor=has_processor),
-        read_generation_config(repository),
-        str(repository),
-    )
+    templates = text_files.templates(has_processor=has_processor)
+    files = TokenizerFiles(tokenizer, config, templates, text_files.generation(), str(repository))
     return files.metadata(rows)
-
-
-def _permute_for_rope(weights: NDArray[np.float32], head_rows: int) -> NDArray[np.float32]:
-    """Interleave the two halves of each head in `weights` [rows, width]: row 0, head_rows / 2, 1, head_rows / 2 + 1, ..."""
-    if head_rows == 1:
-        return weights
-    halves = weights.reshape(-1, 2, head_rows // 2, weights.shape[-1])
-    return halves.swapaxes(1, 2).reshape(weights.shape)

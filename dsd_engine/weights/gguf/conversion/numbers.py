@@ -9,17 +9,8 @@ from dsd_engine.weights.gguf.format import TENSOR_TYPES
 
 F32, F16, Q8_0 = 0, 1, 8
 """GGUF's numbers for these types, as in TENSOR_TYPES."""
-FLOATS = ("BF16", "F16", "F32", "F64")
-"""The safetensors dtypes that can be converted."""
 QUANTISATIONS: Mapping[str, int] = {"Q8_0": Q8_0, "F16": F16, "F32": F32}
 BLOCK = TENSOR_TYPES[Q8_0].elements
-
-
-def to_floats(stored: bytes, dtype: str) -> NDArray[np.float32]:
-    """Decode raw tensor bytes in one of the FLOATS dtypes to a flat float32 array."""
-    if dtype == "BF16":  # the upper half of a float
-        return (np.frombuffer(stored, "<u2").astype(np.uint32) << 16).view(np.float32)
-    return np.frombuffer(stored, f"<f{int(dtype[1:]) // 8}").astype(np.float32)
 
 
 def type_for(quantisation: str, shape: tuple[int, ...]) -> int:

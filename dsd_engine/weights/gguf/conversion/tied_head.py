@@ -5,7 +5,7 @@ from math import prod
 
 import numpy as np
 
-from dsd_engine.weights.gguf.conversion.numbers import FLOATS, to_floats
+from dsd_engine.weights.floats import FLOATS, to_floats
 from dsd_engine.weights.gguf.format import StoredFile
 from dsd_engine.weights.hub.safetensors_header import StoredTensor
 

@@ -34,16 +34,11 @@ def change(path, **settings):
 
 
 @BOTH
-@pytest.mark.parametrize("has_weights", [True, False])
-def test_an_adapter_is_refused_with_its_base_model_and_the_way_to_merge_it(checkpoint, suffix, has_weights):
+def test_a_folder_with_both_a_model_and_an_adapter_is_refused(checkpoint, suffix):
     change(checkpoint / "adapter_config.json", base_model_name_or_path="acme/Kelp")
     shutil.copy(checkpoint / "model.safetensors", checkpoint / "adapter_model.safetensors")
-    if not has_weights:
-        (checkpoint / "config.json").unlink()
-        (checkpoint / "model.safetensors").unlink()
-    with pytest.raises(UnsupportedModel, match=r"an adapter of 'acme/Kelp'.*merge_and_unload") as refusal:
+    with pytest.raises(UnsupportedModel, match=r"both a model and an adapter.*merged already"):
         find_model(f"{checkpoint}{suffix}")
-    assert ("merged already" in str(refusal.value)) == has_weights
 
 
 @BOTH

@@ -111,7 +111,7 @@ def test_a_checkpoint_that_cannot_be_converted_is_sent_to_pytorch(publish, suffi
 
 @slow
 def test_a_checkpoint_that_pytorch_refuses_is_sent_to_the_conversion(publish):
-    publish("acme/Kelp", "granitemoe", is_causal=False)
+    publish("acme/Kelp", "granitemoe")
     assert follow(refusal_of("acme/Kelp").remedy) == ["acme/Kelp:Q8_0"]
 
 
@@ -147,7 +147,7 @@ def test_an_option_of_llama_cpp_names_a_conversion_only_if_there_is_one(publish,
 
 @slow
 def test_a_node_prints_one_line_whose_model_starts_a_node(publish):
-    directory = str(publish("acme/Kelp", "granitemoe", is_causal=False))
+    directory = str(publish("acme/Kelp", "granitemoe"))
     options = ["--listen", "127.0.0.1:0", "--no-lan", "--no-port-mapping", "--json"]
     program = [sys.executable, "-m", "dsd_node"]
     refused = subprocess.run([*program, "start", "--model", directory, *options], capture_output=True, text=True, timeout=120)

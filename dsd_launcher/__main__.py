@@ -38,7 +38,7 @@ SECTIONS = {
     "Common commands": "up chat status use models launch down",
     "People and devices": "invite invitations revoke pair relay",
     "This machine": "pause resume service upgrade setup backup restore rm",
-    "Troubleshooting": "doctor logs bench plan config",
+    "Troubleshooting": "doctor logs bench plan rebalance config",
 }
 """The commands under each heading of `--help`. Any others come last."""
 
@@ -186,6 +186,19 @@ def use(model: str, chat_template: str | None, yarn: str | None, data_dir: Path 
     from dsd_launcher.switching import use
 
     use(_home(data_dir), name_with_options(model, chat_template, yarn) or model, is_default_home=data_dir is None)
+
+
+@cli.command()
+@DATA_DIR
+def rebalance(data_dir: Path | None) -> None:
+    """Move to the better split that `dsd status` names, although that pauses the model.
+
+    The machines download their new layers first, and requests wait while they load them. In a public swarm, only the host may
+    order it. Ctrl-C ends only this command.
+    """
+    from dsd_launcher.rebalance import rebalance
+
+    rebalance(_instance(data_dir))
 
 
 @cli.command()

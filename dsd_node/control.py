@@ -1,4 +1,4 @@
-"""The two files through which a node's owner asks it to apply other settings or to leave, and learns how that goes.
+"""The two files through which a node's owner asks it to reload, to rebalance or to leave, and learns how that goes.
 
 They work like those of a switch (`switching/requests.py`). A node takes no request while it loads.
 """
@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 from dsd_core.network.private_json import read_json, write_json
 from dsd_node.switching.requests import Report, Step, latest_report
 
-__all__ = ["Leave", "Reload", "Report", "Request", "Step", "ask", "pending", "read_report", "write_report"]
+__all__ = ["Leave", "Rebalance", "Reload", "Report", "Request", "Step", "ask", "pending", "read_report", "write_report"]
 
 REQUEST_FILE, REPORT_FILE = "control-request.json", "control.json"
 VERSION = 1
@@ -43,8 +43,13 @@ class Leave:
     seconds: float
 
 
-Request: TypeAlias = Reload | Leave
-_KINDS: dict[str, type[Request]] = {"reload": Reload, "leave": Leave}
+@dataclass(frozen=True, slots=True)
+class Rebalance:
+    """Order the better split that waits, although the move to it pauses the model."""
+
+
+Request: TypeAlias = Reload | Leave | Rebalance
+_KINDS: dict[str, type[Request]] = {"reload": Reload, "leave": Leave, "rebalance": Rebalance}
 
 
 def ask(data_dir: Path, request: Request) -> Report:

@@ -16,7 +16,7 @@ from dsd_core.reporting.memory_advice import more_memory
 from dsd_core.sizes import format_bytes
 from dsd_engine.loader.siblings import AUTO, require_drafter
 from dsd_node import control
-from dsd_node.control import Leave, Reload, Report, Step
+from dsd_node.control import Leave, Rebalance, Reload, Report, Step
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
@@ -63,17 +63,24 @@ class OwnerRequests:
         config = self._current.config
         while True:
             found = await asyncio.to_thread(control.pending, config.data_dir) if config.data_dir else None
-            if found and found[0].id != self._ended:
+            if found and found[0].id == self._ended:
+                found = None
+            if self._presence.rebalance_order and not (found and isinstance(found[1], Rebalance)):
+                self._presence.rebalance_order.withdraw()
+            if found:
                 is_known = self._report is not None and self._report.id == found[0].id
                 self._report, request = found
                 try:
                     if self._report.step != Step.WAITING and not is_known:
-                        raise DsdError("the node was restarted while it applied other settings", "ask again")
+                        raise DsdError("the node was restarted while it carried out the request", "ask again")
                     if isinstance(request, Leave):
                         return request
-                    if move := await self._prepare(request):
+                    if isinstance(request, Rebalance):
+                        await self._rebalance(is_new=not is_known)
+                    elif move := await self._prepare(request):
                         return move
-                    await self.finish(None)
+                    else:
+                        await self.finish(None)
                 except Exception as error:
                     await self.finish(as_switch_error(error))
             await asyncio.sleep(POLL_ROUNDS * config.round_seconds)
@@ -88,6 +95,19 @@ class OwnerRequests:
         else:
             log.warning("keeping the present settings: %s", error)
             await self._say(Step.FAILED, " ".join(str(error).split()), exit_code=error.exit_code)
+
+    async def _rebalance(self, *, is_new: bool) -> None:
+        """Give the order if the request is new, and report its progress. It never waits, so a later request can end it."""
+        assert self._report
+        order = self._presence.rebalance_order
+        if order is None:
+            raise Refused("this node has no peers to share its layers with", "start it without --insecure-loopback")
+        now = asyncio.get_running_loop().time()
+        if is_new:
+            order.give(now)
+        step, detail = order.progress(now)
+        if step != self._report.step:
+            await self._say(step, detail)
 
     async def _prepare(self, request: Reload) -> Move | None:
         """Return the move that applies the settings, with its layers on the disk, or None if they need no reload."""

@@ -48,6 +48,7 @@ from dsd_node.placement.hand_over import hand_over
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.model_choice import choose_model
 from dsd_node.placement.moves import Mover
+from dsd_node.placement.rebalance_order import RebalanceOrder
 from dsd_node.placement.second_model import served_name
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.placement.shortfall_message import warn_of_shortfall_before_download
@@ -82,6 +83,7 @@ class SwarmPresence(Presence):
     """A node with an identity. All of this keeps running while the node moves to other layers or models."""
 
     sharing: WeightSharing
+    rebalance_order: RebalanceOrder
 
     def __init__(
         self,
@@ -118,6 +120,7 @@ class SwarmPresence(Presence):
         self._switching = Participation(config, seeds, transport.identity, membership, self.sharing)
         self._activations: ActivationsChoice | None = None
         self._serving_record: Callable[[], OwnRecord] | None = None
+        self.rebalance_order = RebalanceOrder(self._choice, self._switching.latest_order)
         self._kept_record: Callable[[], OwnRecord]
         """The record of the span that was last unloaded for lack of requests."""
         self._reachability: ReachabilityMonitor
@@ -288,6 +291,7 @@ class SwarmPresence(Presence):
                 lambda span: self._claim(current.plan, span),
                 self._switching.follower,
                 self._traffic.quiet_rounds,
+                self.rebalance_order.is_given,
             )
             cleanup.push_async_callback(self.mover.close)
         cleanup.push_async_callback(self._membership.gossiper.leave)

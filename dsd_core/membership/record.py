@@ -157,6 +157,16 @@ class MachineInfo:
 
 
 @dataclass(frozen=True, slots=True)
+class BetterSplit:
+    """The gain of a split that waits for an owner's order, because the move to it would pause the model."""
+
+    speedup: float = 1.0
+    """The present time per token, divided by that of the split."""
+    context: int = 0
+    """The split's context in tokens; 0 unless it is longer than the present one."""
+
+
+@dataclass(frozen=True, slots=True)
 class PlacementInfo:
     """The figures from which peers plan a split of the model with a node."""
 
@@ -188,6 +198,10 @@ class PlacementInfo:
     """Too few requests have been timed on the node's span, so its speed may be far off."""
     draft_layers: float = 0.0
     """The time of a step of its gateway's draft model, in multiples of `layer_seconds`; 0 without one, and on a GPU."""
+    better_split: BetterSplit | None = None
+    """Set while the node would move to other layers if an owner ordered it."""
+    orders_rebalance: bool = False
+    """The node's owner has given that order."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ from dsd_core.membership.ids import HANDLE_BYTES, Handle, peer_id_of, public_byt
 from dsd_core.membership.names import MAX_NAME_CHARACTERS, clean_name
 from dsd_core.membership.record import (
     NO_HOLDING,
+    BetterSplit,
     Capacity,
     Holding,
     MachineInfo,
@@ -125,6 +126,7 @@ def _switch_fields(record: PeerRecord) -> peer_pb2.PeerRecord:
 
 def _placement_fields(placement: PlacementInfo) -> peer_pb2.PeerRecord:
     next_span = placement.next_span or range(0)
+    better = placement.better_split
     return peer_pb2.PeerRecord(
         layer_micros=placement.layer_seconds * 1e6,
         head_micros=placement.head_seconds * 1e6,
@@ -139,6 +141,9 @@ def _placement_fields(placement: PlacementInfo) -> peer_pb2.PeerRecord:
         is_leaving=placement.is_leaving,
         is_speed_estimated=placement.is_estimated,
         draft_layers=placement.draft_layers,
+        better_speed_percent=max(1, round(100 * better.speedup)) if better else 0,
+        better_context=better.context if better else 0,
+        orders_rebalance=placement.orders_rebalance,
     )
 
 
@@ -386,6 +391,8 @@ def _placement(said: peer_pb2.PeerRecord) -> PlacementInfo:
         is_estimated=said.is_speed_estimated,
         traffic=traffic_from_bytes(said.traffic),
         draft_layers=said.draft_layers if 0 <= said.draft_layers <= num_layers else 0.0,
+        better_split=BetterSplit(said.better_speed_percent / 100, said.better_context) if said.better_speed_percent else None,
+        orders_rebalance=said.orders_rebalance,
     )
 
 

@@ -138,7 +138,7 @@ class NodeNews:
 def _place_of(record: PeerRecord) -> tuple[object, ...]:
     """Return the parts of a record on which a node's standing depends."""
     placement = record.placement
-    moving = placement.reach, placement.next_span, placement.is_spare, placement.is_leaving
+    moving = placement.reach, placement.next_span, placement.is_spare, placement.is_leaving, placement.better_split
     return record.peer, record.state, record.holding, *moving
 
 

@@ -10,6 +10,7 @@ from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS
 from dsd_core.planning.needs import SwarmModel, held_models
 from dsd_core.planning.partition.flow import Connections
 from dsd_core.planning.partition.leaving import can_do_without
+from dsd_core.reporting.better_split import awaiting_order, describe_better_split
 from dsd_core.reporting.swarm_wait import wait_for
 
 DRAFTING_MINUTES = 10
@@ -27,6 +28,8 @@ def with_standing(
     if not state.is_ready:
         return state
 
+    if better := describe_better_split(_stages_of(model, records)):
+        state = replace(state, model=f"{state.model}; {better}")
     others = [each for each in _stages_of(model, records) if each.peer != own.peer]
     serving = Connections(own.holding.num_layers, (each.holding.span for each in others if each.state is State.SERVING))
     if own.holding.span not in serving:
@@ -85,9 +88,12 @@ def _awaited_by(own: PeerRecord, others: Sequence[PeerRecord], serving: Connecti
         return "it awaits other machines, which are loading their layers or will move once they are idle"
     if not reach:
         return "it awaits machines with the layers around its own"
-    if any(len(span) <= reach[span.start] for span in serving.spans):
+    can_copy = any(len(span) <= reach[span.start] for span in serving.spans)
+    if awaiting_order(others):
+        return "it awaits `dsd rebalance`" + ", and may copy a stage meanwhile" * can_copy
+    if can_copy:
         return "it will copy a stage within a few minutes if the swarm needs another replica"
-    return "it awaits more machines or a new split, which the stages make only when idle; none of them fits its memory"
+    return "it awaits more machines or a better split; no stage fits its memory"
 
 
 def _stages_of(model: SwarmModel, records: Sequence[PeerRecord]) -> list[PeerRecord]:

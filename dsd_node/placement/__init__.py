@@ -7,9 +7,10 @@ until others have its layers.
 In a move, running nodes change their spans, for example to give layers to a new machine:
 
     1. Decide. Each node computes the same split from the peer records, and goes on only if the move pays for itself
-       (`dsd_core/planning/partition/rebalancing.py`).
+       (`dsd_core/planning/partition/rebalancing.py`). If no other pipeline would serve meanwhile, the move waits for an
+       owner's `dsd rebalance` (`rebalance_order.py`).
     2. Propose. An idle node advertises its next span, and downloads it while it serves the old one (`moves.py`).
     3. Reload. Once all moving nodes are ready, each gives its requests 3 s, and loads the new span. If that fails, it
        returns to the old one (`dsd_node/node.py`).
-    4. Resume. New requests wait, and running ones fail over to the new pipeline (`dsd_client/failover/search.py`).
+    4. Resume. Requests fail over to another pipeline, or wait for the new one (`dsd_client/failover/search.py`).
 """

@@ -18,7 +18,7 @@ async def hand_over(choice: LayerChoice, plan: ServingPlan, seconds: float, *, m
     It returns at once if they already do, cannot hold the model, or will wait for its return. They may do that only after a
     stop in a private swarm. The node must serve meanwhile, and decide no moves.
     """
-    choice.placement = replace(choice.placement, is_leaving=True, next_span=None, is_ready=False)
+    choice.placement = replace(choice.placement, is_leaving=True, next_span=None, is_ready=False, better_split=None)
 
     def is_needed(records: list[PeerRecord]) -> bool:
         return awaits_hand_over(plan.members(records), choice.peer, len(plan.all_layers), plan.size.refused)

@@ -59,8 +59,12 @@ class Mover:
         claim: Callable[[range], OwnRecord],
         orders: OrderedMoves | None = None,
         quiet_rounds: Callable[[], float] = lambda: math.inf,
+        is_ordered: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`quiet_rounds` returns the time since the node last worked for a request."""
+        """`quiet_rounds` returns the time since the node last worked for a request.
+
+        `is_ordered` returns whether an owner accepts a pause for a better split.
+        """
         self.decision = Decision()
         """The latest decision."""
         self._choice = choice
@@ -69,6 +73,7 @@ class Mover:
         self._claim = claim
         self._orders = orders
         self._quiet_rounds = quiet_rounds
+        self._is_ordered = is_ordered
         self._changed_model_at = -math.inf
         self._decided_at = self._awake_rounds = 0.0
         self._forget_plan()
@@ -123,8 +128,9 @@ class Mover:
             if costs is not None:
                 # A faster split of a model that is about to be replaced is not worth a download.
                 proposal = None if self._orders and self._orders.holds_back_moves else decision.next_span
-                is_ready = self._prepare(proposal) and not decision.awaits_idle
-                self._choice.advertise(next_span=proposal, is_ready=is_ready, is_spare=decision.is_spare)
+                is_ready = self._prepare(proposal) and not decision.hides_readiness
+                better = decision.better_split
+                self._choice.advertise(next_span=proposal, is_ready=is_ready, is_spare=decision.is_spare, better_split=better)
             await asyncio.sleep(self._choice.round_seconds)
 
     def begin(self, move: Move) -> None:
@@ -139,7 +145,7 @@ class Mover:
             is_ready, self._choice.placement = True, replace(move.plan.offer(), **move.plan.sizes())
             self._forget_plan()
             self.decision = Decision(move.layers, switch=True, is_planned=True)
-        self._choice.announce(partial(self._claim, move.layers), next_span=move.layers, is_ready=is_ready)
+        self._choice.announce(partial(self._claim, move.layers), next_span=move.layers, is_ready=is_ready, better_split=None)
 
     def go_back(self, earlier: Move, error: DsdError) -> None:
         """Begin `earlier`, which loads the span that was served last, because the current one did not load."""
@@ -194,7 +200,8 @@ class Mover:
         self._awake_rounds += min(self._rounds() - self._decided_at, MAX_STEP_ROUNDS)
         self._decided_at, quiet = self._rounds(), self._quiet_rounds()
         given_up, stopped = self._choice.given_up, self._choice.stopped
-        decision = await asyncio.to_thread(self._rebalancer.step, members, self._awake_rounds, given_up, quiet, stopped)
+        step = partial(self._rebalancer.step, is_ordered=self._is_ordered())
+        decision = await asyncio.to_thread(step, members, self._awake_rounds, given_up, quiet, stopped)
         return replace(decision, next_span=None, switch=False) if is_withdrawn else decision
 
     def _awaits_followers(self) -> bool:

@@ -15,6 +15,7 @@ from dsd_node.stage.session_table import SessionTable
 from dsd_node.switching.requests import read_report
 from testbed.simulation.loop import PROCESS
 from testbed.simulation.machine import Machine
+from tests.simulation.continuity import forbid_unordered_pauses
 from tests.simulation.household import AWAITED_SECONDS, INTRUDER, Household
 from tests.simulation.users import NEWS_SECONDS
 
@@ -64,6 +65,7 @@ class Invariants:
         home.world.patches.function(SessionTable, "__init__", create_and_note)
         home.world.patches.function(Mover, "begin", begin_and_count)
         self._bound_lanes()
+        forbid_unordered_pauses(home.world, lambda: home.is_disturbed or home.healthy != home.machines)
 
     def _bound_lanes(self) -> None:
         begin, begun_at = LaneSource._begin, WeakKeyDictionary[LaneSource, deque[float]]()

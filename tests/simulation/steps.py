@@ -175,6 +175,15 @@ async def resize(home, user, machine):
         return machine
 
 
+@step(1)
+async def rebalance(home, user, machine):
+    """Order the better split, if one waits. That may pause the model."""
+    if machine in home.healthy and machine.served and not control.pending(machine.data_dir):
+        control.ask(machine.data_dir, control.Rebalance())
+        home.note_fault()
+        return machine
+
+
 @step(1.5)
 async def unload_when_idle(home, user, machine):
     if _reload(home, machine, idle_unload_seconds=home.random.choice((2.0, 2.0, 2.0, 10.0, None))):

@@ -11,6 +11,7 @@ import pytest
 
 from dsd_core.planning.partition.lone_move import REBALANCE_ROUNDS
 from dsd_core.system.tasks import in_background
+from dsd_node import control
 from testbed.simulation.machine import Computer, Machine
 from testbed.simulation.model import GIB, MIB, FakeModel
 from testbed.simulation.world import World, simulated
@@ -75,13 +76,15 @@ async def test_a_public_newcomer_loads_layers_that_a_pipeline_can_use(world, hos
 
 
 @simulated
-async def test_a_private_newcomer_becomes_a_replica_while_its_neighbours_are_too_busy_to_move(world):
+async def test_a_private_newcomer_becomes_a_replica_until_an_owner_orders_the_best_split(world):
     async with busy_pair(world, "slow", private=True) as newcomer:
         newcomer.start()
         await world.until(lambda: newcomer.served)
         assert not is_used(world, newcomer), "it did not take a part of the best split"
         await world.until(lambda: is_used(world, newcomer), 2 * REBALANCE_ROUNDS + REPLACEMENT_SECONDS)
-    await world.until(lambda: any(len(each) == 3 for each in world.pipelines()), 600.0, "the idle swarm has not the best split")
+    await asyncio.sleep(10.0)
+    control.ask(newcomer.data_dir, control.Rebalance())
+    await world.until(lambda: any(len(each) == 3 for each in world.pipelines()), 60.0, "the order has not got the best split")
 
 
 async def stage_without_replica(world: World, hosts: str, *, private: bool) -> Machine:

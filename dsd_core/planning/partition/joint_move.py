@@ -24,7 +24,9 @@ class JointMove:
 
     @property
     def is_ready(self) -> bool:
-        """Whether each node has its part on its disk."""
+        """Whether each node has its part on its disk, and none is about to leave it for other layers."""
+        if any(stage.is_serving and stage.target != self.split.spans[stage.peer] for stage in self.stages):
+            return False
         has_loaded = all(stage.is_serving or stage.is_ready for stage in self.stages)
         return has_loaded and all(each.is_ready and each.next_span == self.split.spans[each.peer] for each in self.movers)
 

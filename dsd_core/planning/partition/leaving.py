@@ -43,7 +43,8 @@ def is_waited_for(members: Sequence[SpanHolder], peer: str, num_layers: int, ref
     others = [each for each in members if each.peer != peer and not each.is_leaving]
     if not 0 < len(others) <= MAX_SEARCHED or _form_pipeline(others, num_layers):
         return False
-    split = choose_split(tuple(without_speed_noise(with_traffic(others))), num_layers, frozenset(refused), False)
+    planned = tuple(without_speed_noise(with_traffic(others)))
+    split = choose_split(planned, num_layers, frozenset(refused), balances=False, is_public=False)
     if split is None:
         return False
     absent = AbsentStages(num_layers)

@@ -86,6 +86,8 @@ class SpanHolder:
     """See `PlacementInfo`."""
     overlaps: bool = False
     """Whether splits are planned for stages that work on one answer at once. `overlap.with_overlap` sets it."""
+    awaits_order: bool = field(default=False, compare=False)
+    """The node would move to a better split if an owner ordered the pause. No split depends on it."""
     loaded_share: float = field(default=0.0, compare=False)
     """The progress of its load, from 0 to 1. It is left out of comparisons, since a changed member starts a new search."""
 
@@ -155,6 +157,7 @@ def _member_of(record: PeerRecord, speed: Speed, peers: Mapping[Handle, str]) ->
         layer_bytes=record.placement.model_bytes / record.holding.num_layers,
         bytes_per_second=_download_rate(record),
         draft_layers=record.placement.draft_layers,
+        awaits_order=record.placement.better_split is not None,
         loaded_share=record.machine.loaded_share,
     ).carrying(record.placement.traffic, peers)
 

@@ -60,8 +60,9 @@ def candidates(members: Sequence[SpanHolder], layout: DisjointPipelines) -> list
 class FastestPipeline:
     """The view of the node `peer`. Call `outlook` in every round."""
 
-    def __init__(self, peer: str, search: SplitSearch, reliability: Reliability) -> None:
+    def __init__(self, peer: str, search: SplitSearch, reliability: Reliability, *, is_public: bool) -> None:
         self._peer = peer
+        self._is_public = is_public
         self._search = search
         self._reliability = reliability
         self._minima: dict[tuple[str, Hashable], RecentMinimum] = {}
@@ -75,7 +76,10 @@ class FastestPipeline:
         """Return the split of some `candidates`, or None if they cannot hold the model."""
         if len(members) > MAX_SEARCHED:
             return fill_gaps(members, self._search)
-        return choose_split(tuple(members), self._search.num_layers, self._search.refused, self._balances)
+        search = self._search
+        return choose_split(
+            tuple(members), search.num_layers, search.refused, balances=self._balances, is_public=self._is_public
+        )
 
     def outlook(self, members: Sequence[SpanHolder], layout: DisjointPipelines, avoided: Set[str], now: float) -> Outlook:
         """`avoided` are the members that leave or flap, and `layout` is that of all others."""
@@ -90,6 +94,12 @@ class FastestPipeline:
             if (slow := self._reliability.slow_loaders(now)) and self._can_do_without(slow, planned):
                 self._reliability.give_up_on(slow)  # Nobody can check the progress that they report.
         return replace(self._plan(planned, avoided, now), members=planned)
+
+    def without_pause(self, outlook: Outlook, avoided: Set[str], now: float) -> Outlook:
+        """Return `outlook` with the best split for which no stage of the serving pipeline moves."""
+        reliable = (each for each in self._reliability.choices(outlook.members, now)[0] if each.peer not in avoided)
+        members = [each.pinned(each.span) if each.peer in outlook.serving else each for each in reliable]
+        return replace(outlook, split=self.choose(members))
 
     def _can_do_without(self, peers: Set[str], members: Sequence[SpanHolder]) -> bool:
         """Return whether the other members can serve about every request that all could, or those that an outage holds up."""

@@ -6,6 +6,7 @@
     pay      otherwise each fetched layer, each reload and each lost prefix cache is priced, so that only moves that pay
              for themselves remain
     spare    a further machine is left out unless it clearly gains
+    replica  in a public swarm, a machine that could be a replica does not become a stage for a slightly longer context
     agree    the claims and proposals of peers are adopted if they are nearly as good, since views differ a little
 
 The result depends only on the members' records, so all nodes find the same.
@@ -15,7 +16,7 @@ from collections.abc import Sequence, Set
 from functools import lru_cache
 
 from dsd_core.planning.memory.objective import CONTEXT_SLACK, HEAD_GAIN
-from dsd_core.planning.partition.context_choice import ContextChoice, context_choice
+from dsd_core.planning.partition.context_choice import ContextChoice, context_choice, given_context
 from dsd_core.planning.partition.flow import Connections
 from dsd_core.planning.partition.hops import transfer_noise
 from dsd_core.planning.partition.members import ESTIMATE_ERROR, SpanHolder
@@ -25,6 +26,9 @@ MIN_SPEEDUP = 1.08
 """Serving nodes move for speed only if the ratio between the two times per token is at least this."""
 CLEAR_SPEEDUP = 1.25
 """The same ratio for a split with a further machine. As a stage it can stop the model, whereas as a spare it protects it."""
+REPLICA_CONTEXT_GAIN = 2.0
+"""The factor by which a further stage must lengthen a public swarm's context to be worth a replica. Volunteers leave at any
+time, and each stage without a replica then stops the model."""
 MIN_BALANCE_GAIN, BALANCED_SLOWDOWN = 1.15, 1.02
 """In a swarm of several pipelines, the fastest is cut anew for this much more throughput, at this much more time per token."""
 AGREEMENT_MARGIN, AGREEMENT_SLACK = 1.04, 1.1
@@ -44,13 +48,16 @@ class SplitChoice:
     With `needs_head`, it considers only splits whose last stage loads the draft head.
     """
 
-    def __init__(self, num_layers: int, refused: Set[range] = frozenset(), *, needs_head: bool = False) -> None:
+    def __init__(
+        self, num_layers: int, refused: Set[range] = frozenset(), *, needs_head: bool = False, is_public: bool = False
+    ) -> None:
         self._num_layers = num_layers
+        self._is_public = is_public
         self._search = SplitSearch(num_layers, refused, needs_head=needs_head, counts_surcharges=True)
 
     def choose(self, members: Sequence[SpanHolder], *, balances: bool = False) -> Split | None:
         """Return the split to aim for, or None if there is none. With `balances`, throughput counts too."""
-        with_head = SplitChoice(self._num_layers, self._search.refused, needs_head=True)
+        with_head = SplitChoice(self._num_layers, self._search.refused, needs_head=True, is_public=self._is_public)
         choice = with_head if self._is_head_worth_it(members, with_head._search) else self
         return choice._choose(members, balances=balances)
 
@@ -73,6 +80,8 @@ class SplitChoice:
         if present and (spares := self._spares(members, present, split)):
             return self._choose([each for each in members if each.peer not in spares], balances=balances)
         split = self._with_best_cuts(members, split, contexts)
+        if self._is_public and (shorter := self._leaving_a_replica(members, split, balances=balances)):
+            return shorter
         context = max(needed.context, min(split.context, ideal.context) / CONTEXT_SLACK)
         bounds = Bounds(min(context, split.context), AGREEMENT_SLACK * split.slowest_stage_seconds)
         return self._agreed(members, split, limit, bounds, prices)
@@ -99,6 +108,20 @@ class SplitChoice:
                 error = min(ESTIMATE_ERROR, max(1.0, slowest / each.speed.layer_seconds))
                 seconds += (error - 1) * each.speed.seconds(split.spans[each.peer], self._num_layers, each.profile)
         return further if CLEAR_SPEEDUP * seconds > present.seconds else set()
+
+    def _leaving_a_replica(self, members: Sequence[SpanHolder], split: Split, *, balances: bool) -> Split | None:
+        """Return a split with fewer stages and nearly the context of `split`, if a machine that it frees can be a replica."""
+        if given_context(members):
+            return None
+        bounds = Bounds(split.context / REPLICA_CONTEXT_GAIN)
+        present = self._search.fastest([each.pinned(each.span) for each in members], bounds)
+        fastest = self._search.fastest(members, bounds)
+        for shorter in (present, fastest):
+            if shorter and len(shorter.spans) < len(split.spans) and shorter.seconds < CLEAR_SPEEDUP * split.seconds:
+                chosen = self._choose([each for each in members if each.peer in shorter.spans], balances=balances)
+                if chosen and any(_can_replicate(each, chosen) for each in members if each.peer in split.spans):
+                    return chosen
+        return None
 
     def _balanced(self, members: Sequence[SpanHolder], split: Split, contexts: ContextChoice, limit: float) -> Split:
         """Return cuts for the stages of `split` that carry more requests and a lone one as fast, or else `split`."""
@@ -150,9 +173,11 @@ class SplitChoice:
 
 
 @lru_cache(maxsize=16)
-def choose_split(members: tuple[SpanHolder, ...], num_layers: int, refused: frozenset[range], balances: bool) -> Split | None:
+def choose_split(
+    members: tuple[SpanHolder, ...], num_layers: int, refused: frozenset[range], *, balances: bool, is_public: bool
+) -> Split | None:
     """Return `SplitChoice.choose`. It takes up to a second for eight members, and most rounds change no record."""
-    return SplitChoice(num_layers, refused).choose(members, balances=balances)
+    return SplitChoice(num_layers, refused, is_public=is_public).choose(members, balances=balances)
 
 
 def prices_of(member: SpanHolder, token_seconds: float, num_layers: int) -> Prices:
@@ -163,6 +188,13 @@ def prices_of(member: SpanHolder, token_seconds: float, num_layers: int) -> Pric
     fetch_seconds = member.layer_bytes / member.bytes_per_second
     reload_seconds = RELOAD_SECONDS + len(member.span) * member.layer_bytes / LOAD_BYTES_PER_SECOND + member.cache_seconds
     return Prices(*(token_seconds * max(least, seconds / PAYBACK_SECONDS) for seconds in (fetch_seconds, reload_seconds)))
+
+
+def _can_replicate(member: SpanHolder, split: Split) -> bool:
+    """Return whether `member` is no stage of `split`, and holds or fits the layers of one."""
+    if member.peer in split.spans:
+        return False
+    return any(span == member.span or (member.reach and len(span) <= member.reach[span.start]) for span in split.spans.values())
 
 
 def _best_case(present: Split, other: Split) -> float:

@@ -150,6 +150,9 @@ class PeerRecord(google.protobuf.message.Message):
     LINKS_FIELD_NUMBER: builtins.int
     TRAFFIC_FIELD_NUMBER: builtins.int
     IS_SPEED_ESTIMATED_FIELD_NUMBER: builtins.int
+    BETTER_SPEED_PERCENT_FIELD_NUMBER: builtins.int
+    BETTER_CONTEXT_FIELD_NUMBER: builtins.int
+    ORDERS_REBALANCE_FIELD_NUMBER: builtins.int
     NAT_REPORT_FIELD_NUMBER: builtins.int
     CREDENTIAL_FIELD_NUMBER: builtins.int
     CODE_SIGNATURE_FIELD_NUMBER: builtins.int
@@ -243,6 +246,13 @@ class PeerRecord(google.protobuf.message.Message):
     """A serialised Traffic."""
     is_speed_estimated: builtins.bool
     """Too few requests have been timed on the peer's span, so its speed may be far off."""
+    better_speed_percent: builtins.int
+    """Not 0 while the peer would move to a better split, but the move would pause the model: that split's speed, in percent of the
+    present one. Then its context in tokens, if that is longer.
+    """
+    better_context: builtins.int
+    orders_rebalance: builtins.bool
+    """The peer's owner orders that move. In a public swarm, it counts only in the host's record."""
     nat_report: builtins.bytes
     """A serialised NatReport."""
     credential: builtins.bytes
@@ -333,6 +343,9 @@ class PeerRecord(google.protobuf.message.Message):
         links: builtins.bytes = ...,
         traffic: builtins.bytes = ...,
         is_speed_estimated: builtins.bool = ...,
+        better_speed_percent: builtins.int = ...,
+        better_context: builtins.int = ...,
+        orders_rebalance: builtins.bool = ...,
         nat_report: builtins.bytes = ...,
         credential: builtins.bytes = ...,
         code_signature: builtins.bytes = ...,
@@ -343,7 +356,7 @@ class PeerRecord(google.protobuf.message.Message):
         link_problem: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["capacity", b"capacity", "holding", b"holding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "code_signature", b"code_signature", "computed_tokens", b"computed_tokens", "credential", b"credential", "draft_layers", b"draft_layers", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_estimated", b"is_speed_estimated", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "link_problem", b"link_problem", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "release", b"release", "resources", b"resources", "role", b"role", "round_trip_micros", b"round_trip_micros", "second_model", b"second_model", "sent_bytes", b"sent_bytes", "sequence", b"sequence", "served_requests", b"served_requests", "served_seconds", b"served_seconds", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "voucher", b"voucher", "weights_root", b"weights_root"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "better_context", b"better_context", "better_speed_percent", b"better_speed_percent", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "code_signature", b"code_signature", "computed_tokens", b"computed_tokens", "credential", b"credential", "draft_layers", b"draft_layers", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_estimated", b"is_speed_estimated", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "link_problem", b"link_problem", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "orders_rebalance", b"orders_rebalance", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "release", b"release", "resources", b"resources", "role", b"role", "round_trip_micros", b"round_trip_micros", "second_model", b"second_model", "sent_bytes", b"sent_bytes", "sequence", b"sequence", "served_requests", b"served_requests", "served_seconds", b"served_seconds", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "voucher", b"voucher", "weights_root", b"weights_root"]) -> None: ...
 
 global___PeerRecord = PeerRecord
 

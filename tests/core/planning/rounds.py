@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from statistics import median
 
+from dsd_core.membership.record import BetterSplit
 from dsd_core.membership.traffic import MAX_DISTANT_PEERS
 from dsd_core.planning.memory.hardware import Hardware
 from dsd_core.planning.memory.memory_plan import MemoryPlanner
@@ -77,6 +78,7 @@ class SimulatedNode:
     moves: int = 0
     is_spare: bool = False
     hides_readiness: bool = False
+    better_split: BetterSplit | None = None
     quiet_rounds: float = math.inf
     """The time since it last worked for a request."""
     is_obedient: bool = True
@@ -97,13 +99,16 @@ class SimulatedNode:
 class Home:
     """The nodes of one model. Each sees the others' records one or two rounds late.
 
-    Requests time every pipeline all the time, and yet never delay a move.
+    Requests time every pipeline all the time, and yet never delay a move. Unless a test clears `owner_orders`, an owner orders
+    each better split as soon as the nodes advertise it.
     """
 
-    def __init__(self, size: ModelSize, seed: int = 0, layer_bytes: float = 0.0) -> None:
+    def __init__(self, size: ModelSize, seed: int = 0, layer_bytes: float = 0.0, *, is_public: bool = False) -> None:
         """`layer_bytes` is what a layer's download weighs in the decisions, whatever unit `size` has."""
         self.size = size
         self._layer_bytes = layer_bytes
+        self._is_public = is_public
+        self.owner_orders = True
         self.nodes: dict[str, SimulatedNode] = {}
         self.now = 0
         self.changed_at = 0
@@ -123,7 +128,7 @@ class Home:
         last = earlier.record.span if earlier else None
         speed = computer.speed.scaled(computer.estimate_error)
         reach = b"" if computer.is_fixed_to else reach_of(self.size, computer.memory)
-        rebalancer = Rebalancer(computer.name, planner_of(self.size, computer.memory), last)
+        rebalancer = Rebalancer(computer.name, planner_of(self.size, computer.memory), last, is_public=self._is_public)
         record = SpanHolder(computer.name, range(0), speed, reach, is_serving=False)
         record = replace(record, usual_row_seconds=USUAL_ROW_SECONDS, has_user=computer.has_user)
         if reach:
@@ -165,7 +170,7 @@ class Home:
         until = self.now + rounds
         while self.now < until:
             self.run(1)
-            if all(node.published[0] == node.record for node in self.nodes.values()):
+            if all(_is_known(node) for node in self.nodes.values()):
                 self.now = min(until, self.now + SKIPPED_ROUNDS)
 
     def connections(self) -> Connections:
@@ -246,9 +251,11 @@ class Home:
         node.busy_until = self.now + (CLAIM_ROUNDS if node.claims_left else loading)
 
     def _rebalance(self, node: SimulatedNode) -> None:
-        decision = node.rebalancer.step(self._view(node), self.now, quiet=node.quiet_rounds)
+        decision = node.rebalancer.step(self._view(node), self.now, quiet=node.quiet_rounds, is_ordered=self.owner_orders)
         wanted, node.is_spare = decision.next_span, decision.is_spare
-        node.hides_readiness = decision.awaits_idle
+        node.hides_readiness = decision.hides_readiness
+        node.better_split = decision.better_split
+        node.record = replace(node.record, awaits_order=decision.better_split is not None)
         if decision.switch and wanted:
             is_ready = node.record.is_ready and node.record.next_span == wanted
             node.record = replace(node.record, span=wanted, is_serving=False, next_span=wanted, is_ready=is_ready)
@@ -274,6 +281,12 @@ def reach_of(size: ModelSize, memory: int) -> bytes:
     """Return, for each layer, the length of the longest span from it on that can be served with this memory."""
     planner = planner_of(size, memory)
     return bytes(len(planner.widest(start)) for start in range(len(size.layers)))
+
+
+def _is_known(node: SimulatedNode) -> bool:
+    """Return whether all peers have seen the node's latest record."""
+    oldest = node.published[0]
+    return oldest == node.record and oldest.awaits_order == node.record.awaits_order
 
 
 def _store(node: SimulatedNode, span: range) -> None:

@@ -84,7 +84,7 @@ def test_a_stop_hands_no_large_layers_over_but_a_pause_does():
     assert moves(home) == 0
     members = [node.record for node in home.nodes.values()]
     decision = home.nodes["b"].rebalancer.step(members, home.now, given_up={"c"})
-    assert (len(decision.next_span), decision.awaits_idle) == (6, False)
+    assert (len(decision.next_span), decision.hides_readiness) == (6, False)
 
 
 @pytest.mark.parametrize(("layer_bytes", "waits"), [(LAYER_BYTES, True), (0.0, False)])
@@ -115,6 +115,7 @@ def test_a_reboot_moves_no_layers_beside_a_flapping_stage_that_every_split_needs
     home = Home(ModelSize((100,) * 12), layer_bytes=LAYER_BYTES)
     for name, memory, span in [("a", 520, range(3)), ("b", 720, range(3, 9)), ("c", 520, range(9, 12))]:
         home.place(Computer(name, memory, CPU.scaled(10), gpu="RTX", kv_bytes=0.0004), span)
+    home.owner_orders = False
     home.run(5)
     for _ in range(10):
         away(home, "b", 65)
@@ -139,7 +140,7 @@ def test_the_layers_move_back_after_a_repair_has_shortened_the_context(blips):
 
 
 @pytest.mark.faults("core")
-@pytest.mark.parametrize("busy_rounds", [0, 400], ids=["idle", "in use"])
+@pytest.mark.parametrize("busy_rounds", [0, 400], ids=["ordered at once", "ordered later"])
 def test_a_repair_that_shortened_the_context_is_undone_although_three_stages_are_slower(busy_rounds):
     """The third stage adds two fifths to the time per token. That is kept, but would not be chosen."""
     home = Home(ModelSize((100,) * 12), layer_bytes=LAYER_BYTES)
@@ -151,11 +152,11 @@ def test_a_repair_that_shortened_the_context_is_undone_although_three_stages_are
     home.run_quickly(int(MAX_ABSENCE_SECONDS) + 3 * RELOAD)
     assert [len(span) for span in home.spans.values()] == [6, 6]
     home.join(gone.computer, gone)
-    home.nodes["a"].quiet_rounds = home.nodes["b"].quiet_rounds = 0.0
+    home.owner_orders = False
     home.run_quickly(busy_rounds)
     assert [home.nodes[name].moves for name in "ab"] == [1, 1]
-    assert len(home.pipelines()) == (2 if busy_rounds else 1), "the returned machine is a replica while the others are in use"
-    home.nodes["a"].quiet_rounds = home.nodes["b"].quiet_rounds = math.inf
+    assert len(home.pipelines()) == (2 if busy_rounds else 1), "the returned machine is a replica until an owner orders"
+    home.owner_orders = True
     home.run_quickly(1000)
     assert (home.spans, moves(home)) == (SPANS, 6 if busy_rounds else 4)
 

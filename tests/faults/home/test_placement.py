@@ -15,6 +15,7 @@ from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.planning.partition.members import Speed
 from dsd_core.planning.partition.own_speed import OwnSpeed
 from dsd_node import control
+from dsd_node.placement.rebalance_order import RebalanceOrder
 from dsd_node.serving_history import SPANS_FILE
 from testbed.emulation.slow_runtime import SlowRuntime, device, emulated_devices
 from testbed.simulation.world import simulated
@@ -141,6 +142,7 @@ async def test_a_peer_that_lies_about_its_speed_is_reported_and_a_ban_restores_t
 
     monkeypatch.setattr("dsd_node.swarm_presence.measure_speed", lambda plan: Speed(FAST))
     monkeypatch.setattr(OwnSpeed, "_fit", fit)
+    monkeypatch.setattr(RebalanceOrder, "is_given", lambda order: True)  # The owner believes the status, and accepts the pause.
     monkeypatch.setattr(SlowRuntime, "gpus", property(lambda runtime: ["RTX"] * (runtime._layer_seconds > SLOW)))
     nodes = Nodes(new_events)
     async with stopped(nodes):

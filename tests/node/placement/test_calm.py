@@ -12,7 +12,9 @@ import pytest
 from dsd_core.errors import OutOfCapacity, StorageFull
 from dsd_core.planning.partition.own_speed import MIN_SAMPLES
 from dsd_core.planning.partition.rebalancing import IDLE_ROUNDS, Rebalancer
+from dsd_core.reporting.better_split import awaiting_order
 from dsd_core.system.storage_errors import DiskShortage, cannot_store
+from dsd_node.placement.rebalance_order import RebalanceOrder
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import FakeModel, FakeRuntime
 from testbed.simulation.world import simulated
@@ -33,6 +35,12 @@ def computer(layers, layer_seconds=SLOW, **more):
 CPU, GPU = computer(12), computer(9, FAST, gpu="RTX 3090")
 
 
+@pytest.fixture
+def standing_order(monkeypatch):
+    """Stand in for an owner who runs `dsd rebalance` whenever the status advises it."""
+    monkeypatch.setattr(RebalanceOrder, "is_given", lambda order: True)
+
+
 async def start(world, **computers):
     """Start machines together, and wait until all serve."""
     machines = [world.add(name, each) for name, each in computers.items()]
@@ -43,9 +51,16 @@ async def start(world, **computers):
     return machines
 
 
+async def start_backup(world):
+    """Start a very slow machine with the whole model, so that the others can move without a pause."""
+    backup = world.add("backup", computer(12, 20 * SLOW))
+    backup.start(MODEL, layers="0:12")
+    await world.until(lambda: backup.served, 600)
+
+
 def widths(world):
-    """Return the number of layers of each machine's loads."""
-    return {name: [len(load.layers) for load in machine.loads] for name, machine in world.machines.items()}
+    """Return the number of layers of each machine's loads, without the backup."""
+    return {name: [len(load.layers) for load in each.loads] for name, each in world.machines.items() if name != "backup"}
 
 
 @asynccontextmanager
@@ -93,6 +108,7 @@ async def test_equal_machines_never_move_although_their_speed_tests_err_by_a_fac
 @simulated
 async def test_a_move_for_speed_waits_until_the_swarm_is_idle(world):
     await start(world, cpu=CPU)
+    await start_backup(world)
     async with in_use(world, pause=IDLE_ROUNDS / 2, tokens=2):
         await start(world, gpu=GPU)
         await asyncio.sleep(IDLE_SECONDS)
@@ -104,6 +120,7 @@ async def test_a_move_for_speed_waits_until_the_swarm_is_idle(world):
 @simulated
 async def test_a_pause_in_a_long_conversation_is_not_idleness(world):
     [cpu] = await start(world, cpu=CPU)
+    await start_backup(world)
     async with world.client() as client:
         began = time.monotonic()
         await client.generate(list(b"abcd" * 250), max_new_tokens=2)
@@ -120,16 +137,19 @@ async def test_only_the_passes_of_requests_move_a_boundary_and_a_request_puts_of
     misjudged = computer(9, SLOW / 4, gpu="new", speed_test_error=8, download_bytes_per_second=slow_download)
     _, new = await start(world, old=computer(9, gpu="old"), new=misjudged)
     await asyncio.sleep(IDLE_SECONDS)
+    assert not awaiting_order(await world.records())
     async with in_use(world):
         await asyncio.sleep(TIMED_SECONDS)
+        assert awaiting_order(await world.records())
+        await start_backup(world)
     assert (widths(world), new.fetched_layers) == ({"old": [9], "new": [3]}, 3)
     await world.until(lambda: new.fetched_layers > 3, IDLE_SECONDS)
     async with in_use(world, pause=10, tokens=2):
         await asyncio.sleep(50)
     assert (widths(world), new.fetched_layers) == ({"old": [9], "new": [3]}, 9)
-    await world.until(lambda: not world.pipelines(), IDLE_SECONDS)
+    await world.until(lambda: len(world.pipelines()) == 1, IDLE_SECONDS)
     async with in_use(world, tokens=2):  # These requests arrive in the middle of the move.
-        await world.until_served()
+        await world.until(lambda: len(world.pipelines()) == 2)
     assert widths(world) == {"old": [9, 3], "new": [3, 9]}
 
 
@@ -159,6 +179,7 @@ async def test_machines_that_wake_from_sleep_wait_for_each_other(world):
     assert (widths(world), before["cpu"][-1]) == (before, 3)
 
 
+@pytest.mark.usefixtures("standing_order")
 @simulated
 async def test_a_node_returns_to_its_layers_if_the_new_ones_fail_to_load(world, monkeypatch, caplog):
     def load(runtime, layers, progress=None, real=FakeRuntime.load):
@@ -176,6 +197,7 @@ async def test_a_node_returns_to_its_layers_if_the_new_ones_fail_to_load(world, 
     assert "a game has taken the memory" in caplog.text
 
 
+@pytest.mark.usefixtures("standing_order")
 @simulated
 async def test_a_node_that_cannot_download_keeps_serving(world, monkeypatch, caplog):
     def download(runtime, layers, progress=None, real=FakeRuntime.download):
@@ -191,6 +213,7 @@ async def test_a_node_that_cannot_download_keeps_serving(world, monkeypatch, cap
     assert caplog.text.count("the disk is full") == 1
 
 
+@pytest.mark.usefixtures("standing_order")
 @simulated
 async def test_a_node_moves_as_soon_as_its_disk_has_room_again(world, monkeypatch, caplog, tmp_path):
     needed_bytes, disk_usage = 1000, shutil.disk_usage
@@ -230,9 +253,9 @@ async def test_a_founder_stops_downloading_layers_that_a_faster_machine_takes(wo
 async def test_all_nodes_plan_from_the_same_figures(world, monkeypatch):
     views, step = {}, Rebalancer.step
 
-    def note_and_step(rebalancer, members, *given):
+    def note_and_step(rebalancer, members, *given, **options):
         views[rebalancer._peer] = list(members)
-        return step(rebalancer, members, *given)
+        return step(rebalancer, members, *given, **options)
 
     monkeypatch.setattr(Rebalancer, "step", note_and_step)
     await start(world, a=computer(7), b=computer(7))

@@ -27,6 +27,7 @@ from dsd_core.planning.partition.members import SpanHolder, median_speed, member
 from dsd_core.planning.partition.shortfall import missing_memory
 from dsd_core.planning.partition.weak_points import WeakPoints
 from dsd_core.planning.routes.ways import advertised_round_trips
+from dsd_core.reporting.better_split import describe_better_split
 from dsd_core.waiting import describe_problem
 from dsd_core.wire.activations import Activations, activations_from_wire
 from dsd_core.wire.bandwidth import bandwidths_from_wire
@@ -281,6 +282,8 @@ class Survey:
     """Sentences on whether this client's pipeline has late inputs, and if not, why not. Only a LAN gets any."""
     set_aside: Sequence[PeerRecord] = ()
     """The live machines of another protocol."""
+    better_split: str | None = None
+    """A sentence on the better split that waits for an owner's order, if any."""
 
 
 async def survey(swarm: Swarm, model: ModelShape) -> Survey:
@@ -334,7 +337,8 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     names = {PeerId(peer.peer_id): peer.label for peer in peers if peer.peer_id}
     late_inputs = describe_late_inputs([stages[contact] for contact in route], names)
     saturated = saturated_relays(relays, swarm.dialler.records)
-    return Survey(peers, problem, relays, missing, departed, context, saturated, late_inputs, swarm.roster.set_aside)
+    better = describe_better_split(helping)
+    return Survey(peers, problem, relays, missing, departed, context, saturated, late_inputs, swarm.roster.set_aside, better)
 
 
 def _with_weak_points(peers: Sequence[PeerView], records: Mapping[PeerId, PeerRecord], num_layers: int) -> list[PeerView]:

@@ -11,7 +11,6 @@ from dsd_client.terminal.status_table import describe_progress, describe_weak_po
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import PeerRecord, Role, State
 from dsd_core.membership.relays import lost_relays, sole_relay
-from dsd_core.reporting.better_split import describe_better_split
 from dsd_core.reporting.missing_machines import describe_leaving, describe_set_aside, describe_sole_relay, machine_name
 from dsd_core.reporting.other_models import OtherModel
 from dsd_core.sizes import format_bytes
@@ -104,5 +103,5 @@ def _notes(found: Survey, records: Sequence[PeerRecord]) -> Iterator[str]:
     if relay := sole_relay(records):
         yield describe_sole_relay(*relay)
     yield from describe_weak_points(found.peers)
-    if better := describe_better_split(records):
-        yield better
+    if found.better_split:
+        yield found.better_split

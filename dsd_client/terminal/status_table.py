@@ -46,6 +46,7 @@ def render(model: str, num_layers: int, found: Survey, drafters: Sequence[PeerRe
     if found.problem is None:
         notes += found.late_inputs
         notes += describe_weak_points(found.peers)
+        notes += [found.better_split] if found.better_split else []
         notes += [f"context length: {found.context_length:,} tokens"] if found.context_length else []
         notes.append(f"all {num_layers} layers of {model} are covered")
         notes.append(f"pipeline: {' -> '.join(peer.label for peer in found.peers if peer.in_route)}")

@@ -38,6 +38,7 @@ class SwarmNews:
         self._told_context: object = None
         self._told_draft_model: str | None = None
         self._has_told_unsplit = False
+        self._told_better_split: str | None = None
         self._gone_since: dict[str, float] = {}
         self._told_gone: set[str] = set()
 
@@ -57,6 +58,7 @@ class SwarmNews:
                 self._tell_outage()
                 self._tell_departures(now)
                 self._tell_capacity()
+                self._tell_better_split()
 
     def _follow_outage(self, now: float) -> None:
         # An outage lasts until the swarm answers again, also while another machine loads the layers.
@@ -103,6 +105,12 @@ class SwarmNews:
         if self._report.get("whole_copies", 0) > 1 and not self._has_told_unsplit:
             self._has_told_unsplit = True
             self._say(f"note: {UNSPLIT}")
+
+    def _tell_better_split(self) -> None:
+        better = self._report.get("better_split")
+        if better and better != self._told_better_split:
+            self._say(f"note: {better}")
+        self._told_better_split = better
 
 
 def describe_context(tokens: int, longest: int, limits: Mapping[str, int]) -> str:

@@ -144,3 +144,9 @@ def test_the_log_is_printed_and_followed_across_a_rotation(tmp_path, monkeypatch
     steps = iter([rotate, interrupt])
     monkeypatch.setattr(logs.time, "sleep", lambda _: next(steps)())
     assert CliRunner().invoke(cli, ["logs", "-fn2", f"--data-dir={tmp_path}"]).stdout == "b\nc\nhalf a line\nd\n"
+
+
+def test_a_better_split_is_told_once_each_time_that_it_begins_to_wait():
+    advice = ("run it", "run it", None, "run it")
+    lines = told(*((now, WELL | {"better_split": text}) for now, text in enumerate(advice)))
+    assert lines[1:] == ["note: run it"] * 2

@@ -175,15 +175,6 @@ async def resize(home, user, machine):
         return machine
 
 
-@step(1)
-async def rebalance(home, user, machine):
-    """Order the better split, if one waits. That may pause the model."""
-    if machine in home.healthy and machine.served and not control.pending(machine.data_dir):
-        control.ask(machine.data_dir, control.Rebalance())
-        home.note_fault()
-        return machine
-
-
 @step(1.5)
 async def unload_when_idle(home, user, machine):
     if _reload(home, machine, idle_unload_seconds=home.random.choice((2.0, 2.0, 2.0, 10.0, None))):
@@ -500,3 +491,12 @@ async def pass_days(home, user, machine):
     home.note_fault()
     await asyncio.sleep(CLEANUP_SECONDS + 2)
     return days
+
+
+@step(1)
+async def rebalance(home, user, machine):
+    """Order the better split, if one waits. That may pause the model."""
+    if machine in home.healthy and machine.served and not control.pending(machine.data_dir):
+        control.ask(machine.data_dir, control.Rebalance())
+        home.note_fault()
+        return machine

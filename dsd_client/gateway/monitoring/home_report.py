@@ -12,6 +12,7 @@ from dsd_core.errors import DsdError, Refused
 from dsd_core.local_state.home_files import Phase
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.planning.partition.leaving import can_do_without
+from dsd_core.reporting.better_split import describe_better_split
 from dsd_core.reporting.missing_machines import (
     describe_departure,
     describe_machine,
@@ -73,6 +74,7 @@ class HomeReport:
             "drafts": drafts_of(client, self._gateway.metrics.recent),
             "projector_download": projector_download(client),
             "whole_copies": _whole_copies(listing.holders(shape)),
+            "better_split": describe_better_split(listing.holders(shape)),
             **self._capacity,
         }
 

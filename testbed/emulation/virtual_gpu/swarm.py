@@ -19,6 +19,7 @@ import psutil
 
 from dsd_core.errors import DsdError
 from dsd_core.local_state.home_files import Phase
+from dsd_core.system.tasks import in_background
 from dsd_launcher.home import Home
 from testbed.emulation.virtual_gpu.hollow_downloads import skipped_downloads
 from testbed.emulation.virtual_gpu.hollow_hub import HollowHub
@@ -150,12 +151,23 @@ async def _running(
                 arguments = [*joining, f"--join={printed[1]}@{members[0].address}"]
             while not all(member.is_serving for member in members):
                 await _pause(members)
-        yield members
+        async with in_background(_rebalance_when_advised(members[0])):
+            yield members
     finally:
         await asyncio.gather(*(member.kill() for member in members))
         await cleanup.aclose()
         for index, member in enumerate(members):
             print(f"--- machine {index}\n{member.log}", file=sys.stderr)
+
+
+async def _rebalance_when_advised(founder: Member) -> None:
+    """Act as an owner who wants the best split. Otherwise the layers would depend on which machine has started faster."""
+    followed = 0
+    while True:
+        if (advised := founder.log.count("waits for `dsd rebalance`")) > followed:
+            followed = advised
+            print((await founder.dsd("rebalance")).stdout, file=sys.stderr)
+        await asyncio.sleep(POLL_SECONDS)
 
 
 async def _start(machine: Machine, arguments: Sequence[str], layers: str | None, cleanup: AsyncExitStack) -> Member:

@@ -48,7 +48,7 @@ from dsd_node.placement.hand_over import hand_over
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.model_choice import choose_model
 from dsd_node.placement.moves import Mover
-from dsd_node.placement.rebalance_order import RebalanceOrder
+from dsd_node.rebalance_order import RebalanceOrder
 from dsd_node.placement.second_model import served_name
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.placement.shortfall_message import warn_of_shortfall_before_download

@@ -8,7 +8,7 @@ In a move, running nodes change their spans, for example to give layers to a new
 
     1. Decide. Each node computes the same split from the peer records, and goes on only if the move pays for itself
        (`dsd_core/planning/partition/rebalancing.py`). If no other pipeline would serve meanwhile, the move waits for an
-       owner's `dsd rebalance` (`rebalance_order.py`).
+       owner's `dsd rebalance` (`dsd_node/rebalance_order.py`).
     2. Propose. An idle node advertises its next span, and downloads it while it serves the old one (`moves.py`).
     3. Reload. Once all moving nodes are ready, each gives its requests 3 s, and loads the new span. If that fails, it
        returns to the old one (`dsd_node/node.py`).

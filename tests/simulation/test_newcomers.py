@@ -125,8 +125,8 @@ async def test_a_volunteer_cannot_order_a_pause_of_a_public_swarm(world, monkeyp
     def give_anyway(order, now):
         order._choice.advertise(orders_rebalance=True)
 
-    monkeypatch.setattr("dsd_node.placement.rebalance_order.RebalanceOrder.withdraw", lambda order: None)
-    monkeypatch.setattr("dsd_node.placement.rebalance_order.RebalanceOrder.give", give_anyway)
+    monkeypatch.setattr("dsd_node.rebalance_order.RebalanceOrder.withdraw", lambda order: None)
+    monkeypatch.setattr("dsd_node.rebalance_order.RebalanceOrder.give", give_anyway)
     await rebalance(gpu)
     await asyncio.sleep(IDLE_ROUNDS)
     assert any(record.placement.orders_rebalance for record in await world.records())

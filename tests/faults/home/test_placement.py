@@ -15,7 +15,7 @@ from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.planning.partition.members import Speed
 from dsd_core.planning.partition.own_speed import OwnSpeed
 from dsd_node import control
-from dsd_node.placement.rebalance_order import RebalanceOrder
+from dsd_node.rebalance_order import RebalanceOrder
 from dsd_node.serving_history import SPANS_FILE
 from testbed.emulation.slow_runtime import SlowRuntime, device, emulated_devices
 from testbed.simulation.world import simulated

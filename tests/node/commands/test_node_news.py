@@ -65,7 +65,7 @@ GROWING = node(0, 5, placement=PlacementInfo(next_span=range(6)))
         (PlacementInfo(reach=ANY_SPAN), FIRST, "it will copy a stage"),
         (PlacementInfo(reach=ANY_SPAN, next_span=range(5)), FIRST, "it is fetching layers 0:5"),
         (PlacementInfo(reach=TWO_LAYERS), GROWING, "will move once they are idle"),
-        (PlacementInfo(reach=TWO_LAYERS), FIRST, "none of them fits its memory"),
+        (PlacementInfo(reach=TWO_LAYERS), FIRST, "no stage fits its memory"),
         (PlacementInfo(), FIRST, "machines with the layers around its own"),
     ],
 )

@@ -14,7 +14,7 @@ from dsd_core.planning.partition.own_speed import MIN_SAMPLES
 from dsd_core.planning.partition.rebalancing import IDLE_ROUNDS, Rebalancer
 from dsd_core.reporting.better_split import awaiting_order
 from dsd_core.system.storage_errors import DiskShortage, cannot_store
-from dsd_node.placement.rebalance_order import RebalanceOrder
+from dsd_node.rebalance_order import RebalanceOrder
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import FakeModel, FakeRuntime
 from testbed.simulation.world import simulated

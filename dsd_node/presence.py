@@ -17,8 +17,8 @@ from dsd_node.node_status import NodeStatus
 from dsd_node.placement.current_model import CurrentModel, Move
 from dsd_node.placement.model_choice import choose_model
 from dsd_node.placement.moves import Mover
-from dsd_node.rebalance_order import RebalanceOrder
 from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.rebalance_order import RebalanceOrder
 from dsd_node.sharing.weight_sharing import WeightSharing
 from dsd_node.span_loader import SpanLoader
 from dsd_node.span_services import Loaded

@@ -48,7 +48,6 @@ from dsd_node.placement.hand_over import hand_over
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.model_choice import choose_model
 from dsd_node.placement.moves import Mover
-from dsd_node.rebalance_order import RebalanceOrder
 from dsd_node.placement.second_model import served_name
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.placement.shortfall_message import warn_of_shortfall_before_download
@@ -58,6 +57,7 @@ from dsd_node.presence import Presence
 from dsd_node.reachability.address_watch import watch_address
 from dsd_node.reachability.monitor import ReachabilityMonitor, RelaysFull
 from dsd_node.reachability.system_firewall import watch_local_network
+from dsd_node.rebalance_order import RebalanceOrder
 from dsd_node.relay.server import Relay
 from dsd_node.rpc.interceptor import Admission
 from dsd_node.rpc.late_services import LateServices

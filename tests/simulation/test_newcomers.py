@@ -115,6 +115,13 @@ async def test_the_status_names_the_order_for_a_better_split_and_no_request_fail
 
 
 @simulated
+async def test_the_host_of_a_public_swarm_can_order_a_pause(world):
+    cpu, _ = await with_waiting_split(world, private=False)
+    assert (await rebalance(cpu)).detail == "the better split serves"
+    assert widths(world) == {"cpu": [12, 3], "gpu": [9]}
+
+
+@simulated
 async def test_a_volunteer_cannot_order_a_pause_of_a_public_swarm(world, monkeypatch):
     cpu, gpu = await with_waiting_split(world, private=False)
     assert describe_better_split(await world.records()).endswith("`dsd rebalance` on the host's machine")

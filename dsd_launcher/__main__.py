@@ -153,14 +153,15 @@ def up(
 
     The gateway's further settings are in config.toml; `dsd config show` lists them.
     """
+    from dsd_launcher.service.environment import enter_environment
+
+    if is_service and data_dir:
+        enter_environment(data_dir)
     from dsd_launcher.backup import refuse_second_swarm
     from dsd_launcher.saved_setup import updated
-    from dsd_launcher.service.environment import restore_environment
     from dsd_launcher.up import Presentation, naming_unsaved_options, up
 
     home = _home(data_dir)
-    if is_service:
-        restore_environment(home.directory)
     options = {flag: as_text(value) for flag, option in SAVED_OPTIONS.items() if (value := given[option.name]) is not None}
     argument = model if named_model is None else named_model
     update = partial(updated, argument=argument, join=join, options=options, new=new)
@@ -512,9 +513,9 @@ def uninstall(data_dir: Path | None) -> None:
 @click.option("--data-dir", type=UserPath(), required=True, metavar="DIR", help="The directory of the node.")
 def run_node_service(data_dir: Path) -> None:
     """Run a plain node for the service manager, with its saved options."""
-    from dsd_launcher.service.environment import restore_environment
+    from dsd_launcher.service.environment import enter_environment
 
-    restore_environment(data_dir)  # It precedes the imports, since libraries read their variables then.
+    enter_environment(data_dir)
     from dsd_launcher.node_commands import run_node
     from dsd_launcher.plain_node import PlainNode
 

@@ -68,6 +68,8 @@ class Summary:
     left_out: list[str]
     num_layers: int
     max_context_length: int
+    context_cap: str
+    """Why the plan has less than the context that `--context-length` asks for, or ""."""
     swarm: SwarmPlan
     """The plan for the machines of `--machines`, or else of the running swarm, or else for this one alone."""
 
@@ -113,7 +115,7 @@ def print_plan(
     checks = check_model(plan.source, plan.runtime, sizing.options)
     running = [_with_flags(machine, sizing, home.typed_flags) for machine in running]
     planned = imagined or running or [this_machine(device, memory, under_dsd_up)]
-    summary = _summary(plan, checks, plan_with_faster_setting(plan.source, planned, draft_head))
+    summary = _summary(plan, checks, plan_with_faster_setting(plan.source, planned, draft_head), sizing)
     here = _machine_report(plan, sizing, draft_head)
     print(json.dumps(asdict(summary) | asdict(here)) if as_json else _text(summary, here, is_running=bool(running)), flush=True)
 
@@ -127,7 +129,7 @@ def _text_for_imagined(source: Model, machines: Sequence[SwarmMachine], sizing: 
     outline = outline_for(source, machines, draft_head, is_patient=True)
     plan = outline.plan_on(machines[0].resources)
     checks = check_model(source, plan.runtime, sizing.options)
-    summary = _summary(plan, checks, with_faster_setting(outline, machines))
+    summary = _summary(plan, checks, with_faster_setting(outline, machines), sizing)
     heading = f"With `dsd up` on {' and '.join(summary.swarm.machines)}:"
     return "\n".join([*_model_lines(summary), "", heading, *_swarm_lines(summary)])
 
@@ -158,7 +160,7 @@ def _with_flags(machine: SwarmMachine, sizing: Sizing, flags: Set[str]) -> Swarm
     return machine
 
 
-def _summary(plan: ServingPlan, checks: ModelChecks, swarm: SwarmPlan) -> Summary:
+def _summary(plan: ServingPlan, checks: ModelChecks, swarm: SwarmPlan, sizing: Sizing) -> Summary:
     shape = plan.source.shape
     return Summary(
         model=plan.source.name,
@@ -171,8 +173,19 @@ def _summary(plan: ServingPlan, checks: ModelChecks, swarm: SwarmPlan) -> Summar
         left_out=left_out(plan.source),
         num_layers=shape.num_layers,
         max_context_length=shape.max_positions,
+        context_cap=_context_cap(sizing.context_length, shape.max_positions, swarm),
         swarm=swarm,
     )
+
+
+def _context_cap(asked: int | None, model_limit: int, swarm: SwarmPlan) -> str:
+    if asked is None:
+        return ""
+    if swarm.stages and swarm.context_length < min(asked, model_limit):
+        return f"{asked:,} tokens were asked for, but the machines' plan has only {swarm.context_length:,}"
+    if model_limit < asked:
+        return f"{asked:,} tokens were asked for, but the model has only {model_limit:,}"
+    return ""
 
 
 def _machine_report(plan: ServingPlan, sizing: Sizing, draft_head: str) -> MachineReport:
@@ -268,6 +281,7 @@ def _model_lines(report: Summary) -> list[str]:
         f"images      {'yes' if report.images.understood else 'no'}: {report.images.detail}",
         f"sampling    {report.sampling}",
         *(f"left out    {part}" for part in report.left_out),
+        *([f"capped      {report.context_cap}"] if report.context_cap else []),
     ]
 
 

@@ -50,6 +50,16 @@ def test_the_plan_for_a_hybrid_model_shows_valid_cuts_and_layers_that_fit(tmp_pa
 
 
 @pytest.mark.faults("commands")
+def test_the_plan_says_when_the_model_or_the_memory_caps_the_context(tmp_path: Path) -> None:
+    path = real_sizes.qwen35_27b(tmp_path)
+    limit = json.loads(plan(path, "--json"))["max_context_length"]
+    capped = plan(path, "--memory", "200", "--context-length", "2000000")
+    assert f"capped      2,000,000 tokens were asked for, but the model has only {limit:,}" in capped
+    assert "but the machines' plan has only " in plan(path, "--memory", "19", "--context-length", "200000")
+    assert "capped" not in plan(path, "--memory", "200", "--context-length", "8192")
+
+
+@pytest.mark.faults("commands")
 def test_memory_options_change_the_plan(tmp_path: Path) -> None:
     path = real_sizes.gemma3_27b(tmp_path)
     options = ("--swa-full",), (), ("--kv-cache-type", "q8_0")

@@ -120,7 +120,7 @@ def naming_unsaved_options(home: Home, given: Mapping[str, str]) -> AbstractCont
 
 def _new_options(setup: Setup, previous: Setup | None) -> list[str]:
     """Return the options of a model that this start has changed. The node refuses them if they do not suit it."""
-    earlier = previous.options if previous else {}
+    earlier = previous.options if previous and previous.model == setup.model else {}
     return [flag for flag, value in setup.options.items() if flag in OF_ONE_MODEL and value != earlier.get(flag)]
 
 

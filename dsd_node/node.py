@@ -262,7 +262,7 @@ class Node:
 
     async def _claim(self, model: str | OrderedModel | None, records: list[PeerRecord]) -> tuple[ServingPlan, range]:
         plan = await asyncio.to_thread(self._first_plan, model, records)
-        if self._config.model is None and self._presence.has_served_before:
+        if self._presence.has_served_before:
             await asyncio.to_thread(require_current_options, self._config, plan, has_loaded=self._status.has_loaded)
         return await self._presence.claim_layers(plan, records)
 

@@ -1,7 +1,7 @@
-"""Finds a member's --layers or --draft-head that belong to a model from which its swarm has switched.
+"""Finds a saved --layers or --draft-head that no longer suits the node's model.
 
-Both are saved for later starts, and the swarm may switch while the member is off. So they must not block its start. A value
-that was just typed is a mistake instead, and the load refuses it. Without --layers, --memory still limits the node.
+While a node is off, its swarm may switch, or its model's file may be replaced. So saved values must not block its start. A
+value that was just typed is a mistake instead, and the load refuses it. Without --layers, --memory still limits the node.
 """
 
 from dataclasses import replace
@@ -22,7 +22,7 @@ class OutdatedOptions(Exception):
 
 
 def require_current_options(config: NodeConfig, plan: ServingPlan, *, has_loaded: bool) -> None:
-    """Raise OutdatedOptions if the swarm's model cannot have the node's layers or head. Runs in a thread.
+    """Raise OutdatedOptions if the model cannot have the node's layers or head. Runs in a thread.
 
     Once the node `has_loaded` with them, they are not new, as when it resumes after a pause.
     """
@@ -36,7 +36,7 @@ def require_current_options(config: NodeConfig, plan: ServingPlan, *, has_loaded
         config = replace(config, draft_head=AUTO)
     if flags:
         remedy = " ".join(f"{flag} auto" for flag in flags)
-        cause = f"the swarm's model {plan.source.name} cannot have this node's {' or '.join(flags)}"
+        cause = f"the model {plan.source.name} cannot have this node's saved {' or '.join(flags)}"
         raise OutdatedOptions(f"{cause}, so it starts as with {remedy}; pass that to end this warning", config)
 
 

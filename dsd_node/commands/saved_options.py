@@ -155,7 +155,8 @@ def with_saved_options(given: Mapping[str, Any]) -> tuple[NodeConfig, SavedOptio
         current.setdefault("listen", str(config.listen))
     forgotten = {flag: value for flag, value in earlier.items() if current.get(flag) != value and flag not in explicit}
     named = [flag for flag, value in explicit.items() if flag in SAVED or (flag in OF_SWARM and value)]
-    new = [flag for flag in ("layers", "draft-head") if flag in to_save and current[flag] != earlier.get(flag)]
+    of_same_model = earlier if current.get("model") == earlier.get("model") else {}
+    new = [flag for flag in ("layers", "draft-head") if flag in to_save and current[flag] != of_same_model.get(flag)]
     return replace(config, new_options=new), SavedOptions(data_dir, earlier, current, reused, forgotten, named)
 
 

@@ -347,3 +347,8 @@ def test_no_cut_or_changed_byte_drops_an_option_silently(tmp_path):
 def test_layers_count_as_new_only_when_they_differ_from_the_saved_ones(start):
     starts = VOLUNTEER, (), ("--layers", "0:3"), ("--layers", "0:4")
     assert [list(start(*arguments).new_options) for arguments in starts] == [["layers"], [], [], ["layers"]]
+
+
+def test_the_saved_layers_count_as_new_if_they_are_typed_for_another_model(start):
+    starts = [("--model", name, "--layers", "0:3") for name in ("org/one", "org/one", "org/other")]
+    assert [list(start(*arguments).new_options) for arguments in starts] == [["layers"], [], ["layers"]]

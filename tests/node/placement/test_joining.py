@@ -24,6 +24,8 @@ from dsd_engine.weights import toy_model
 from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
+from testbed.simulation.model import FakeModel
+from testbed.simulation.world import simulated
 from tests.conftest import CALLER, LAYERS, TinyModel, eventually
 from tests.core.membership.conftest import HOLDING, record_of
 from tests.ports import free_port
@@ -153,3 +155,16 @@ async def refusal(channel: grpc.aio.Channel) -> DsdError | None:
     except grpc.aio.AioRpcError as failure:
         return error_of(failure, "the node")
     return None
+
+
+@pytest.mark.faults("simulation")
+@simulated
+async def test_saved_layers_give_way_once_the_nodes_own_model_has_fewer(world, caplog) -> None:
+    desk = world.add("desk")
+    desk.start(FakeModel("sim/own", num_layers=8), layers="4:8", private=False)
+    await world.until(lambda: desk.served)
+    await desk.stop()
+    desk.start(FakeModel("sim/own", num_layers=2))
+    await world.until(lambda: desk.served or desk.error)
+    assert (desk.error, desk.layers) == (None, range(2))
+    assert "cannot have this node's saved --layers" in caplog.text

@@ -35,7 +35,7 @@ PATH_LISTS = frozenset({
     *("PATH", "PYTHONPATH", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH", "DYLD_FALLBACK_LIBRARY_PATH", "SSL_CERT_DIR"),
     *("VK_ICD_FILENAMES", "VK_DRIVER_FILES", "VK_ADD_DRIVER_FILES", "VK_LAYER_PATH", "OCL_ICD_FILENAMES"),
 })  # fmt: skip
-NAMES_OR_PATHS = frozenset({"DSD_MODEL", "DSD_DRAFTER", "DSD_DRAFT_HEAD", "DSD_CHAT_TEMPLATE"})
+NAMES_OR_PATHS = frozenset({"DSD_MODEL", "DSD_DRAFTER", "DSD_DRAFT_HEAD", "DSD_CHAT_TEMPLATE", "DSD_MMPROJ"})
 """Each is a path only if that exists, and otherwise a name on the hub or one of KEYWORDS."""
 KEYWORDS = ("auto", "off", "none")
 

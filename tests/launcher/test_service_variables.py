@@ -50,7 +50,9 @@ def keys_read(tree):
         match node:
             case ast.Call(ast.Attribute(owner, "get" | "pop" | "setdefault"), [key, *_]) if is_environment(owner):
                 yield key
-            case ast.Call(ast.Attribute(attr="getenv") | ast.Name("getenv"), [key, *_]) | ast.keyword("envvar", key):
+            case ast.Call(ast.Attribute(attr="getenv") | ast.Name("getenv"), [key, *_]):
+                yield key
+            case ast.keyword("envvar", ast.Constant() | ast.Name() as key):
                 yield key
             case ast.Subscript(owner, key, ast.Load()) if is_environment(owner):
                 yield key

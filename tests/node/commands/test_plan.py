@@ -3,6 +3,7 @@
 import json
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -11,6 +12,7 @@ from dsd_core.errors import UnsupportedModel, UsageError
 from dsd_engine.weights.gguf.format import read_header
 from dsd_engine.weights.gguf.local_file import LocalFile
 from dsd_node.__main__ import cli
+from dsd_node.commands.plan import _context_cap
 from tests.conftest import TinyModel
 from tests.engine.weights.gguf import real_sizes
 from tests.engine.weights.gguf.hub import REPOSITORY, serving
@@ -50,13 +52,15 @@ def test_the_plan_for_a_hybrid_model_shows_valid_cuts_and_layers_that_fit(tmp_pa
 
 
 @pytest.mark.faults("commands")
-def test_the_plan_says_when_the_model_or_the_memory_caps_the_context(tmp_path: Path) -> None:
-    path = real_sizes.qwen35_27b(tmp_path)
-    limit = json.loads(plan(path, "--json"))["max_context_length"]
-    capped = plan(path, "--memory", "200", "--context-length", "2000000")
-    assert f"capped      2,000,000 tokens were asked for, but the model has only {limit:,}" in capped
-    assert "but the machines' plan has only " in plan(path, "--memory", "19", "--context-length", "200000")
-    assert "capped" not in plan(path, "--memory", "200", "--context-length", "8192")
+def test_the_plan_says_when_the_model_caps_the_context(tmp_path: Path) -> None:
+    capped = plan(real_sizes.qwen35_27b(tmp_path), "--memory", "200", "--context-length", "2000000")
+    assert "capped      2,000,000 tokens were asked for, but the model has only 131,072" in capped
+
+
+@pytest.mark.parametrize(("asked", "ending"), [(None, ""), (6000, ""), (8000, "the machines' plan has only 6,000")])
+def test_a_plan_counts_as_capped_only_below_the_context_that_was_asked_for(asked: int | None, ending: str) -> None:
+    swarm = SimpleNamespace(stages=["desk"], context_length=6000)
+    assert _context_cap(asked, 8192, swarm).partition("but ")[2] == ending
 
 
 @pytest.mark.faults("commands")

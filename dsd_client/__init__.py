@@ -2,7 +2,7 @@
 
 Start at `client.py`, which connects to a swarm and makes single requests. `sdk/`, `gateway/` and `commands/` are built on it. A
 request is rendered by `chat/`, routed by `peers/`, and decoded by `session/` with drafts from `drafters/`. `failover/` decides
-what happens when a stage is lost.
+what happens when a stage is lost, and `plugins/` runs a program's own acceptance rule, importance signal and drafter.
 
 `detokenizer.py` does incremental detokenization. `token_cache.py` keeps the token ids of earlier turns, so that host work grows
 only with a turn's new tokens. Everything but the errors is imported lazily to keep `--help` fast.
@@ -21,6 +21,7 @@ from dsd_core.errors import (
     NotCovered,
     OutOfCapacity,
     PeerLost,
+    PluginFailed,
     ProcessFailed,
     PromptTooLong,
     ProtocolError,
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from dsd_client.message_types import ToolDefinition as ToolDefinition
     from dsd_client.peers.peer_view import PeerView as PeerView
     from dsd_client.results import Chunk as Chunk
+    from dsd_client.results import DraftRecord as DraftRecord
     from dsd_client.results import PromptScores as PromptScores
     from dsd_client.results import PromptToken as PromptToken
     from dsd_client.results import Result as Result
@@ -65,8 +67,17 @@ if TYPE_CHECKING:
     from dsd_client.sdk.sync_client import SyncClient as SyncClient
     from dsd_client.sdk.sync_client import SyncCompletionStream as SyncCompletionStream
     from dsd_client.sdk.sync_client import SyncStream as SyncStream
+    from dsd_core.speculation.acceptance.fates import Fate as Fate
+    from dsd_core.speculation.acceptance.protocols import AcceptanceRule as AcceptanceRule
+    from dsd_core.speculation.acceptance.protocols import ImportanceSignal as ImportanceSignal
+    from dsd_core.speculation.acceptance.protocols import VerifiedDraft as VerifiedDraft
+    from dsd_core.speculation.drafting.contexts import Contexts as Contexts
+    from dsd_core.speculation.drafting.contexts import Drafter as Drafter
+    from dsd_core.speculation.events import DraftedToken as DraftedToken
     from dsd_core.speculation.events import FinishReason as FinishReason
     from dsd_core.speculation.events import Origin as Origin
+    from dsd_core.speculation.frames import Candidate as Candidate
+    from dsd_core.speculation.ids import TokenId as TokenId
     from dsd_core.speculation.sampling.sampling import SamplingParams as SamplingParams
 
 _HOMES = {
@@ -101,12 +112,24 @@ _HOMES = {
     "SamplingParams": "dsd_core.speculation.sampling.sampling",
     "FinishReason": "dsd_core.speculation.events",
     "Origin": "dsd_core.speculation.events",
+    "AcceptanceRule": "dsd_core.speculation.acceptance.protocols",
+    "ImportanceSignal": "dsd_core.speculation.acceptance.protocols",
+    "VerifiedDraft": "dsd_core.speculation.acceptance.protocols",
+    "Fate": "dsd_core.speculation.acceptance.fates",
+    "Drafter": "dsd_core.speculation.drafting.contexts",
+    "Contexts": "dsd_core.speculation.drafting.contexts",
+    "DraftedToken": "dsd_core.speculation.events",
+    "Candidate": "dsd_core.speculation.frames",
+    "TokenId": "dsd_core.speculation.ids",
+    "DraftRecord": "dsd_client.results",
 }
 
 __all__ = [
+    "AcceptanceRule",
     "AddressInUse",
     "Call",
     "CallDelta",
+    "Candidate",
     "ChatAnswer",
     "ChatChunk",
     "ChatStream",
@@ -114,9 +137,15 @@ __all__ = [
     "Client",
     "CompletionStream",
     "ContentPart",
+    "Contexts",
+    "DraftRecord",
+    "DraftedToken",
+    "Drafter",
     "DsdError",
+    "Fate",
     "FinishReason",
     "History",
+    "ImportanceSignal",
     "InvalidSpan",
     "InvalidWeights",
     "Message",
@@ -128,6 +157,7 @@ __all__ = [
     "OutOfCapacity",
     "PeerLost",
     "PeerView",
+    "PluginFailed",
     "ProcessFailed",
     "PromptScores",
     "PromptToken",
@@ -147,12 +177,14 @@ __all__ = [
     "SyncStream",
     "TimedOut",
     "Token",
+    "TokenId",
     "Tool",
     "ToolCall",
     "ToolDefinition",
     "UnsoundLibrary",
     "UnsupportedModel",
     "UsageError",
+    "VerifiedDraft",
     "VocabularyMismatch",
     "__version__",
     "image_part",

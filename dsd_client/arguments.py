@@ -68,6 +68,8 @@ FUNCTION: Kind = (Callable, "a function")
 SAMPLING_NAMES = tuple(field.name for field in fields(SamplingParams) if field.name in SessionOptions.__annotations__)
 KINDS: Mapping[str, Kind] = {
     **{name: TEXT for name, option in OPTIONS.items() if isinstance(option.default, str)},
+    "acceptance": ((str, Callable), "a string, or an AcceptanceRule: a function of a draft and its importance"),
+    "importance": FUNCTION,
     **{name: WHOLE for name, option in OPTIONS.items() if option.limits},
     **{name: FUNCTION for name in OPTIONS if name.startswith("on_")},
     **dict.fromkeys((*SAMPLING_NAMES, "tolerance", "drift_budget", "latency_factor"), NUMBER),
@@ -131,6 +133,8 @@ def conversation_options(options: Mapping[str, Any], defaults: SamplingParams) -
         given["logprobs"] = int(given["logprobs"])
     for name in given.keys() & KINDS.keys():
         require(KINDS[name], **{name: given[name]})
+    if not isinstance(given.get("record_drafts", False), bool):
+        raise UsageError(f"record_drafts is of type {type(given['record_drafts']).__name__}", "it must be True or False")
     if "schema" in given:
         given["schema"] = schema_of(given["schema"])
     with as_usage_error("caller or is_tool_step cannot be sent"):
@@ -181,7 +185,7 @@ def check_request(max_new_tokens: Any, stop: Any, options: RequestOptions) -> Re
     """Check all that needs no model, so that a mistake shows during an outage too, and only once in a batch."""
     request = Request.of(max_new_tokens, stop, options, SamplingParams())
     given = complete(request.options)
-    AcceptanceOptions(given["acceptance"], given["tolerance"], given["drift_budget"], given["latency_factor"])
+    AcceptanceOptions.of(given)
     return request
 
 

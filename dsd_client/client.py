@@ -51,6 +51,7 @@ from dsd_client.peers.pipeline_health import require_healthy_pipeline
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.swarm_choice import SwarmChoice
 from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_client.plugins.checks import require_plugin
 from dsd_client.results import Chunk, PromptScores, Result, Token
 from dsd_client.session.audited_stages import AuditedStages
 from dsd_client.session.auditing import Auditor, pipeline_without
@@ -68,6 +69,7 @@ from dsd_core.errors import DsdError, ErrorText, PromptTooLong, TimedOut, UsageE
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.banned_peers import StruckPeers
 from dsd_core.planning.needs import SwarmModel
+from dsd_core.speculation.drafting.contexts import Drafter
 from dsd_core.speculation.prefix import packed
 from dsd_core.speculation.sampling.target import Grammar
 from dsd_core.system.caller_errors import as_usage_error
@@ -105,7 +107,7 @@ class Client:
         self,
         join: Sequence[str] = (),
         model: str | os.PathLike[str] | SwarmModel | None = None,
-        drafter: str | os.PathLike[str] | DrafterSource | None = None,
+        drafter: str | os.PathLike[str] | Drafter | DrafterSource | None = None,
         *,
         timeout: float | None = None,
         data_dir: str | os.PathLike[str] | None = None,
@@ -124,7 +126,10 @@ class Client:
         require(NUMBER, audit=audit_rate)
         require(WHOLE, image_max_tokens=image_max_tokens)
         require(PATH, model=None if isinstance(model, SwarmModel) else model, data_dir=data_dir, mmproj=mmproj)
-        require(PATH, drafter=None if hasattr(drafter, "open") else drafter)
+        if isinstance(drafter, Drafter):
+            require_plugin("drafter", drafter, "guess")
+        elif not hasattr(drafter, "open"):
+            require((str | os.PathLike, "a string, a path, or a Drafter with a method guess"), drafter=drafter)
         if audit_rate is not None and not 0 < audit_rate <= 1:
             raise UsageError(f"the share of audited blocks is {audit}", "it must be above 0 and at most 1, auto or off")
         if image_max_tokens is not None and image_max_tokens < MIN_IMAGE_TOKENS:
@@ -146,7 +151,7 @@ class Client:
         self._process = os.getpid()
         self._swarm: Swarm | None = None
         self._opened: SessionOpener | None = None
-        self._drafter: DrafterSource | None = None
+        self._drafter: DrafterSource | Drafter | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._cleanup: AsyncExitStack | None = None
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Protocol, Type
 
 from dsd_core.errors import UsageError
 from dsd_core.speculation.acceptance.acceptance import TOLERANCE_NATS
+from dsd_core.speculation.acceptance.protocols import AcceptanceRule, ImportanceSignal
 from dsd_core.speculation.drafting.contexts import CANDIDATES
 from dsd_core.speculation.frames import MAX_TOP_COUNT
 from dsd_core.system.caller_errors import as_usage_error
@@ -114,13 +115,17 @@ class PlainOptions(TypedDict, total=False):
     """The number of additional pipelines kept warm for failover."""
     logprobs: Annotated[int, Option(0, (0, MAX_TOP_COUNT))]
     """The number of top log-probabilities to report with each token."""
-    acceptance: Annotated[AcceptanceMode, Option("exact")]
+    acceptance: Annotated[AcceptanceMode | AcceptanceRule, Option("exact")]
     """The rule for accepting drafts.
 
     "exact" accepts only the target's choice. "adaptive" also accepts other drafts where that matters little, "late" only if the
     following tokens match too, and "fixed" whenever they are within the tolerance. Reasoning stays exact, except under
-    "adaptive+reasoning", "late+reasoning" and "fixed".
+    "adaptive+reasoning", "late+reasoning" and "fixed". An `AcceptanceRule` decides in DSD's place.
     """
+    importance: Annotated[ImportanceSignal | None, Option(None)]
+    """The signal of importance that the rule is given, and that `record_drafts` reports. None is DSD's own."""
+    record_drafts: Annotated[bool, Option(False)]
+    """Whether the result lists the drafts for each token, with their importance, gap and fate."""
     tolerance: Annotated[float, Option(TOLERANCE_NATS)]
     """The maximum score gap between an accepted draft and the target's choice, in nats. Unused in "exact" mode."""
     drift_budget: Annotated[float | None, Option(None)]

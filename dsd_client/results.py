@@ -4,8 +4,33 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
+from dsd_core.speculation.acceptance.fates import Fate
 from dsd_core.speculation.events import FinishReason, Origin
 from dsd_core.speculation.frames import Candidate
+
+
+@dataclass(frozen=True, slots=True)
+class DraftRecord:
+    """A draft for the token with the index `position` in a completion, where the target chose `choice`.
+
+    Drafts that continue a rejected one have no record, since they belong to no position of the completion.
+    """
+
+    position: int
+    token: int
+    choice: int
+    rank: int
+    """Its place among the drafts for that position, where 0 is the drafter's first."""
+    confidence: float
+    """The drafter's estimated probability that the target chooses it."""
+    importance: float | None
+    """What the request's signal returned for it, from 0 to 1. None if the last stage sent no top tokens."""
+    gap: float | None
+    """How far its score is below the choice's, in nats of noise-perturbed logits. None outside the target's top tokens."""
+    fate: Fate
+
+    def as_json(self) -> dict[str, Any]:
+        return asdict(self) | {"fate": self.fate.value}
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +49,8 @@ class Token:
     """For a token from relaxed acceptance, its gap to the target's own choice, in nats of noise-perturbed logits."""
     is_forced: bool = field(default=False, kw_only=True)
     """Whether DSD wrote the token in the model's place, to close its reasoning."""
+    drafts: tuple[DraftRecord, ...] = field(default=(), kw_only=True)
+    """The drafts for its position, if the request has set `record_drafts`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +124,8 @@ class Stats:
     """The number of pipelines that were serving when the request ended."""
     seed: int
     acceptance_mode: str
-    """The acceptance mode in effect: the requested one if relaxed acceptance was possible, and otherwise "exact"."""
+    """The acceptance mode in effect: the requested one if relaxed acceptance was possible, and otherwise "exact".
+    A plug-in's rule is "custom"."""
     acceptance_note: str
     """The reason why the requested acceptance mode was not used, or was used with limitations."""
     relaxed: int
@@ -197,12 +225,19 @@ class Result:
     def token_ids(self) -> list[int]:
         return [token.id for token in self.tokens]
 
+    @property
+    def drafts(self) -> list[DraftRecord]:
+        """The drafts for all tokens in order, if the request has set `record_drafts`."""
+        return [draft for token in self.tokens for draft in token.drafts]
+
     def as_json(self) -> dict[str, Any]:
+        drafts = [draft.as_json() for draft in self.drafts]
         return {
             "text": self.text,
             "token_ids": self.token_ids,
             "finish_reason": self.finish_reason.value,
             "stats": asdict(self.stats),
+            **({"drafts": drafts} if drafts else {}),
             **_logprobs_json(self.tokens),
         }
 

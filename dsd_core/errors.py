@@ -327,3 +327,13 @@ class ModelUnavailable(ModelNotFound):
 
     exit_code = 19
     fault = Fault.PEER
+
+
+class PluginFailed(DsdError):
+    """A program's own acceptance rule, importance signal or drafter has raised, stalled, or returned an invalid value.
+
+    After an exception or a stall, `__cause__` has the plug-in's traceback.
+    """
+
+    exit_code = 20
+    fault = Fault.USER

@@ -50,7 +50,7 @@ class _Request:
 
 
 class BatchedDrafter:
-    """One session's `Drafter`. `peers` holds the open ones of its model. Only `expect` may be called from another thread."""
+    """One session's `BranchDrafter`. `peers` holds its model's open ones. Only `expect` may be called from another thread."""
 
     def __init__(
         self, session: DrafterSession, guesser: Guesser, peers: list["BatchedDrafter"], is_awaited: Callable[[], bool]

@@ -9,8 +9,10 @@ from dsd_client.drafters.recall import RecallSource
 from dsd_client.drafters.remote import SwarmSource
 from dsd_client.drafters.stored import launchers_drafter
 from dsd_client.peers.swarm import Swarm
+from dsd_client.plugins.checks import plugin_name
 from dsd_client.target_model import TargetModel
 from dsd_core.local_state.fetched_drafter import FETCHED, FetchedDrafter
+from dsd_core.speculation.drafting.contexts import Drafter
 from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.model.interface import Model
 from dsd_engine.model.tokenizer import vocabulary_hash
@@ -18,7 +20,7 @@ from dsd_engine.weights import toy_model
 
 
 def choose_drafter(
-    drafter: str | DrafterSource | None,
+    drafter: str | DrafterSource | Drafter | None,
     model: Model,
     target: TargetModel,
     swarm: Swarm,
@@ -26,14 +28,16 @@ def choose_drafter(
     *,
     lasting: bool,
     keep: bool = True,
-) -> DrafterSource | None:
+) -> DrafterSource | Drafter | None:
     """Load the drafter that `Client` documents for this value. A `lasting` draft cache outlives a conversation.
 
     `keep` lets draft models cache prefixes.
     """
+    if drafter is not None and not isinstance(drafter, str):
+        return drafter
     name, colon, quantisation = target.name.partition(":")
     with_recall = partial(RecallSource.load, target, lasting=lasting, keep=keep)
-    if isinstance(drafter, str) and drafter.startswith(FETCHED):
+    if drafter and drafter.startswith(FETCHED):
         fetched = FetchedDrafter.decode(drafter)
         if fetched and fetched.target == target.shape.manifest_hash:
             found = load_fetched_drafter(fetched, target, swarm.weights, thread)
@@ -49,8 +53,6 @@ def choose_drafter(
         drafter = toy_model.DRAFTER_NAME + colon + quantisation
     if drafter == "none":
         return None
-    if not isinstance(drafter, str):
-        return drafter
     kind, _, file = drafter.partition(":")
     if kind == "recall":
         return with_recall(Path(file).expanduser() if file else None)
@@ -65,15 +67,17 @@ def choose_drafter(
     return with_recall(beside=drafts)
 
 
-def draft_model_in(source: DrafterSource | None) -> DraftModelSource | None:
+def draft_model_in(source: DrafterSource | Drafter | None) -> DraftModelSource | None:
     """Return the model that a source has loaded on this machine, if any."""
     loaded = source.beside if isinstance(source, RecallSource) else source
     return loaded if isinstance(loaded, DraftModelSource) else None
 
 
-def name_of(source: DrafterSource | None) -> str:
+def name_of(source: DrafterSource | Drafter | None) -> str:
     """Return the name of a source's draft model, or else the value of `--drafter` that selects such a source."""
     if model := draft_model_in(source):
         return model.name
+    if isinstance(source, Drafter):
+        return plugin_name(source)
     inner = source.beside or source if isinstance(source, RecallSource) else source
     return {RecallSource: "recall", NgramSource: "ngram", SwarmSource: "swarm", type(None): "none"}.get(type(inner), "custom")

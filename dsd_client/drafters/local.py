@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from dsd_client.drafters.batching import DRAFTER_ERRORS, BatchedDrafter
 from dsd_core.errors import Code, DsdError, cause_of
 from dsd_core.speculation.drafting.belief import Sharpness
-from dsd_core.speculation.drafting.contexts import Contexts, Drafter, Proposal, TimedProposals, compute_seconds
+from dsd_core.speculation.drafting.contexts import BranchDrafter, Contexts, Proposal, TimedProposals, compute_seconds
 from dsd_core.speculation.drafting.guessers import MultiStep, NgramGuesser, WithNgrams
 from dsd_core.speculation.drafting.text_index import IndexCache
 from dsd_core.speculation.drafting.translation.guesser import Translation
@@ -72,11 +72,11 @@ class LocalDrafter:
 
     is_local = True
 
-    def __init__(self, name: str, make: Callable[[], Drafter], thread: ComputeThread, device: str = "") -> None:
+    def __init__(self, name: str, make: Callable[[], BranchDrafter], thread: ComputeThread, device: str = "") -> None:
         """Wrap the factory `make`. A drafter that fails, lacks memory or has no finite logits gives way to n-gram lookup."""
         self.name, self.device = name, device
         self._make = make
-        self._made: Drafter | None = None
+        self._made: BranchDrafter | None = None
         self._thread = thread
 
     async def opened(self) -> None:
@@ -212,7 +212,7 @@ class DraftModelSource:
         """Unload the model. No session may be using it."""
         self._span.close()
 
-    def make(self, rule: ChoiceRule, capacity: int, caller: str | None = None) -> Drafter:
+    def make(self, rule: ChoiceRule, capacity: int, caller: str | None = None) -> BranchDrafter:
         """Create one session's drafter, for use on the calling thread."""
         assert not isinstance(self._span, DraftWorker), "the model computes in this process"
         self._span.use_few_cores()

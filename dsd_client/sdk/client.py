@@ -54,6 +54,7 @@ from dsd_client.session.output_stream import AnswerStream
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import DsdError, ErrorText, UsageError
 from dsd_core.planning.needs import SwarmModel
+from dsd_core.speculation.drafting.contexts import Drafter
 
 if TYPE_CHECKING:
     from dsd_client.embeddings.embedder import Embedder
@@ -74,12 +75,12 @@ class Client:
       runs on this machine.
     - `model` is a path or Hugging Face id. It defaults to the model that the swarm serves, and follows a switch, unless the
       program has read `target` or sent token ids.
-    - `drafter` is a path, a Hugging Face id or a custom DrafterSource. `"auto"` downloads the swarm's recommendation, or a
+    - `drafter` is a path, a Hugging Face id or your own `Drafter`. `"auto"` downloads the swarm's recommendation, or a
       small model that suits the target. The default uses that model if it is cached, and otherwise `"recall"`: a draft cache of
       earlier verdicts and texts. `"recall:FILE"` preloads the output of `dsd-client remember`. `"ngram"` uses prompt lookup
       only, `"swarm"` uses remote drafters, and `"none"` disables drafting.
     - `timeout` limits one round, and the search for replacements of lost stages, in seconds. By default that is 60 s, but a
-      machine that has just left is waited for until it has been away for ten minutes.
+      machine that has just left is waited for until it has been away for ten minutes. It also limits a call of a plug-in.
     - `retries` is how often a request is repeated after a temporary error, unless some of its output has been streamed.
     - `data_dir` stores the client's key and known peers. With None, neither is persisted.
     - `insecure_loopback` disables TLS, for loopback addresses only.
@@ -101,13 +102,16 @@ class Client:
     `generate` describes the arguments that all requests share. All methods raise subclasses of DsdError. A UsageError that
     wraps another exception, such as pydantic's ValidationError, is also an instance of that class. Exceptions from the
     program's own callbacks pass through unchanged.
+
+    A plug-in (a `Drafter`, `AcceptanceRule` or `ImportanceSignal`) runs on a thread of its request, so concurrent requests may
+    call one object at the same time. If it raises, stalls or returns an invalid value, that request raises PluginFailed.
     """
 
     def __init__(
         self,
         join: Sequence[str] = (),
         model: str | os.PathLike[str] | SwarmModel | None = None,
-        drafter: str | os.PathLike[str] | DrafterSource | None = None,
+        drafter: str | os.PathLike[str] | Drafter | DrafterSource | None = None,
         *,
         timeout: float | None = None,
         retries: int = 0,
@@ -322,6 +326,9 @@ class Client:
         - `caller` names the end user. Each caller has separate caches.
         - `speculation`, `schedule`, `lookahead`, `candidates`, `head_drafts`, `lanes`, `standby`, `acceptance`, `tolerance`,
           `drift_budget` and `latency_factor` are explained by `dsd-client generate --help`.
+        - `acceptance` may also be your own `AcceptanceRule`, and `importance` your own `ImportanceSignal`. Such a rule decides
+          on any network, and in code and reasoning too; only a request with tools or a schema stays exact. A signal replaces
+          DSD's key tokens. `record_drafts` lists each draft in the result's `drafts`, with its importance, gap and fate.
         - `is_tool_step` and `boundaries` tell a hybrid model where to keep checkpoints, and `chat` sets both. `boundaries` are
           up to four token counts at which later prompts may branch off. The first is the end of the system prompt, or 0.
 

@@ -20,6 +20,7 @@ from dsd_client.failover.timers import POLL_SECONDS, RECHECK_SECONDS
 from dsd_client.peers.draft_head import with_head_costs
 from dsd_client.peers.pipeline_costs import leads_on_own_cores, pipeline_costs
 from dsd_client.peers.stage import Stage, are_near
+from dsd_client.plugins.runner import PluginRunner
 from dsd_client.session.alarm import Alarm
 from dsd_client.session.auditing import Auditor
 from dsd_client.session.lane_link import LaneLink
@@ -40,6 +41,8 @@ from dsd_core.speculation.events import (
     Finish,
     FinishReason,
     HeadDrafted,
+    Judge,
+    Judged,
     LaneDescribed,
     LaneDraining,
     LaneLost,
@@ -68,7 +71,7 @@ EXCLUSION_SECONDS = 5.0
 
 
 class Conversation:
-    """Drives one session through any number of requests. Use `async with`; it owns the lanes and the drafter.
+    """Drives one session through any number of requests. Use `async with`; it owns the lanes, drafter and plug-ins.
 
     It starts on `link` and opens further lanes from `source` on demand. It fails if no lane serves when the source's
     budget for waiting runs out. It cannot be reused after an error.
@@ -80,6 +83,7 @@ class Conversation:
         link: LaneLink,
         source: LaneSource,
         drafter: SessionDrafter | None,
+        plugins: PluginRunner,
         *,
         auditor: Auditor | None = None,
         on_prefill: Callable[[int, int], None] | None = None,
@@ -97,6 +101,7 @@ class Conversation:
         self.trace: RequestTrace | None = None
         """The trace that records the rounds of the current request, if tracing is enabled."""
         self.images = source.images
+        self.plugins = plugins
         self._source = source
         self._drafter = drafter
         self._budget = source.wait.budget
@@ -165,6 +170,7 @@ class Conversation:
             await asyncio.wait(self._closing)
         if self._drafter is not None:
             await self._drafter.close()
+        await self.plugins.close()
 
     @property
     def bytes_sent(self) -> int:
@@ -292,6 +298,8 @@ class Conversation:
                     link.prune(action.nodes)
             case Draft():
                 self._start(self._draft, action, self.session.tree.contexts(action.parents, action.group_size))
+            case Judge():
+                self._start(self._judge, action)
             case OpenLane():
                 self._start(self._open_lane, action.replica)
             case CloseLane():
@@ -489,6 +497,11 @@ class Conversation:
                 return self._perform_all(actions)
             draft, contexts = actions[0], self.session.tree.contexts(actions[0].parents)
             self._set_alarm()
+
+    async def _judge(self, judge: Judge) -> None:
+        assert self.session.acceptance is not None, "only relaxed acceptance asks for rulings"
+        ruling = await self.plugins.call("acceptance", partial(self.session.acceptance.judge, judge.draft))
+        self._act(Judged(judge.node, ruling))
 
     def _start(self, work: Callable[[*Given], Coroutine[Any, Any, None]], *given: *Given) -> None:
         self._tasks.start(self._report(work, *given))

@@ -15,6 +15,8 @@ from dsd_client.images.prompt import tiles_of
 from dsd_client.peers.pipeline_choice import ANY, RouteConstraints
 from dsd_client.peers.stage import Stage
 from dsd_client.peers.swarm import Swarm
+from dsd_client.plugins.drafter import PluginSource
+from dsd_client.plugins.runner import PluginRunner
 from dsd_client.prompt_length import PIECE_CHARACTERS
 from dsd_client.session.auditing import Auditor
 from dsd_client.session.driver import Conversation
@@ -38,6 +40,7 @@ from dsd_client.session.waiting import RequestWait
 from dsd_client.session.warm_start import WarmStartCache
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import DsdError, PromptTooLong, UsageError
+from dsd_core.speculation.drafting.contexts import Drafter
 from dsd_core.speculation.drafting.guide import Guide
 from dsd_core.speculation.prefix import packed
 from dsd_core.speculation.sampling.target import Grammar
@@ -78,18 +81,21 @@ class SessionOpener:
 
     @asynccontextmanager
     async def open(
-        self, given: ConversationOptions, drafts: DrafterSource | None, positions: int, at_once: bool, answer_at: int | None,
-        beginning: Sequence[int],
+        self, given: ConversationOptions, drafts: DrafterSource | Drafter | None, positions: int, at_once: bool,
+        answer_at: int | None, beginning: Sequence[int],
     ) -> AsyncIterator[AnswerStream]:  # fmt: skip
         """Open a session with the complete options `given`. `Client.conversation` describes the other arguments."""
         called_at = asyncio.get_running_loop().time() if at_once else None
         if positions < 1:
             raise UsageError(f"the session's context length is {positions}", "ask for at least 1 token")
         drafts = drafts if given["speculation"] != "off" and given["head_drafts"] != "only" else None
+        plugins = PluginRunner(self.timeout)
         if isinstance(drafts, RecallSource):
             drafts = drafts.of(given["caller"], given["chat_key"])
+        elif isinstance(drafts, Drafter):
+            drafts = PluginSource(drafts, self.target.shape.vocab_size, plugins)
         uses_head = may_use_head(given, drafts)
-        asked = AcceptanceOptions(given["acceptance"], given["tolerance"], given["drift_budget"], given["latency_factor"])
+        asked = AcceptanceOptions.of(given)
         schema = given["schema"]
         schema = None if schema is None else definition_of(schema)
         grammar = await self.compile_constraint(schema, given["grammar"])
@@ -119,10 +125,12 @@ class SessionOpener:
             relaxation = await self.relaxer.open(
                 asked, rule.params, link.stages, drafts, drafter, has_head=link.head is not None
             )
+            signal = await self.relaxer.signal(asked) if given["record_drafts"] else None
         except BaseException:
             await link.close()
             if drafter is not None:
                 await drafter.close()
+            await plugins.close()
             raise
         cold = partial(cold_state, given, link.stages, draft_share(drafts, self.target))
         learnt = self.warm_starts.take(warm_start_key(given, link.stages, guide), given["caller"], cold)
@@ -135,13 +143,15 @@ class SessionOpener:
         )  # fmt: skip
         if images and drafter is not None:
             drafter = BlindDrafter(drafter, self.target.tokenizer)
-        conversation = Conversation(session, link, source, drafter, auditor=self.auditor, on_prefill=given["on_prefill"])
+        conversation = Conversation(
+            session, link, source, drafter, plugins, auditor=self.auditor, on_prefill=given["on_prefill"]
+        )
         try:
             async with conversation:
                 traced = Traced(self.target.name, given["speculation"])
                 yield AnswerStream(
                     conversation, self.target, rule, relaxation, given["logprobs"], traced, self.auditor, called_at, kept,
-                    matcher, schema, given["boundaries"], given["chat_key"],
+                    matcher, schema, given["boundaries"], given["chat_key"], signal,
                 )  # fmt: skip
         finally:  # After a failover, the estimates describe the last pipeline.
             self.warm_starts.give_back(warm_start_key(given, conversation.stages, guide), given["caller"], learnt)

@@ -5,14 +5,17 @@ from array import array
 from collections import Counter
 from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
+from itertools import zip_longest
 from typing import Any
 
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.conversation_options import ChatKey
 from dsd_client.detokenizer import Detokenizer
 from dsd_client.images.prompt import without_images
-from dsd_client.results import Chunk, Result, Stats, Token
+from dsd_client.results import Chunk, DraftRecord, Result, Stats, Token
 from dsd_client.session.auditing import Auditor, Claim
+from dsd_client.session.draft_records import draft_records
 from dsd_client.session.driver import Conversation
 from dsd_client.session.output_zones import OutputZones
 from dsd_client.session.prefix_index import PrefixIndex
@@ -22,6 +25,8 @@ from dsd_client.session.tracing import Traced, begin
 from dsd_client.session.unclosed_reasoning import ReasoningCloser
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import DsdError, ProtocolError, UsageError
+from dsd_core.speculation.acceptance.acceptance import CUSTOM_MODE
+from dsd_core.speculation.acceptance.protocols import ImportanceSignal
 from dsd_core.speculation.acceptance.saving import seconds_saved
 from dsd_core.speculation.counts import Counts
 from dsd_core.speculation.events import CommittedToken, DraftKind, FinishReason, Origin
@@ -34,6 +39,7 @@ from dsd_engine.grammar.schema import Schema
 
 NO_STATISTICS = "the last stage sends no statistics to judge by"
 NO_GUARANTEE = "a greedy request has no bound on its divergence; a temperature above 0 gives one"
+NO_GUARANTEE_OF_PLUGIN = "a custom rule has no bound on its divergence"
 
 
 class AnswerStream:
@@ -54,11 +60,13 @@ class AnswerStream:
         schema: Schema | None = None,
         boundaries: Sequence[int] = (),
         chat_key: ChatKey | None = None,
+        signal: ImportanceSignal | None = None,
     ) -> None:
         """Create the output stream of `conversation`.
 
         `called_at` is the event loop time at which the first request began, if that was before the session opened. `kept`
         indexes the caller's cached prefixes. `matcher` checks the rule's grammar, which was compiled from `schema`, if any.
+        With a `signal`, each token lists its drafts.
         """
         self._conversation = conversation
         self._target = target
@@ -75,6 +83,7 @@ class AnswerStream:
         self._checked = History()
         """The tokens of the current completion that have been checked against the grammar."""
         self._schema = schema
+        self._signal = signal
         self._tokens: list[Token] = []
         self._claims: list[tuple[LaneId | None, int]] = []
         """For each token, the lane that verified it and the target's choice according to that lane."""
@@ -150,9 +159,12 @@ class AnswerStream:
                 clock.commit(len(committed))
                 self._require_undisputed()
                 self._require_grammatical(committed)
-                yield self._chunk(committed, text)
+                records = await self._records(committed, self._signal) if self._signal else ()
+                yield self._chunk(committed, text, records)
                 if text.stopped:
+                    await answer.aclose()
                     break
+            await self._conversation.plugins.finish()
             rest = self._flush(text)  # Text that was held back may hold a stop string.
             ended = FinishReason.STOP if text.stopped else (self._conversation.finish_reason or reason)
             if ended is FinishReason.STOP and structure.has_schemas:
@@ -219,11 +231,12 @@ class AnswerStream:
         lacks_statistics = asked.is_lossy and self._tokens_without_statistics > 0
         # After a failover, only a part of the completion may have come from such a stage.
         mode = "exact" if lacks_statistics and self._tokens_without_statistics == len(self._tokens) else asked.mode
-        is_unbounded = mode != "exact" and self._rule.params.temperature == 0
+        is_unbounded = mode == CUSTOM_MODE or (mode != "exact" and self._rule.params.temperature == 0)
+        why_unbounded = NO_GUARANTEE_OF_PLUGIN if mode == CUSTOM_MODE else NO_GUARANTEE
         note = NO_STATISTICS if lacks_statistics else asked.note
         return {
             "acceptance_mode": mode,
-            "acceptance_note": "; ".join(filter(None, (note, NO_GUARANTEE if is_unbounded else ""))),
+            "acceptance_note": "; ".join(filter(None, (note, why_unbounded if is_unbounded else ""))),
             "kl_bound_nats": None if is_unbounded else self._kl_bound,
             "relaxed": sum(token.origin is Origin.RELAXED for token in self._tokens),
             "drift_nats": sum(drifts),
@@ -242,13 +255,19 @@ class AnswerStream:
     def _text(self) -> str:
         return "".join(token.text for token in self._tokens)
 
-    def _chunk(self, committed: Sequence[CommittedToken], text: Detokenizer) -> Chunk:
-        """Detokenize committed tokens into a chunk, up to the token that completes a stop string."""
+    async def _records(self, committed: Sequence[CommittedToken], signal: ImportanceSignal) -> list[tuple[DraftRecord, ...]]:
+        return await self._conversation.plugins.call("acceptance", partial(draft_records, committed, len(self._tokens), signal))
+
+    def _chunk(
+        self, committed: Sequence[CommittedToken], text: Detokenizer, records: Sequence[tuple[DraftRecord, ...]]
+    ) -> Chunk:
+        """Detokenize committed tokens into a chunk, up to the token that completes a stop string. `records` may be empty."""
         tokens: list[Token] = []
-        for token in committed:
+        for token, drafts in zip_longest(committed, records):
             if text.stopped:
                 break
-            tokens.append(self._token(token, text.push(token.token)))
+            shown = self._token(token, text.push(token.token))
+            tokens.append(replace(shown, drafts=drafts) if drafts else shown)
             self._claims.append((token.judge, token.verdict.choice))
             self._kl_bound += token.kl_bound
         self._tokens += tokens

@@ -11,17 +11,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_client.chat.output_structure import OutputStructure
+from dsd_client.conversation_options import ConversationOptions
 from dsd_client.drafters.local import DrafterSource, DraftModelSource, SessionDrafter
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.failover.timers import MEASUREMENT_TTL_SECONDS, PROBE_WAIT_SECONDS
 from dsd_client.peers.pipeline_choice import links_of
 from dsd_client.peers.stage import Stage, names_of
 from dsd_client.peers.swarm import Swarm
+from dsd_client.plugins.checks import CheckedRule, CheckedSignal, require_plugin
 from dsd_client.session import token_classes
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import UsageError
 from dsd_core.planning.routes.routing import Links
 from dsd_core.speculation.acceptance.acceptance import (
+    CUSTOM_MODE,
     MODES,
     RULES,
     TOLERANCE_NATS,
@@ -31,7 +34,8 @@ from dsd_core.speculation.acceptance.acceptance import (
     Exact,
     latency_factor,
 )
-from dsd_core.speculation.acceptance.importance import CLASSES_UNKNOWN, KeyTokens
+from dsd_core.speculation.acceptance.importance import CLASSES_UNKNOWN, KeyTokens, SemanticImportance
+from dsd_core.speculation.acceptance.protocols import AcceptanceRule, ImportanceSignal
 from dsd_core.speculation.drafting.contexts import Contexts
 from dsd_core.speculation.ids import TokenId
 from dsd_core.speculation.sampling.sampling import SamplingParams
@@ -104,27 +108,46 @@ EXACT = Relaxation(Exact())
 class AcceptanceOptions:
     """The requested acceptance options. Invalid values raise UsageError."""
 
-    acceptance: str = "exact"
+    acceptance: str | AcceptanceRule = "exact"
     tolerance: float = TOLERANCE_NATS
     drift_budget: float | None = None
     latency_factor: float | None = None
     """The fraction of the tolerance to use. None derives it from the latency measured when the session opens."""
+    importance: ImportanceSignal | None = None
+
+    @classmethod
+    def of(cls, given: ConversationOptions) -> "AcceptanceOptions":
+        return cls(given["acceptance"], given["tolerance"], given["drift_budget"], given["latency_factor"], given["importance"])
 
     def __post_init__(self) -> None:
-        if self.acceptance not in MODES:
+        if self.importance is not None:
+            require_plugin("importance", self.importance)
+        if not isinstance(self.acceptance, str):
+            require_plugin("acceptance", self.acceptance)
+        elif self.acceptance not in MODES:
             raise UsageError(f"there is no acceptance {self.acceptance!r}", f"use {', '.join(MODES[:-1])} or {MODES[-1]}")
         if self.drift_budget == math.inf:
             raise UsageError("the drift budget is inf", "leave it out to set no limit")
         self.rule(1.0 if self.latency_factor is None else self.latency_factor, CLASSES_UNKNOWN)
 
     @property
+    def mode(self) -> str:
+        return self.acceptance if isinstance(self.acceptance, str) else CUSTOM_MODE
+
+    @property
     def is_lossy(self) -> bool:
-        return self.acceptance != "exact"
+        return self.mode != "exact"
+
+    @property
+    def signal(self) -> ImportanceSignal | None:
+        """The program's own signal, if it has one."""
+        return None if self.importance is None else CheckedSignal(self.importance)
 
     def rule(self, factor: float, key_tokens: KeyTokens) -> Adaptive:
         budget = math.inf if self.drift_budget is None else self.drift_budget
-        settings = RULES.get(self.acceptance.removesuffix(WITH_REASONING), {})
-        return Adaptive(self.tolerance, factor, budget, key_tokens, **settings)
+        settings = RULES.get(self.mode.removesuffix(WITH_REASONING), {})
+        rule = None if isinstance(self.acceptance, str) else CheckedRule(self.acceptance)
+        return Adaptive(self.tolerance, factor, budget, key_tokens, rule=rule, signal=self.signal, **settings)
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,6 +196,8 @@ class Relaxer:
             return EXACT
         if drafter is None and not has_head:
             return Relaxation(Exact(), note="nothing is drafted, so relaxed acceptance does not apply")
+        if asked.mode == CUSTOM_MODE:
+            return await self._custom(asked, sampling)
         factor, no_latency = asked.latency_factor, NO_LATENCY
         if factor is None:
             if drafter is not None and not await _opens_soon(drafter):
@@ -188,13 +213,28 @@ class Relaxer:
         for left, why in ((factor, no_latency), (asked.tolerance, NO_TOLERANCE), (asked.drift_budget, NO_BUDGET)):
             if left == 0:
                 return Relaxation(Exact(), note=why)
-        if self._vocabulary is None:
-            self._vocabulary = asyncio.ensure_future(asyncio.to_thread(_Vocabulary.of, self._target))
-        known = await asyncio.shield(self._vocabulary)
+        known = await self._known()
         note = "" if known.key_tokens is not None else f"{NO_CLASSES}: in prose, statistics alone decide"
         rule = replace(asked.rule(factor, known.key_tokens or CLASSES_UNKNOWN), eligible=partial(within_filters, sampling))
         texts, unprotected = (known.texts, known.unprotected) if rule.weighs_importance else (None, "fixed protects no token")
-        return Relaxation(rule, asked.acceptance, asked.tolerance, asked.drift_budget, factor, note, texts, unprotected)
+        return Relaxation(rule, asked.mode, asked.tolerance, asked.drift_budget, factor, note, texts, unprotected)
+
+    async def signal(self, asked: AcceptanceOptions) -> ImportanceSignal:
+        """Return the signal whose importance a record of drafts reports, in exact mode too."""
+        return asked.signal or SemanticImportance((await self._known()).key_tokens or CLASSES_UNKNOWN)
+
+    async def _custom(self, asked: AcceptanceOptions, sampling: SamplingParams) -> Relaxation:
+        """Let a plug-in's rule decide on any network and in any free text, since its author wants to see what it does."""
+        factor = 1.0 if asked.latency_factor is None else asked.latency_factor
+        known = await self._known()
+        rule = replace(asked.rule(factor, known.key_tokens or CLASSES_UNKNOWN), eligible=partial(within_filters, sampling))
+        unprotected = "a custom rule protects no token"
+        return Relaxation(rule, CUSTOM_MODE, asked.tolerance, asked.drift_budget, factor, unprotected=unprotected)
+
+    async def _known(self) -> _Vocabulary:
+        if self._vocabulary is None:
+            self._vocabulary = asyncio.ensure_future(asyncio.to_thread(_Vocabulary.of, self._target))
+        return await asyncio.shield(self._vocabulary)
 
 
 def network_seconds(stages: Sequence[Stage]) -> float:

@@ -1,6 +1,7 @@
 """Says in plain words what relaxed acceptance has done for a completion."""
 
 from dsd_client.results import Stats
+from dsd_core.speculation.acceptance.acceptance import CUSTOM_MODE
 
 MIN_SHOWN_SECONDS = 0.05
 """A smaller saving would be rounded to 0.0 s."""
@@ -25,6 +26,8 @@ def _why_none(stats: Stats, *, is_suspended: bool) -> str:
         return "no drafts were sent"
     if not stats.rejections:
         return "every draft was right"
+    if stats.acceptance_mode == CUSTOM_MODE:
+        return "the rule accepted no wrong draft"
     if is_suspended:
         return "relaxing has cost this conversation more round trips than it saved"
     reason = "no wrong draft was a near miss in English prose"

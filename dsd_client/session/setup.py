@@ -67,7 +67,7 @@ def rule_beside_head(rule: ChoiceRule, given: ConversationOptions, asked: Accept
 
 
 def _needed_top_count(given: ConversationOptions, asked: AcceptanceOptions) -> int:
-    return max(given["logprobs"], JUDGED_TOP_COUNT if asked.is_lossy else 0)
+    return max(given["logprobs"], JUDGED_TOP_COUNT if asked.is_lossy or given["record_drafts"] else 0)
 
 
 def may_use_head(given: ConversationOptions, drafts: DrafterSource | None) -> bool:
@@ -88,7 +88,8 @@ def branch_slack(given: ConversationOptions, drafts: DrafterSource | None) -> in
     if drafts is None:
         return BRANCH_SLACK if may_use_head(given, drafts) else 0
     is_tree = isinstance(drafts, RecallSource) and drafts.is_alone
-    branches = given["speculation"] == "streaming" and (given["candidates"] > 1 or given["acceptance"].startswith("late"))
+    is_late = AcceptanceOptions.of(given).mode.startswith("late")
+    branches = given["speculation"] == "streaming" and (given["candidates"] > 1 or is_late)
     return BRANCH_SLACK if branches or is_tree else 0
 
 
@@ -133,6 +134,7 @@ def new_session(
         standby=given["standby"],
         near_tie_nats=NEAR_TIE_NATS[target.arithmetic or coarsest_dtype(stages).value],
         asks_drafter=asks_drafter,
+        records_drafts=given["record_drafts"],
     )
     policy = new_policy(given, learnt, has_drafts=drafter is not None, uses_head=uses_head)
     return Session(policy, config, acceptance, recalls.recall if recalls else None, guide)

@@ -5,6 +5,8 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING
 
+from dsd_core.speculation.acceptance.fates import DecidedDraft
+from dsd_core.speculation.acceptance.protocols import Ruling, VerifiedDraft
 from dsd_core.speculation.costs import UNKNOWN_COSTS, PipelineCosts
 from dsd_core.speculation.frames import NO_TIME, ComputeTime, Frame, HeadDrafts, Verdict
 from dsd_core.speculation.ids import ROOT, DraftId, LaneId, TokenId, TreeTokenId
@@ -96,6 +98,14 @@ class Drafted:
     branches: tuple[Branch, ...]
     seconds: float | None = None
     """The drafter's own compute time, if it has reported one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Judged:
+    """The response to a Judge action."""
+
+    node: TreeTokenId
+    ruling: Ruling
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +202,7 @@ class Tick:
 
 LaneEvent = VerdictsArrived | HeadDrafted | LaneDraining | LaneWaiting | LanePrefilled
 """What an open lane reports."""
-Event = Ask | Drafted | LaneOpened | LaneDescribed | LaneEvent | LaneLost | Stop | Tick
+Event = Ask | Drafted | Judged | LaneOpened | LaneDescribed | LaneEvent | LaneLost | Stop | Tick
 
 # -- actions -----------------------------------------------------------------------------------------------------------
 
@@ -221,6 +231,14 @@ class Draft:
             for rank, run in enumerate(proposal)
         )
         return Drafted(self.request, tuple(branches), seconds)
+
+
+@dataclass(frozen=True, slots=True)
+class Judge:
+    """Run `Adaptive.judge`, which calls a plug-in, and respond with Judged. Nothing is committed or sent until then."""
+
+    node: TreeTokenId
+    draft: VerifiedDraft
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,6 +272,8 @@ class CommittedToken:
     """The token's term of `Stats.kl_bound_nats`, which means nothing at temperature 0."""
     is_forced: bool = False
     """Whether the client wrote the token to close the reasoning."""
+    drafts: tuple[DecidedDraft, ...] = field(default=(), repr=False)
+    """The drafts for its position, if the session records them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,4 +307,4 @@ class Finish:
     reason: FinishReason
 
 
-Action = Draft | Send | Prune | Emit | OpenLane | CloseLane | Finish
+Action = Draft | Judge | Send | Prune | Emit | OpenLane | CloseLane | Finish

@@ -87,6 +87,11 @@ class Lanes:
             lane.clock.wait_for_capacity(now)
             lane.overdue &= now >= lane.clock.deadline or lane.clock.first_timeout is None
 
+    def postpone(self, seconds: float) -> None:
+        """Move every deadline by a time for which the session itself has paused."""
+        for lane in self._lanes.values():
+            lane.clock.deadline += seconds
+
     def note_prefill(self, event: LanePrefilled, now: float) -> None:
         if (lane := self._lanes.get(event.lane)) is not None:
             lane.clock.on_open(now)

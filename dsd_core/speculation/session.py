@@ -41,6 +41,7 @@ from dsd_core.speculation.events import (
     Finish,
     FinishReason,
     HeadDrafted,
+    Judged,
     LaneDescribed,
     LaneDraining,
     LaneLost,
@@ -57,7 +58,7 @@ from dsd_core.speculation.frames import Frame, HeadDrafts, Lateness, Verdict, sp
 from dsd_core.speculation.ids import ROOT, DraftId, LaneId, TokenId, TreeTokenId
 from dsd_core.speculation.lane import CATCH_UP_LAG, Lane
 from dsd_core.speculation.lanes import Lanes
-from dsd_core.speculation.prefix import common_prefix
+from dsd_core.speculation.prefix import Trunk, common_prefix
 from dsd_core.speculation.schedules.policy import Lookahead, Propose, Verify, View
 from dsd_core.speculation.session_state import Completion, DraftRequest
 from dsd_core.speculation.session_state import SessionConfig as SessionConfig
@@ -87,7 +88,8 @@ class Session:
         self.tree = TokenTree()
         self.counts = Counts()
         self._policy = policy
-        self._acceptance = None if isinstance(acceptance, Exact) else acceptance
+        self.acceptance = None if isinstance(acceptance, Exact) else acceptance
+        """The relaxed acceptance that answers Judge actions, or None in exact mode."""
         self._gain = Gain()
         self._recall = recall
         self._guide = guide
@@ -139,14 +141,21 @@ class Session:
 
     @property
     def is_relaxing_suspended(self) -> bool:
-        """Whether acceptance is exact for now, because relaxed drafts have cost more round trips than they saved."""
-        return not self._gain.pays
+        """Whether acceptance is exact for now, because relaxed drafts have cost more round trips than they saved.
+
+        A plug-in's rule is never suspended.
+        """
+        return self.acceptance is not None and self.acceptance.rule is None and not self._gain.pays
 
     @property
     def deadline(self) -> float | None:
-        if not self.answering:
+        if not self._is_timed:
             return None
         return min((time for time in (self._lanes.deadline, self._wake_at) if time is not None), default=None)
+
+    @property
+    def _is_timed(self) -> bool:
+        return self._completion is not None and self._completion.paused_at is None
 
     def computed_prefix(self, lane_id: LaneId) -> tuple[TreeTokenId, Sequence[TokenId]]:
         """Return the committed prefix that is known to be in a lane's KV caches, as (lane-local id of its end, tokens)."""
@@ -202,6 +211,8 @@ class Session:
             case HeadDrafted():
                 if (lane := self._lanes.get(event.lane)) is not None:
                     self._take_head_drafts(lane, event.drafts)
+            case Judged():
+                self._take_ruling(event, now)
             case Ask():
                 self._ask(event)
             case LaneOpened():
@@ -226,7 +237,7 @@ class Session:
             case Stop():
                 return self._finish(event.reason)
             case Tick():
-                actions += self._lanes.mark_overdue(now) if self.answering else []
+                actions += self._lanes.mark_overdue(now) if self._is_timed else []
         return actions + self._proceed(now)
 
     # -- events --------------------------------------------------------------------------------------------------------
@@ -253,9 +264,9 @@ class Session:
         self._lanes.clear_in_flight()
         self._completion = Completion(ask.max_new_tokens, ask.end_tokens, cached=len(ask.tokens))
         self._builder.last_position = self.tree.tip.position + ask.max_new_tokens
-        if self._acceptance is not None and not ask.is_exact:
+        if self.acceptance is not None and not ask.is_exact:
             self._completion.relaxed = LateRule(
-                self._acceptance,
+                self.acceptance,
                 self.tree,
                 # The last token is never drafted: the final verdict supplies it.
                 is_last=lambda draft: draft.token in ask.end_tokens or self._builder.is_last(draft),
@@ -288,6 +299,15 @@ class Session:
             waited = now - request.asked_at
             seconds = waited if drafted.seconds is None else drafted.seconds
             self._policy.on_drafted(min(levels, request.steps), seconds, waited - seconds)
+
+    def _take_ruling(self, judged: Judged, now: float) -> None:
+        completion = self._completion
+        if completion is None or completion.relaxed is None or completion.paused_at is None:
+            return
+        if (awaited := completion.relaxed.awaited) and awaited.node == judged.node:  # Or else it is an earlier completion's.
+            completion.relaxed.on_judged(judged)
+            self._lanes.postpone(now - completion.paused_at)
+            completion.paused_at = None
 
     def _take_verdicts(self, arrived: VerdictsArrived, now: float) -> None:
         lane = self._lanes.get(arrived.lane)
@@ -355,6 +375,12 @@ class Session:
         if reason is not None:
             return actions + self._finish(reason)
         actions += self._lanes.changes(self._completion.remaining)
+        if (relaxed := self._completion.relaxed) is not None and relaxed.awaited is not None:
+            # No policy can plan until the ruling says which branch goes on.
+            if self._completion.paused_at is None:
+                self._completion.paused_at = now
+                actions.append(relaxed.awaited)
+            return actions
         actions += self._move(self._completion, now)
         return actions + self._catch_up(now) + self._lanes.prunes()
 
@@ -364,7 +390,7 @@ class Session:
         while (verdict := self.tree.tip.verdict) is not None and completion.remaining > 0:
             correction = relaxed.correction if relaxed is not None else None
             drafts = [self.tree.objects[child] for child in self.tree.tip.children if child != correction]
-            tolerated = relaxed.forgive(verdict, drafts) if relaxed is not None and self._gain.pays else None
+            tolerated = relaxed.forgive(verdict, drafts) if relaxed is not None and not self.is_relaxing_suspended else None
             if tolerated is After.AWAITED:
                 return None
             self._commit(completion, verdict, drafts, tolerated)
@@ -385,6 +411,8 @@ class Session:
             origin = Origin.RECOVERED if drafts else Origin.BONUS
         committed = tolerated.node if tolerated else own or self.tree.add(tip.id, verdict.choice)
         drift, kl_bound = tolerated.drift if tolerated else 0.0, 0.0
+        is_recorded = self.config.records_drafts
+        fates = completion.fates(drafts, verdict, committed.token, Trunk(self.tree.tokens)) if is_recorded else ()
         if completion.relaxed is not None:
             kl_bound = completion.relaxed.committed(committed.token, verdict)
             self._gain.committed(forgiven=tolerated is not None, missed=not self._lanes.is_verifying(committed.id))
@@ -399,7 +427,7 @@ class Session:
             self.counts.follow(self._policy.choice)
         completion.remaining -= 1
         completion.begun = True
-        completion.emitted.append(CommittedToken(committed.token, origin, verdict, tip.judge, drift, kl_bound))
+        completion.emitted.append(CommittedToken(committed.token, origin, verdict, tip.judge, drift, kl_bound, drafts=fates))
 
     def _judge_drafts(self) -> None:
         for drafts, committed in self._decided:

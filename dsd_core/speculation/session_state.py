@@ -1,10 +1,15 @@
 """A session's settings, and the state that it keeps for one completion and for one request to its drafter."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from dsd_core.speculation.acceptance.evidence import LateRule
+from dsd_core.speculation.acceptance.fates import DecidedDraft, fate_of
+from dsd_core.speculation.acceptance.protocols import VerifiedDraft
 from dsd_core.speculation.events import CommittedToken
+from dsd_core.speculation.frames import Verdict
 from dsd_core.speculation.ids import DraftId, TokenId, TreeTokenId
+from dsd_core.speculation.tree import TreeToken
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +34,8 @@ class SessionConfig:
     """Whether the session has a drafter. Without one, drafts come from the draft cache, prompt lookup and the grammar."""
     near_tie_nats: float = 1e-4
     """The margin below which a choice counts as a near tie, which another summation order might decide differently."""
+    records_drafts: bool = False
+    """Whether each committed token lists the drafts for its position."""
 
 
 @dataclass(slots=True)
@@ -56,5 +63,23 @@ class Completion:
     """Whether the first completion token has been committed."""
     relaxed: LateRule | None = None
     """The state of relaxed acceptance; None in exact mode."""
+    paused_at: float | None = None
+    """When a plug-in was asked for the ruling that is awaited, if one is. No lane is overdue because a plug-in is slow."""
     emitted: list[CommittedToken] = field(default_factory=list)
     """The tokens committed during the current step."""
+
+    def fates(
+        self, drafts: Sequence[TreeToken], verdict: Verdict, committed: TokenId, context: Sequence[TokenId]
+    ) -> tuple[DecidedDraft, ...]:
+        """Return what becomes of the tip's `drafts` as `committed` follows `context`. Call it before that is committed."""
+        rulings, tolerance = (self.relaxed.rulings, self.relaxed.tolerance) if self.relaxed else ({}, 0.0)
+        confidences = {draft.token: draft.confidence for draft in drafts}
+        return tuple(
+            DecidedDraft(
+                VerifiedDraft.of(draft.token, verdict, confidences, context, tolerance),
+                draft.rank,
+                fate_of(draft.token, committed, verdict.choice),
+                rulings[draft.id].importance if draft.id in rulings else None,
+            )
+            for draft in drafts
+        )

@@ -1,11 +1,14 @@
 """A worker thread for forward passes and drafting, which keeps computation off the event loop."""
 
 import asyncio
+import ctypes
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from threading import Thread
+from types import FrameType
 from typing import Any, TypeVar
 
 Result = TypeVar("Result")
@@ -46,9 +49,23 @@ class ComputeThread:
         with suppress(Empty):
             while job := self._jobs.get_nowait():
                 job.result.cancel()
-        self._jobs.put(None)
+        self.release()
         if self._thread.ident is not None:
             self._thread.join()
+
+    def release(self) -> None:
+        """Let the thread end after its queued jobs, without waiting for that. Later submissions are cancelled."""
+        self._closed = True
+        self._jobs.put(None)
+
+    def frame(self) -> FrameType | None:
+        """Return the innermost Python frame of the running job, or None while the thread is idle."""
+        return None if self._result is None else sys._current_frames().get(self._thread.ident or 0)
+
+    def interrupt(self) -> None:
+        """Raise SystemExit in the running job when it next executes Python. An endless loop would slow all other threads."""
+        if self._result is not None:
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self._thread.ident or 0), ctypes.py_object(SystemExit))
 
     def _run_jobs(self) -> None:
         while job := self._jobs.get():

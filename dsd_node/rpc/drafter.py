@@ -13,7 +13,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.network.transport import Transport
 from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.speculation.drafting.belief import Sharpness
-from dsd_core.speculation.drafting.contexts import Drafter
+from dsd_core.speculation.drafting.contexts import BranchDrafter
 from dsd_core.speculation.drafting.guessers import MultiStep, WithNgrams
 from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.wire.codec import SESSION_ID_BYTES, rule_from_wire
@@ -114,7 +114,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
                 self._quotas.mark_known(owner)
 
     async def _draft(
-        self, drafter: Drafter, trunk: TrunkReceiver, message: drafter_pb2.DraftContexts
+        self, drafter: BranchDrafter, trunk: TrunkReceiver, message: drafter_pb2.DraftContexts
     ) -> drafter_pb2.StreamDraftsResponse:
         contexts = trunk.from_wire(message)
         steps, candidates, least = message.steps, message.candidates, message.least
@@ -126,7 +126,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
         return proposals_to_wire(proposals)
 
     @asynccontextmanager
-    async def _session(self, owner: PeerId, request: drafter_pb2.OpenDrafts) -> AsyncIterator[Drafter]:
+    async def _session(self, owner: PeerId, request: drafter_pb2.OpenDrafts) -> AsyncIterator[BranchDrafter]:
         """Open a drafting session and yield its drafter. The quota is checked first, so a refused peer costs no compute."""
         rule = rule_from_wire(request.sampling)
         capacity, limit = request.capacity, self._source.shape.max_positions + MAX_BRANCHES
@@ -151,7 +151,7 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
             self._quotas.close_session(session_id)
             log.info("drafting session %s closed", session_id.hex()[-8:])
 
-    def _drafter(self, rule: ChoiceRule, capacity: int, caller: str | None) -> Drafter:
+    def _drafter(self, rule: ChoiceRule, capacity: int, caller: str | None) -> BranchDrafter:
         model = ModelDrafter(
             self._scheduler.span,
             rule,

@@ -20,7 +20,7 @@ from tests.client.gateway.scripted import events_in
 from tests.zygote import ONLINE_PYTHON
 
 ROOT = Path(__file__).parents[2]
-TESTED_APART = {"chain.py", "classify.py", "search.py", "extract.py", "rounds.py", "agent.py", "web_app.py"}
+TESTED_APART = {"chain.py", "classify.py", "search.py", "extract.py", "rounds.py", "agent.py", "web_app.py", "plugins.py"}
 """chain.py needs LangChain, so tests/faults/clients installs that and runs it. The others have their own tests."""
 EXAMPLES = {path.name for path in (ROOT / "examples").glob("*.py")} - TESTED_APART
 RESULTS = {"ask.py": [42], "blocking.py": [42, 30], "openai_client.py": [42], "stream.py": [11]}
@@ -65,6 +65,19 @@ def test_the_extraction_prints_an_outcome_for_each_record_in_order(nodes: LocalS
     assert (done.returncode, done.stderr) == (0, "")
     outcomes = re.findall(r"^(\w+) .* -> (?:customer=|None)", done.stdout, re.MULTILINE)  # The toy may never end a string.
     assert outcomes == ["Ada", "Ben", "Cleo"], done.stdout
+
+
+@pytest.mark.faults("commands")
+def test_the_plugins_draft_weigh_and_accept_in_under_sixty_lines(nodes: LocalSwarm) -> None:
+    example, env = ROOT / "examples/plugins.py", os.environ | {"PYTHONPATH": str(ROOT), "DSD_JOIN": " ".join(nodes.joins)}
+    command = [sys.executable, example, "Mia has 17 shells. She finds 25 more. How many shells does Mia have?"]
+    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=120)
+    assert (done.returncode, done.stderr) == (0, "")
+    drafts = re.findall(r"importance (\S+)  gap (\S+) +(\w+)$", done.stdout, re.MULTILINE)
+    assert {"accepted", "rejected"} <= {fate for *_, fate in drafts}, done.stdout
+    assert all(gap == "0.00" for _, gap, fate in drafts if fate == "accepted")
+    assert all(float(importance) <= 0.5 for importance, _, fate in drafts if fate == "relaxed")
+    assert len(example.read_text().splitlines()) < 60
 
 
 @pytest.mark.faults("commands")

@@ -3,7 +3,7 @@
 The DSD paper (arXiv 2511.11733) verifies key tokens strictly, and other tokens against a relaxed threshold. `importance.py` is
 our reconstruction of how it recognises key tokens.
 
-Start at `acceptance.py`, which has the rules of relaxed acceptance, among them adaptive acceptance. `evidence.py` applies them
-to a session's tree. `zones.py` confines them to English prose, and `gain.py` suspends them when they save no time.
-`dsd_client/session/relaxation.py` configures them.
+Start at `protocols.py`, which says what a rule and a signal are, for plug-ins too. `acceptance.py` has DSD's rules, among them
+adaptive acceptance, and `evidence.py` applies a rule to a session's tree. `zones.py` confines DSD's rules to English prose, and
+`gain.py` suspends them when they save no time. `dsd_client/session/relaxation.py` configures them.
 """

@@ -40,10 +40,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any
 
 from dsd_core.errors import UsageError
-from dsd_core.speculation.acceptance.importance import CLASSES_UNKNOWN, KeyTokens, importance
+from dsd_core.speculation.acceptance.importance import CLASSES_UNKNOWN, KeyTokens, SemanticImportance
+from dsd_core.speculation.acceptance.protocols import AcceptanceRule, ImportanceSignal, Ruling, VerifiedDraft
 from dsd_core.speculation.frames import Candidate, Verdict
 from dsd_core.speculation.ids import TokenId
 
@@ -71,27 +73,19 @@ class RelaxedDraft:
     drift: float
 
 
-class Acceptance(Protocol):
-    """A rule for drafts that the target did not choose."""
+def adaptive_rule(draft: VerifiedDraft, importance: float) -> bool:
+    """The DSD paper's `AcceptanceRule`: the less important a token is, the larger the tolerance."""
+    tolerance = draft.tolerance * (1 - importance)
+    return tolerance > 0 and draft.gap is not None and draft.gap <= tolerance
 
-    @property
-    def window(self) -> int:
-        """The number of following positions that must match before a tolerated draft is committed; 0 commits it at once."""
-        ...
 
-    def forgive(self, verdict: Verdict, drafts: Sequence[TreeToken], drifted: float) -> RelaxedDraft | None:
-        """Return the draft to accept instead of the verdict's choice, if any. `drifted` is the budget spent, in nats."""
-        ...
-
-    def kl_bound(self, verdict: Verdict, token: TokenId) -> float:
-        """Return the log of the largest factor by which the rule can raise the probability of sampling `token` here."""
-        ...
+def fixed_rule(draft: VerifiedDraft, importance: float) -> bool:
+    """The baseline `AcceptanceRule`, which has one tolerance for all tokens."""
+    return adaptive_rule(draft, 0.0)
 
 
 class Exact:
     """Exact acceptance: a draft token is committed if and only if it is the target's choice."""
-
-    window = 0
 
     def forgive(self, verdict: Verdict, drafts: Sequence[TreeToken], drifted: float) -> RelaxedDraft | None:
         return None
@@ -102,7 +96,7 @@ class Exact:
 
 @dataclass(frozen=True, slots=True)
 class Adaptive:
-    """The DSD paper's adaptive acceptance: the less important a token is, the larger the tolerance.
+    """Relaxed acceptance with its limits. Without plug-ins, it is the DSD paper's adaptive acceptance.
 
     A verdict without top tokens is treated as in exact mode. Raises UsageError for settings that are out of range.
     """
@@ -120,6 +114,10 @@ class Adaptive:
     """The number of following positions that must match under the late rule; 0 disables that rule."""
     eligible: Callable[[Sequence[Candidate]], Sequence[Candidate]] = tuple
     """Selects those of a verdict's top tokens that may be committed."""
+    rule: AcceptanceRule | None = None
+    """A plug-in that replaces DSD's rule. It may exceed the tolerance, so the guarantee does not hold."""
+    signal: ImportanceSignal | None = None
+    """A plug-in that replaces DSD's signal, and with it the key tokens."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.most <= MAX_TOLERANCE_NATS:
@@ -131,29 +129,51 @@ class Adaptive:
         if self.window < 0:
             raise UsageError(f"the late rule's window is {self.window}", "it must be at least 0")
 
-    def forgive(self, verdict: Verdict, drafts: Sequence[TreeToken], drifted: float) -> RelaxedDraft | None:
+    @property
+    def has_plugins(self) -> bool:
+        """Whether `judge` runs a program's code, which may fail or stall, and so must not run within a session's step."""
+        return self.rule is not None or self.signal is not None
+
+    @property
+    def tolerance(self) -> float:
+        """The tolerance of a token of importance 0, in nats."""
+        return self.most * self.latency_factor
+
+    def near_misses(
+        self, verdict: Verdict, drafts: Sequence[TreeToken], drifted: float, context: Sequence[TokenId] = ()
+    ) -> list[tuple[RelaxedDraft, VerifiedDraft]]:
+        """Return the drafts to judge, the smallest gap first. `drifted` is the budget spent, in nats."""
         scores = {candidate.token: candidate.score for candidate in self.eligible(verdict.top)}
         beliefs = {draft.token: draft.confidence for draft in drafts}
         near = [RelaxedDraft(draft, verdict.top[0].score - scores[draft.token]) for draft in drafts if draft.token in scores]
-        best = min(near, key=lambda forgiven: forgiven.drift, default=None)
-        if best is None or drifted + best.drift > self.drift_budget:
-            return None
-        tolerance = self._tolerance(verdict, best.node.token, beliefs)
-        return best if tolerance > 0 and best.drift <= tolerance else None
+        affordable = sorted((each for each in near if drifted + each.drift <= self.drift_budget), key=attrgetter("drift"))
+        judged = affordable[:1] if self.rule is None else affordable  # DSD's rules were measured on the nearest alone.
+        return [(each, VerifiedDraft.of(each.node.token, verdict, beliefs, context, self.tolerance)) for each in judged]
+
+    def judge(self, draft: VerifiedDraft) -> Ruling:
+        """Ask the signal and then the rule about a near miss."""
+        signal = self.signal or SemanticImportance(self.key_tokens)
+        rule = self.rule or (adaptive_rule if self.weighs_importance else fixed_rule)
+        importance = signal(draft)
+        return Ruling(importance, rule(draft, importance))
+
+    def forgive(self, verdict: Verdict, drafts: Sequence[TreeToken], drifted: float) -> RelaxedDraft | None:
+        """Return the draft to accept instead of the verdict's choice, if any. This is for replays, which have no session."""
+        near = self.near_misses(verdict, drafts, drifted)
+        return next((relaxed for relaxed, draft in near if self.judge(draft).is_accepted), None)
 
     def kl_bound(self, verdict: Verdict, token: TokenId) -> float:
-        # The tolerance that `importance` leaves depends on the noise, so only the largest one gives a bound.
+        """Return the log of the largest factor by which DSD's rules can raise the probability of sampling `token` here."""
+        # The tolerance that importance leaves depends on the noise, so only the largest one gives a bound.
         log_prob = next((candidate.log_prob for candidate in verdict.top if candidate.token == token), None)
-        if log_prob is None or (self.weighs_importance and token in self.key_tokens.always):
+        keeps_key_tokens = self.weighs_importance and self.signal is None
+        if log_prob is None or (keeps_key_tokens and token in self.key_tokens.always):
             return 0.0
         others = max(0.0, -math.expm1(log_prob))
-        return -math.log1p(others * math.expm1(-self.most * self.latency_factor))
+        return -math.log1p(others * math.expm1(-self.tolerance))
 
-    def _tolerance(self, verdict: Verdict, draft: TokenId, beliefs: dict[TokenId, float]) -> float:
-        if not self.weighs_importance:
-            return self.most * self.latency_factor
-        return self.most * (1 - importance(verdict, draft, beliefs, self.key_tokens)) * self.latency_factor
 
+Acceptance = Exact | Adaptive
 
 MAX_TOLERANCE_NATS = 20.0
 """The maximum tolerance, in nats. A larger one would accept practically any draft."""
@@ -170,6 +190,8 @@ WITH_REASONING = "+reasoning"
 SAFE_MODES = ("exact", "adaptive", "late", f"adaptive{WITH_REASONING}", f"late{WITH_REASONING}")
 """The modes that keep code, numbers and copied text exact."""
 MODES = (*SAFE_MODES, "fixed")
+CUSTOM_MODE = "custom"
+"""The mode that statistics report for a plug-in's rule. No request can ask for it by this name."""
 
 
 def latency_factor(network_seconds: float, draft_seconds: float) -> float:

@@ -1,17 +1,20 @@
 """Applies relaxed acceptance to a session's tree, either at once or after drafter and target agree on the next tokens.
 
 Only sessions with a lossy acceptance rule use this module. Each event re-examines the tree, so duplicate or reordered
-verdicts make no difference, and no emitted token is retracted.
+verdicts make no difference, and no emitted token is retracted. A Judge action asks a plug-in once about a draft.
 """
 
 from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Literal
 
-from dsd_core.speculation.acceptance.acceptance import Acceptance, RelaxedDraft, contenders
+from dsd_core.speculation.acceptance.acceptance import Adaptive, RelaxedDraft, contenders
+from dsd_core.speculation.acceptance.protocols import Ruling
 from dsd_core.speculation.acceptance.zones import Zones
+from dsd_core.speculation.events import Judge, Judged
 from dsd_core.speculation.frames import Verdict
 from dsd_core.speculation.ids import TokenId, TreeTokenId
+from dsd_core.speculation.prefix import Trunk
 from dsd_core.speculation.tree import TokenTree, TreeToken
 
 LATE_REJECTION_PROBABILITY = 0.5
@@ -23,7 +26,7 @@ class After(Enum):
     """The reason why a run of matching positions ends."""
 
     AWAITED = "awaited"
-    """The next verdict is still in flight."""
+    """The next verdict, or a plug-in's ruling, is still in flight."""
     NOTHING = "nothing"
     """The next position does not match, or was not sent for verification."""
     END = "end"
@@ -35,7 +38,7 @@ class LateRule:
 
     def __init__(
         self,
-        acceptance: Acceptance,
+        acceptance: Adaptive,
         tree: TokenTree,
         *,
         is_last: Callable[[TreeToken], bool],
@@ -50,6 +53,7 @@ class LateRule:
         """
         self.correction: TreeTokenId | None = None
         """The target's choice, added as a sibling of a pending draft so that no time is lost if the draft is rejected."""
+        self.tolerance = acceptance.tolerance
         self._acceptance = acceptance
         self._tree = tree
         self._is_last = is_last
@@ -58,9 +62,19 @@ class LateRule:
         self._zones = zones
         self._drifted = 0.0
         """The spent part of the drift budget, in nats."""
+        self.rulings: dict[TreeTokenId, Ruling] = {}
+        """The rulings on the tip's children."""
+        self.awaited: Judge | None = None
+        """The request that a plug-in has yet to answer."""
+
+    def on_judged(self, judged: Judged) -> None:
+        """Record the answer to the awaited request."""
+        self.rulings[judged.node] = judged.ruling
+        self.awaited = None
 
     def committed(self, token: TokenId, verdict: Verdict) -> float:
         """Record a committed token, and return its term of the completion's KL bound, in nats."""
+        self.rulings.clear()
         was_exact = self._zones is not None and self._zones.is_exact
         if self._zones is not None:
             self._zones.push(token)
@@ -68,13 +82,17 @@ class LateRule:
 
     def forgive(self, verdict: Verdict, drafts: Sequence[TreeToken]) -> RelaxedDraft | Literal[After.AWAITED] | None:
         """Return the draft to commit instead of the tip's verdict, None if there is none, or AWAITED while undecided."""
+        if self.awaited is not None:
+            return After.AWAITED
         window = self._acceptance.window
         if window and any(draft.token == verdict.choice for draft in drafts):
             return None  # Waiting for evidence would cost about as much as changing branches.
         sent = [draft for draft in drafts if draft.verdict is not None or self._is_awaited(draft.id)]
         if not (ahead_of_choice := contenders(verdict, sent)):
             return None
-        forgiven = self._acceptance.forgive(verdict, ahead_of_choice, self._drifted)
+        forgiven = self._tolerated(verdict, ahead_of_choice)
+        if forgiven is After.AWAITED:
+            return forgiven
         if forgiven is None or (self._zones and not self._zones.allows(forgiven.node.token, verdict.choice)):
             return None
         if window:
@@ -91,6 +109,19 @@ class LateRule:
                 return None
         self._drifted += forgiven.drift
         return forgiven
+
+    def _tolerated(self, verdict: Verdict, drafts: Sequence[TreeToken]) -> RelaxedDraft | Literal[After.AWAITED] | None:
+        """Return the first near miss that the rule accepts, or AWAITED once a plug-in has to be asked."""
+        for relaxed, draft in self._acceptance.near_misses(verdict, drafts, self._drifted, Trunk(self._tree.tokens)):
+            node = relaxed.node.id
+            if not self._acceptance.has_plugins:
+                self.rulings[node] = self._acceptance.judge(draft)
+            if node not in self.rulings:
+                self.awaited = Judge(node, draft)
+                return After.AWAITED
+            if self.rulings[node].is_accepted:
+                return relaxed
+        return None
 
 
 def stands(matched: int, after: After, window: int) -> bool | None:

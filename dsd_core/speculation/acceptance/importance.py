@@ -19,7 +19,8 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from dsd_core.speculation.frames import Candidate, Verdict
+from dsd_core.speculation.acceptance.protocols import VerifiedDraft
+from dsd_core.speculation.frames import Candidate
 from dsd_core.speculation.ids import TokenId
 
 
@@ -43,23 +44,26 @@ NEAR_TIE_SIGNAL = 0.5
 "Albert" score about this much, because a real model spreads its probability over many synonyms."""
 
 
-def importance(verdict: Verdict, draft: TokenId, beliefs: Mapping[TokenId, float], key_tokens: KeyTokens) -> float:
-    """Return the importance, in [0, 1], of committing `draft` instead of the verdict's choice.
+@dataclass(frozen=True, slots=True)
+class SemanticImportance:
+    """DSD's own `ImportanceSignal`."""
 
-    `beliefs` maps the drafter's candidates at that position to their confidences. The verdict must include top tokens.
-    """
-    pair = (verdict.choice, draft)
-    quantifiers = sum(token in key_tokens.quantifiers for token in pair)
-    if quantifiers == 2 or any(token in key_tokens.always for token in pair):
-        return 1.0
-    target_probs = {candidate.token: math.exp(candidate.log_prob) for candidate in verdict.top}
-    gap = _clipped(target_probs[verdict.choice] - target_probs.get(draft, 0.0))
-    signal = max(_contrast(verdict.entropy or 0.0, beliefs), gap, _disagreement(verdict.top, beliefs))
-    if quantifiers:
-        return max(signal, QUANTIFIER_AGAINST_WORD)
-    if key_tokens == CLASSES_UNKNOWN:  # Either token may be a digit.
-        return signal
-    return _clipped((signal - NEAR_TIE_SIGNAL) / (1 - NEAR_TIE_SIGNAL))
+    key_tokens: KeyTokens = CLASSES_UNKNOWN
+
+    def __call__(self, draft: VerifiedDraft, /) -> float:
+        """Return the importance, in [0, 1], of committing `draft` instead of the target's choice. It must have top tokens."""
+        pair, beliefs = (draft.choice, draft.token), draft.confidences
+        quantifiers = sum(token in self.key_tokens.quantifiers for token in pair)
+        if quantifiers == 2 or any(token in self.key_tokens.always for token in pair):
+            return 1.0
+        target_probs = {candidate.token: math.exp(candidate.log_prob) for candidate in draft.top}
+        gap = _clipped(target_probs[draft.choice] - target_probs.get(draft.token, 0.0))
+        signal = max(_contrast(draft.entropy, beliefs), gap, _disagreement(draft.top, beliefs))
+        if quantifiers:
+            return max(signal, QUANTIFIER_AGAINST_WORD)
+        if self.key_tokens == CLASSES_UNKNOWN:  # Either token may be a digit.
+            return signal
+        return _clipped((signal - NEAR_TIE_SIGNAL) / (1 - NEAR_TIE_SIGNAL))
 
 
 def _contrast(target_entropy: float, beliefs: Mapping[TokenId, float]) -> float:

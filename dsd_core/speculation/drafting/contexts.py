@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from dsd_core.speculation.events import DraftedToken
 from dsd_core.speculation.ids import TokenId
@@ -64,7 +64,7 @@ class Contexts:
         return Contexts(self.trunk, tuple(further))
 
 
-class Drafter(Protocol):
+class BranchDrafter(Protocol):
     """Proposes tokens for one session, each with the estimated probability that the target chooses it after its ancestors.
 
     Not thread-safe. Call `close` to free its resources.
@@ -81,11 +81,18 @@ class Drafter(Protocol):
     def close(self) -> None: ...
 
 
-class Guesser(Protocol):
-    """A single-step drafter, which predicts only the next token."""
+@runtime_checkable
+class Drafter(Protocol):
+    """The public protocol of a drafter, which predicts the next token. DSD grows branches by asking it again."""
 
-    def guess(self, contexts: Contexts, count: int) -> tuple[Candidates, ...]:
-        """Return up to `count` next-token candidates for each context."""
+    def guess(self, contexts: Contexts, count: int, /) -> Sequence[Sequence[DraftedToken]]:
+        """Return up to `count` next tokens, best first, for each context `[*contexts.trunk, *tail]` of `contexts.tails`."""
         ...
+
+
+class Guesser(Drafter, Protocol):
+    """A `Drafter` that belongs to one session, which closes it."""
+
+    def guess(self, contexts: Contexts, count: int, /) -> tuple[Candidates, ...]: ...
 
     def close(self) -> None: ...

@@ -84,7 +84,7 @@ class WithNgrams:
 
 
 class Growth:
-    """One request to a drafter, as its branches grow level by level. The arguments are those of `Drafter.propose`."""
+    """One request to a drafter, as its branches grow level by level. The arguments are those of `BranchDrafter.propose`."""
 
     def __init__(self, guesser: Guesser, contexts: Contexts, steps: int, candidates: int, least: float) -> None:
         self.contexts = self._first_contexts = contexts

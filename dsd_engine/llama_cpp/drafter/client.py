@@ -100,7 +100,7 @@ class DraftSession:
         self._committed: Sequence[TokenId] = ()
 
     async def propose(self, contexts: Contexts, *, steps: int, candidates: int, least: float = 0.0) -> tuple[Proposal, ...]:
-        """Do what `Drafter.propose` does, in one request after any prefill. Raises a DsdError if the worker fails."""
+        """Do what `BranchDrafter.propose` does, in one request after any prefill. Raises a DsdError if the worker fails."""
         if self._queue is None:
             self._queue = await self._worker.revive()
             self._queue.sessions.add(self._id)

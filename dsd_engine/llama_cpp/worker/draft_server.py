@@ -9,7 +9,7 @@ neither a pipe nor the client's GIL.
                      -> held: their number, or 0 if they are gone
     drafter append   session; kept, added: the committed tokens, as a change of those of the session's previous request
     drafter propose  requests, which share each level's pass. Each has the same, and tails, steps, candidates, least: as for
-                     `Drafter.propose` -> level_seconds: the time of the last level; and replies, of which each has
+                     `BranchDrafter.propose` -> level_seconds: the time of the last level; and replies, of which each has
                          proposals: for each tail, its branches of [token, confidence, kind, siblings]
                          and seconds: the time of its levels, without the waits for a turn on the cores
                          or error: why the session cannot draft

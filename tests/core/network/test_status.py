@@ -242,6 +242,7 @@ def test_exit_codes_match_the_help_text() -> None:
         str(errors.UnsoundLibrary.exit_code): "unsound library",
         str(errors.StorageFull.exit_code): "disk full",
         str(errors.ModelUnavailable.exit_code): "hub out of reach",
+        str(errors.PluginFailed.exit_code): "plug-in failed",
         "130": "Ctrl-C",
         "143": "SIGTERM",
     }

@@ -130,9 +130,9 @@ def test_a_drafter_that_pushes_one_token_comes_near_the_bound():
 class WithoutNoise(Adaptive):
     """It takes the gap between plain log-probabilities."""
 
-    def forgive(self, verdict, drafts, drifted):
+    def near_misses(self, verdict, *others):
         top = tuple(replace(each, score=each.log_prob) for each in verdict.top)
-        return super().forgive(replace(verdict, top=top), drafts, drifted)
+        return super().near_misses(replace(verdict, top=top), *others)
 
 
 @pytest.mark.faults("core")

@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsd_core.speculation.acceptance.importance import CLASSES_UNKNOWN, KeyTokens, importance
+from dsd_core.speculation.acceptance.importance import CLASSES_UNKNOWN, KeyTokens, SemanticImportance
+from dsd_core.speculation.acceptance.protocols import VerifiedDraft
 from dsd_core.speculation.frames import Candidate, Verdict
 from dsd_core.speculation.ids import TokenId, TreeTokenId
 
@@ -18,6 +19,10 @@ def says(probs: dict[TokenId, float], entropy: float | None = None) -> Verdict:
     top = tuple(Candidate(token, math.log(share), math.log(share)) for token, share in probs.items())
     own = -sum(share * math.log(share) for share in probs.values())
     return Verdict(TreeTokenId(1), top[0].token, 0.1, top, own if entropy is None else entropy)
+
+
+def importance(verdict, draft, beliefs, key_tokens):
+    return SemanticImportance(key_tokens)(VerifiedDraft.of(draft, verdict, beliefs))
 
 
 def only(token: TokenId) -> KeyTokens:

@@ -213,9 +213,11 @@ def find_wanted(wanted: SwarmModel | None, *, or_embedded: bool = True, reads_pa
         raise unavailable
     if refusal is not None and not reads_paths:  # It is the hub's, such as for a licence that was not accepted.
         raise ModelNotFound(ErrorText.of(refusal).after("the swarm's model is not available here"))
-    raise ModelNotFound(
-        f"the swarm serves {wanted.names[0][:100]!r}, which is not available here", "name your copy with --model"
-    )
+    raise not_available_here(wanted.names[0])
+
+
+def not_available_here(name: str) -> ModelNotFound:
+    return ModelNotFound(f"the swarm serves {name[:100]!r}, which is not available here", "name your copy with --model")
 
 
 def may_name_local_files(name: str) -> bool:

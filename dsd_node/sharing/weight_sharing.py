@@ -19,7 +19,14 @@ from dsd_core.network.transport import Transport
 from dsd_core.planning.needs import SwarmModel, held_models, ordered_model
 from dsd_core.system.tasks import in_background
 from dsd_core.wire.v1 import weights_pb2_grpc
-from dsd_engine.loader.find import by_precedence, find_pinned, find_wanted, with_settings
+from dsd_engine.loader.find import (
+    by_precedence,
+    find_pinned,
+    find_wanted,
+    may_name_local_files,
+    not_available_here,
+    with_settings,
+)
 from dsd_engine.loader.shared_models import PeerModels, root_of, served_as
 from dsd_engine.loader.siblings import AUTO
 from dsd_engine.model.interface import Model, Span
@@ -62,6 +69,8 @@ class WeightSharing:
         """Whether a path in an order may be read here. A public swarm's host is a stranger to its volunteers."""
         self.is_on_one_machine = all(address.is_loopback for address, _ in Seeds.parse(config.join).peers or seeds.peers)
         """Whether all seeds run on this machine. The paths that its peers serve are then this node's too."""
+        self._has_owners_names = config.model is not None or config.role is not Role.TARGET
+        """Otherwise `find` gets the name of the model that was served last, which a stranger may have chosen."""
         self._records, self._is_busy = records, is_busy
         self.is_outdated: Callable[[], bool] = lambda: False
         """Whether the founder may have replaced the weights that this node has from it. Set if the node then renews them."""
@@ -119,11 +128,13 @@ class WeightSharing:
         that joins nobody, since any stranger may be among its peers.
         """
         held = held_models(records)
+        reads_paths = self._trusts_founder or self.is_on_one_machine
         if not name:
-            reads_paths = self._trusts_founder or self.is_on_one_machine
             return self._open(held[0], "", reads_paths=reads_paths) if held else find_wanted(None)
         name, asked = split_name(name)
         try:
+            if not (reads_paths or self._has_owners_names) and may_name_local_files(name):
+                raise not_available_here(name)
             model = find_pinned(name, held, last_commit)
         except ModelNotFound as error:
             model = self._from_peers(name, served_as(name, held), error)

@@ -124,6 +124,13 @@ async def test_an_order_never_makes_a_volunteer_open_a_path(world, monkeypatch):
         await restart(east)
     assert (host.served.model, {load.model for load in east.loads}) == (local, {OLD})
 
+    await east.stop()
+    last = LastSwarm(east.data_dir)
+    last.keep(last.read(), local.name)  # as if it had served the host's shared weights under that name
+    east.start(follow=False)
+    await world.until(lambda: east.error)
+    assert ("not available here" in str(east.error), {load.model for load in east.loads}) == (True, {OLD})
+
 
 @simulated
 async def test_a_volunteer_that_may_not_download_the_model_says_what_the_hub_said(world, monkeypatch):

@@ -14,9 +14,9 @@ TRANSFORMERS_OPTIONS = frozenset({"chat_template", "continue_final_message"})
 """The options that change the text, and that only transformers implements. DSD itself passes neither, and asks for no ids."""
 
 
-def with_template_fallback(tokenizer: AnyTokenizer) -> AnyTokenizer:
+def with_template_fallback(tokenizer: AnyTokenizer, *, is_from_peers: bool = False) -> AnyTokenizer:
     """Change a tokenizer of transformers so that it renders a chat as text in our sandbox, within limits of time and size."""
-    process = TemplateProcess(*OWN_TEMPLATE)
+    process = TemplateProcess() if is_from_peers else TemplateProcess(*OWN_TEMPLATE)
     weakref.finalize(tokenizer, process.close)
     own: Any = weakref.proxy(tokenizer)  # A cycle would keep its process alive.
 

@@ -34,7 +34,7 @@ from dsd_engine.weights.hub.ollama import Manifest, find_manifest
 from dsd_engine.weights.hub.repository import Directory, Repository
 from dsd_engine.weights.hub.suggestions import suggest_local_name, suggest_name
 
-__all__ = ["GgufModel", "find", "find_files"]
+__all__ = ["GgufModel", "find", "find_files", "open_files"]
 
 log = logging.getLogger(__name__)
 
@@ -64,8 +64,11 @@ def find(name: str) -> GgufModel | None:
             raise
         repository_id = SHORT_NAMES[name].partition(":")[0]
         raise type(error)(error.cause, f"fetch it once with: hf download {repository_id}") from error
-    if not files:
-        return None
+    return open_files(name, files, commit) if files else None
+
+
+def open_files(name: str, files: Sequence[StoredFile], commit: str = "") -> GgufModel:
+    """Open the parts of a GGUF file as a model. Raises InvalidWeights or UnsupportedModel."""
     weights = Weights.of(files)
     refuse_dialect(name, weights)
     model = GgufModel.of(name, weights, commit)

@@ -39,7 +39,7 @@ def find_damage(model: Model, spans: Sequence[Path], offered: Mapping[bytes, Fil
     or cannot be read, proves nothing.
     """
     for path, checksum in _files_of(model):
-        ranges = {key: each for key, each in offered.items() if each.file.path == path}
+        ranges = {key: each for key, each in offered.items() if isinstance(each.file, LocalFile) and each.file.path == path}
         with suppress(OSError, InvalidWeights):
             if (sha256_of(path, on_read) != checksum) if checksum else _has_other_ranges(path, ranges, on_read):
                 forget_verification(path)

@@ -5,7 +5,7 @@ import logging
 from dsd_core.errors import ModelNotFound, OutOfCapacity
 from dsd_engine.loader.drafter_cache import MAX_DRAFTER_BYTES, gguf_files, local_name
 from dsd_engine.model.torch_support import TorchMissing, has_torch
-from dsd_engine.pytorch.tokenizer import TOKENIZER_FILES
+from dsd_engine.weights.hub.checkpoint_files import TOKENIZER_FILES
 from dsd_engine.weights.hub.errors import hub_errors
 from dsd_engine.weights.hub.listing import Listing
 from dsd_engine.weights.hub.names import HubName

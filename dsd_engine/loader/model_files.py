@@ -6,10 +6,13 @@ from pathlib import Path
 from dsd_core.errors import DsdError
 from dsd_engine.llama_cpp.model import GgufModel
 from dsd_engine.model.interface import Model
+from dsd_engine.pytorch.stored_model import StoredModel
 from dsd_engine.weights.gguf.conversion.tokenizer import TEMPLATE_KEYS
 from dsd_engine.weights.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.weights import Weights
 from dsd_engine.weights.hub.checkpoint_files import PROCESSOR_TEMPLATE, TEMPLATE_FILES, TOKENIZER_CONFIG, read_templates
 from dsd_engine.weights.hub.repository import Directory
+from dsd_engine.weights.sharing.folders import open_shards, shard_weights
 
 
 def source_files(model: Model) -> list[Path]:
@@ -41,11 +44,20 @@ def lacks_template(model: Model) -> bool:
     return False
 
 
+def weights_on_disk(model: Model) -> Weights | None:
+    """Return a model's tensors if all can be read without a network. On PyTorch, an adapter's are not among them."""
+    if isinstance(model, GgufModel):
+        return model.weights if model.weights.are_local else None
+    if isinstance(model, StoredModel) and len(source_files(model)) == len(set(model.files.values())):
+        return shard_weights(list(open_shards(model.repository, model.stamps)))
+    return None
+
+
 def are_copies(one: Model, other: Model) -> bool:
-    """Return whether two GGUF models on the disk have equal tensors, byte for byte. Raises InvalidWeights if a file changes."""
-    if not (isinstance(one, GgufModel) and isinstance(other, GgufModel) and one.weights.are_local and other.weights.are_local):
+    """Return whether two models on the disk have equal tensors, byte for byte. Raises InvalidWeights if a file changes."""
+    first, second = weights_on_disk(one), weights_on_disk(other)
+    if first is None or second is None:
         return False
-    first, second = one.weights, other.weights
     sizes = [{name: tensor.nbytes for name, tensor in weights.tensors.items()} for weights in (first, second)]
     pairs = (pair for name in first.places for pair in zip(first.pieces(name), second.pieces(name), strict=True))
     return sizes[0] == sizes[1] and all(left == right for left, right in pairs)

@@ -16,6 +16,15 @@ from dsd_engine.llama_cpp.model import GgufModel
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.loader.capabilities import with_draft_head
 from dsd_engine.loader.find import find_wanted, with_settings, without_settings
+from dsd_engine.loader.model_files import weights_on_disk
+from dsd_engine.loader.shared_folders import (
+    folders_to_offer,
+    is_converted_here,
+    open_folders,
+    pass_on_folders,
+    received_folders,
+    shared_folders,
+)
 from dsd_engine.model.interface import Model, Runtime
 from dsd_engine.model.torch_support import TorchMissing
 from dsd_engine.weights import toy_model
@@ -25,7 +34,7 @@ from dsd_engine.weights.gguf.draft_heads import HeadPlan, plan_head
 from dsd_engine.weights.gguf.local_file import LocalFile
 from dsd_engine.weights.gguf.span_folders import note_sources
 from dsd_engine.weights.gguf.weights import Weights
-from dsd_engine.weights.sharing.hash_list import HEAD, MODEL, PROJECTOR
+from dsd_engine.weights.sharing.hash_list import CHECKPOINT, HEAD, MODEL, PROJECTOR
 from dsd_engine.weights.sharing.offer import Offer, OwnFiles, copies_in_spans, hash_and_offer, pass_on
 from dsd_engine.weights.sharing.overrides import OVERRIDES, overrides_to_offer, shared_overrides
 from dsd_engine.weights.sharing.own_copy import differing_tensors
@@ -94,21 +103,23 @@ class PeerModels:
         model = self.open(name, root)
         if not is_same_model(model.shape, without_settings(wanted)):
             raise InvalidWeights(f"the founder's hash list is not that of {name[:100]!r}", "name your copy with --model")
-        if self.needs_tensors and isinstance(error, ModelUnavailable) and not is_complete(model.weights):
+        if self.needs_tensors and isinstance(error, ModelUnavailable) and not is_complete(model):
             raise error  # Only the hub has the other layers, and it may come back.
         return model
 
-    def open(self, name: str, root: str, *, is_only_compared: bool = False) -> GgufModel:
+    def open(self, name: str, root: str, *, is_only_compared: bool = False) -> Model:
         """Open the model with a trusted root. If its list and header are cached, no peer is asked."""
         if not is_only_compared:
             log.info("%s comes from peers, and is verified against the root %s", name[:200], root)
         shared = SharedModel(self.peers.fetcher, name, root)
+        if not shared.with_role(MODEL):
+            return open_folders(name, shared)
         model = GgufModel.of(name, Weights.of(shared.with_role(MODEL)))
         return replace(model, is_from_peers=True, overrides=shared_overrides(shared))
 
     def lan_first(self, model: Model) -> Model:
         """Make a hub model take its tensors from peers on the LAN, where they have them. Others are returned as they are."""
-        if not isinstance(model, GgufModel) or model.weights.are_local or root_of(model):
+        if not isinstance(model, GgufModel) or model.weights.are_local or root_of(model) or shared_folders(model):
             return model
         shared = partial(self._on_lan, model.name, model.shape)
         files = {file: LanFirstFile(file, nbytes, shared) for file, nbytes in model.weights.files.items() if not file.is_here}
@@ -124,10 +135,17 @@ class PeerModels:
 
 
 def served_as(name: str, served: Sequence[SwarmModel]) -> SwarmModel | None:
-    """Return the model that peers serve under `name`, or else from a file of that name, with or without its extension."""
+    """Return the model that peers serve under `name`, or else from a file or folder of that name. ".gguf" may be left out."""
     exact = [model for model in served if name in model.names]
-    paths = [(model, PureWindowsPath(each)) for model in served for each in model.names if each.lower().endswith(".gguf")]
-    return next(iter(exact or [model for model, path in paths if name in (path.name, path.stem)]), None)
+    local = [model for model in served for each in model.names if name in _short_names(each)]
+    return next(iter(exact or local), None)
+
+
+def _short_names(name: str) -> tuple[str, ...]:
+    path = PureWindowsPath(name)
+    if name.lower().endswith(".gguf"):
+        return path.name, path.stem
+    return (path.name,) if path.anchor or name.startswith((".", "~")) else ()
 
 
 def root_of(model: Model) -> str:
@@ -138,31 +156,39 @@ def root_of(model: Model) -> str:
 
 def peer_file_of(model: Model) -> PeerFile | None:
     """Return the first file of a model that was opened from peers, or None."""
+    if folders := received_folders(model):
+        return folders[0].model.files[0]
     file = model.weights.file if isinstance(model, GgufModel) else None
     return file if isinstance(file, PeerFile) else None
 
 
 def can_share(model: Model) -> bool:
-    return isinstance(model, GgufModel)
+    return isinstance(model, GgufModel) or bool(shared_folders(model))
 
 
 def is_local_file(model: Model) -> bool:
-    """Return whether all of a model is in GGUF files on this machine, so that its offer does not depend on its spans."""
-    return isinstance(model, GgufModel) and all(isinstance(file, LocalFile) for file in model.weights.files)
+    """Return whether what peers need of a model is in this machine's own files, so that its offer outlasts its spans."""
+    if shared_folders(model):
+        return not received_folders(model)
+    is_gguf = isinstance(model, GgufModel) and all(isinstance(file, LocalFile) for file in model.weights.files)
+    return is_gguf or is_converted_here(model)
 
 
 def local_identity(model: Model) -> str:
-    """Return a name for the present content of a model's local GGUF files, or "" if it is not in such files."""
+    """Return a name for the present content of a model's local weight files, or "" if it is not in such files."""
+    if is_converted_here(model) or (CHECKPOINT in shared_folders(model) and is_local_file(model)):
+        return model.weights_id
     files = model.weights.files if isinstance(model, GgufModel) else ()
     return " ".join(f"{file.path} {file.stamp}" for file in files if isinstance(file, LocalFile))
 
 
-def require_same_weights(own: Model, founders: GgufModel, on_progress: Callable[[float], None]) -> None:
+def require_same_weights(own: Model, founders: Model, on_progress: Callable[[float], None]) -> None:
     """Raise InvalidWeights unless the tensors of a local model are those that the founder lists."""
-    assert isinstance(own, GgufModel), "see local_identity"
-    if differing := differing_tensors(own.weights, founders.weights, on_progress):
+    weights = own.weights if isinstance(own, GgufModel) else weights_on_disk(own)
+    listed = _listed_weights(founders)
+    if weights and listed and (differing := differing_tensors(weights, listed, on_progress)):
         more = f" and {len(differing) - 1} more" if len(differing) > 1 else ""
-        file = own.weights.places[differing[0]].file
+        file = weights.places[differing[0]].file
         raise InvalidWeights(
             f"{file} differs from the founder's copy in the tensor {differing[0][:100]}{more}, so one of the two is damaged",
             "download it again",
@@ -190,7 +216,11 @@ def with_expected_head(model: Model, runtime: Runtime, name: str | None, *, is_p
 
 
 def make_offer(model: Model, head_name: str | None, on_chunk: Callable[[int], None], *, with_head: bool) -> Offer:
-    """Collect what this machine can send of a GGUF model, hashing it unless it came from peers. Raises DsdError."""
+    """Collect what this machine can send of a model, hashing it unless it came from peers. Raises DsdError."""
+    if received := received_folders(model):
+        return pass_on_folders(received)
+    if shared_folders(model):
+        return hash_and_offer(folders_to_offer(model), {}, on_chunk)
     assert isinstance(model, GgufModel), "see can_share"
     weights = model.weights
     head = _head_plan(model, head_name) if with_head else None
@@ -201,12 +231,12 @@ def make_offer(model: Model, head_name: str | None, on_chunk: Callable[[int], No
         copies |= copies_in_spans(own[1], lambda layers: own[0])
     if isinstance(weights.file, PeerFile):
         opened = {*weights.files, *(head.source.files if head else ()), *weights.file.model.with_role(OVERRIDES)}
-        return pass_on(weights.file.model, opened, copies)
-    groups = [OwnFiles(MODEL, weights, model.sampled_ranges())]
+        return pass_on(weights.file.model, opened, copies, {})
+    groups = [OwnFiles(MODEL, weights, model.sampled_ranges(), is_converted_here=is_converted_here(model))]
     if head is not None and head.is_in_hash_list and head.source is not weights and head.source.are_local:
         groups.append(OwnFiles(HEAD, head.source))
     if projector := _intact_projector(model):
-        groups.append(OwnFiles(PROJECTOR, projector))
+        groups.append(OwnFiles(PROJECTOR, projector, is_converted_here=is_converted_here(model)))
     if model.overrides:
         groups.append(overrides_to_offer(model.overrides))
     return hash_and_offer(groups, copies, on_chunk)
@@ -229,8 +259,10 @@ def _head_plan(model: GgufModel, name: str | None) -> HeadPlan | None:
 
 
 def _intact_projector(model: GgufModel) -> Weights | None:
-    from dsd_engine.llama_cpp.projector.source import local_projector  # A client without images does not need it.
+    from dsd_engine.llama_cpp.projector.source import local_projector, own_projector  # A client may not need it.
 
+    if is_converted_here(model):
+        return own_projector(model)
     if (path := local_projector(model)) is None:
         return None
     try:
@@ -255,5 +287,15 @@ def _head_in(shared: SharedModel | None) -> Weights | None:
     return Weights.of(files) if files else None
 
 
-def is_complete(weights: Weights) -> bool:
+def is_complete(model: Model) -> bool:
+    """Return whether the hash list of a model from peers has all of its tensors."""
+    if (weights := _listed_weights(model)) is None:
+        return False
     return sum(len(file.listed.extents) - 1 for file in weights.files if isinstance(file, PeerFile)) >= len(weights.places)
+
+
+def _listed_weights(model: Model) -> Weights | None:
+    """Return the tensors of a model from peers, or None if they are those of an adapter's base on the hub."""
+    if folders := received_folders(model):
+        return folders[0].weights if folders[0].role == CHECKPOINT else None
+    return model.weights if isinstance(model, GgufModel) else None

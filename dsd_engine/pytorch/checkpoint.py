@@ -22,6 +22,8 @@ from dsd_engine.weights.hub.file_stamp import require_unchanged
 from dsd_engine.weights.hub.repair import how_to_repair
 from dsd_engine.weights.hub.tensor_names import BASE, HEAD, decoder_names, standard_names, unused_tensor
 from dsd_engine.weights.lora.update import AdapterFile, LowRankUpdate
+from dsd_engine.weights.retention.in_use import FileClaim
+from dsd_engine.weights.sharing.peer_repository import PeerRepository
 
 Progress = Callable[[int, int], None]
 """A progress callback, called with the bytes loaded so far and the total bytes to load."""
@@ -55,6 +57,24 @@ class Checkpoint:
     def files_of(self, layers: range) -> set[str]:
         """Return the checkpoint's files that a span needs. An LM head that an adapter adds is in none of them."""
         return {self._source.files[name] for name in self.of_span(layers) if name in self._source.files}
+
+    def stored_for(self, layers: range) -> set[str]:
+        """Return the checkpoint's tensors that a span is read from. An adapter may replace some, or use one twice."""
+        patches, names = self._source.adapter.patches if self._source.adapter else {}, self.of_span(layers)
+        patched = (patches[name] for name in names & patches.keys())
+        return (names - patches.keys()) | {patch.source for patch in patched if not patch.is_saved}
+
+    def download(self, layers: range, progress: Progress | None) -> FileClaim:
+        """Put a span's weights on the disk. Without `progress`, the hub shows its own bar."""
+        repository = self._source.repository
+        if isinstance(repository, PeerRepository):
+            return repository.fetch_span(layers, self.stored_for(layers), progress or (lambda loaded, total: None))
+        if progress is not None:
+            repository.fetch_weights(self.files_of(layers), progress)
+        else:
+            for file in sorted(self.files_of(layers)):
+                repository.fetch(file)
+        return FileClaim()  # DSD never deletes from the Hugging Face cache.
 
     def elements(self, names: Iterable[str]) -> int:
         """Count the weights in some tensors. Older checkpoints hold masks too, as booleans."""
@@ -120,7 +140,7 @@ class WeightReader(ExitStack):
         self,
         source: StoredModel,
         device: torch.device,
-        download: Callable[[], None],
+        download: Callable[[], FileClaim],
         on_read: Callable[[int], None],
         *,
         blank: bool,
@@ -132,6 +152,7 @@ class WeightReader(ExitStack):
         super().__init__()
         self._source, self._device, self._on_read, self._blank = source, device, on_read, blank
         self._download = download
+        self._claim = FileClaim()
         self._files: dict[str, WeightFile] = {}
 
     def read(self, names: Sequence[str], shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
@@ -159,15 +180,21 @@ class WeightReader(ExitStack):
 
     def _open(self, file: str) -> WeightFile:
         if not self._files:
-            self._download()
+            self._claim = self._download()
+            self.callback(self._claim.close)
         if file not in self._files:
-            repository = self._source.repository
-            if (path := repository.fetch(file)) is None:
-                raise InvalidWeights(f"{repository} lacks {file}, which its index names", how_to_repair(repository))
-            if (checksum := repository.checksum(file)) is not None:
-                require_intact(path, checksum)
-            self._files[file] = self.enter_context(WeightFile(path))
+            self._files[file] = self.enter_context(self._verified(file))
         return self._files[file]
+
+    def _verified(self, file: str) -> WeightFile:
+        repository = self._source.repository
+        if isinstance(repository, PeerRepository):  # The download has verified its span file.
+            return WeightFile(*repository.locate(file, self._claim))
+        if (path := repository.fetch(file)) is None:
+            raise InvalidWeights(f"{repository} lacks {file}, which its index names", how_to_repair(repository))
+        if (checksum := repository.checksum(file)) is not None:
+            require_intact(path, checksum)
+        return WeightFile(path)
 
     def require_unchanged(self) -> None:
         """Raise InvalidWeights if a file that was read is no longer the one that was fingerprinted."""

@@ -107,11 +107,7 @@ def load_decoder(
         if progress is not None:
             progress(loaded, total)
 
-    def download() -> None:
-        if progress is not None:  # Otherwise each file is fetched when it is opened, with the hub's own bar.
-            source.repository.fetch_weights(checkpoint.files_of(layers), progress)
-
-    with WeightReader(source, device, download, on_read, blank=blank) as reader:
+    with WeightReader(source, device, lambda: checkpoint.download(layers, progress), on_read, blank=blank) as reader:
         has_head = layers.stop == source.num_layers
         is_tied = has_head and layers.start == 0 and checkpoint.head == checkpoint.embedding
         head_shape = source.vocab_size, source.hidden_size

@@ -26,12 +26,13 @@ from dsd_engine.weights import toy_model
 from dsd_engine.weights.hub.checkpoint_files import MERGE_ADAPTER, read_config
 from dsd_engine.weights.hub.decoder_config import decoder_settings
 from dsd_engine.weights.hub.file_stamp import file_stamp
-from dsd_engine.weights.hub.fingerprint import fingerprint, sample_range
+from dsd_engine.weights.hub.fingerprint import fingerprint, sample_range, sampled_tensors
 from dsd_engine.weights.hub.names import is_hub_id
 from dsd_engine.weights.hub.repository import CONFIG, Directory, Repository, one_line, weight_files
-from dsd_engine.weights.hub.safetensors_header import TensorShape
+from dsd_engine.weights.hub.safetensors_header import SAMPLE_BYTES, TensorShape
 from dsd_engine.weights.hub.suggestions import known_models, sibling_model_directories, suggest_name
 from dsd_engine.weights.lora.adapter import Adapter, open_adapter
+from dsd_engine.weights.sharing.peer_repository import PeerRepository
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig, PreTrainedTokenizerBase
@@ -67,7 +68,8 @@ class ModelSource(StoredModel):
         from dsd_engine.chat.given_template import use_template  # Nodes need no Jinja.
         from dsd_engine.chat.template_fallback import with_template_fallback
 
-        return use_template(with_template_fallback(load_tokenizer(self)), self.settings.template)
+        is_from_peers = isinstance((self.adapter or self).repository, PeerRepository)
+        return use_template(with_template_fallback(load_tokenizer(self), is_from_peers=is_from_peers), self.settings.template)
 
     def generation_settings(self) -> Mapping[str, Any]:
         """Return the settings of generation_config.json, taking `eos_token_id` from the decoder's config if it is absent."""
@@ -85,6 +87,11 @@ def resolve(model: str) -> ModelSource:
     repository = Directory(toy_model.DIRECTORIES[name]) if name in toy_model.DIRECTORIES else _repository(model)
     if {Path(file).suffix for file in repository.files} & {".gguf", ".safetensors"} == {".gguf"}:
         raise ModelNotFound(f"{repository} has only GGUF weights", f"add a quantisation, as in {repository}:Q4_K_M")
+    return open_repository(name, repository)
+
+
+def open_repository(name: str, repository: Repository) -> ModelSource:
+    """Open the checkpoint or the adapter in a repository. It raises like `resolve`."""
     if (adapter := open_adapter(repository)) is None:
         return _open_checkpoint(name, repository, read_config(repository))
     return _merged(_open_checkpoint(name, adapter.base, dict(adapter.config)), adapter)
@@ -112,6 +119,15 @@ def _open_checkpoint(name: str, repository: Repository, settings: dict[str, Any]
     return ModelSource(name, config, tensors, files, repository, manifest_hash, _fingerprint(repository, files), stamps)
 
 
+def sampled_ranges(repository: Repository) -> list[tuple[str, int, int]]:
+    """Return the tensor name, file offset and length of each sample that opening a checkpoint reads."""
+    tensors = {name: stored for file in weight_files(repository) for name, stored in repository.layout(file).items()}
+    ranges = [(name, *sample_range(tensors[name].start, tensors[name].nbytes)) for name in sampled_tensors(tensors)]
+    if (last := _last_queries(tensors)) is not None:
+        ranges.append((last, tensors[last].start, min(SAMPLE_BYTES, tensors[last].nbytes)))
+    return ranges
+
+
 def _repository(model: str) -> Repository:
     try:
         path = Path(model).expanduser()
@@ -136,7 +152,9 @@ def _repository(model: str) -> Repository:
 
 
 def _is_pinned(repository: Repository, file: str) -> bool:
-    """Return whether a hub commit vouches for a file. It does not for a plain file that lies in the download cache."""
+    """Return whether a hash list or a hub commit vouches for a file. A commit does not for a plain file in the cache."""
+    if isinstance(repository, PeerRepository):
+        return True
     return bool(repository.commit) and not ((repository.directory / file).is_file() and repository.checksum(file) is None)
 
 

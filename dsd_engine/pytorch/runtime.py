@@ -19,6 +19,7 @@ from dsd_engine.pytorch.families import is_splittable
 from dsd_engine.pytorch.span import Span, kv_layout
 from dsd_engine.pytorch.stored_model import StoredModel
 from dsd_engine.weights.retention.in_use import FileClaim
+from dsd_engine.weights.sharing.peer_repository import PeerRepository
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,17 +93,18 @@ class TorchRuntime:
         return all((self.source.repository.directory / file).is_file() for file in self._files(layers))
 
     def is_stored(self, layers: range) -> bool:
+        if isinstance(repository := self.source.repository, PeerRepository):
+            return repository.has_span(layers, Checkpoint(self.source).stored_for(layers))
         return self.is_at_hand(layers)
 
     def download_bytes(self, layers: range) -> int:
         """The hub sends whole files, and a peer only the span's tensors."""
-        repository, names = self.source.repository, Checkpoint(self.source).of_span(layers)
+        repository, names = self.source.repository, Checkpoint(self.source).stored_for(layers)
         tensors = (each for file in self._files(layers) for each in repository.layout(file).items())
         return sum(tensor.nbytes for name, tensor in tensors if repository.commit or name in names)
 
     def download(self, layers: range, progress: Progress | None = None) -> FileClaim:
-        self.source.repository.fetch_weights(self._files(layers), progress or (lambda loaded, total: None))
-        return FileClaim()  # DSD never deletes from the Hugging Face cache.
+        return Checkpoint(self.source).download(layers, progress or (lambda loaded, total: None))
 
     def _files(self, layers: range) -> set[str]:
         return Checkpoint(self.source).files_of(layers)
@@ -119,6 +121,7 @@ class TorchRuntime:
     def load(self, layers: range, progress: Progress | None = None) -> Span:
         span = Span.load(self.source, layers, device=self.device, dtype=self.compute_dtype.value, progress=progress)
         span.wire_dtype = devices.DTYPE_NAMES[self.dtype.value]
+        self.download(layers).attach_to(span)  # A span file must stay, for the next start and for peers.
         return span
 
 

@@ -12,6 +12,7 @@ from dsd_engine.weights.hub.safetensors_header import TensorShape
 from dsd_engine.weights.hub.weights_id import weights_id
 from dsd_engine.weights.lora.adapter import Adapter
 from dsd_engine.weights.lora.text_files import TextFiles
+from dsd_engine.weights.sharing.peer_repository import PeerRepository
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig
@@ -50,7 +51,8 @@ class StoredModel:
 
     @property
     def weights_id(self) -> str:
-        of_base = weights_id(self.repository.commit, self.stamps.values())
+        of_peers = [self.repository.identity] if isinstance(self.repository, PeerRepository) else []
+        of_base = weights_id(self.repository.commit, self.stamps.values(), of_peers)
         return self.adapter.mark(of_base) if self.adapter else of_base
 
     @property

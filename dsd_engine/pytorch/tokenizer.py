@@ -6,24 +6,12 @@ from dsd_core.errors import ModelNotFound
 from dsd_core.system.written_text import SAVE_AS_UTF_8
 from dsd_engine.pytorch.import_lock import IMPORT_LOCK
 from dsd_engine.pytorch.stored_model import StoredModel
-from dsd_engine.weights.hub.checkpoint_files import TEMPLATE_FILES, has_optional, missing_tokenizer
+from dsd_engine.weights.hub.checkpoint_files import TEMPLATE_FILES, TOKENIZER_FILES, has_optional, missing_tokenizer
 from dsd_engine.weights.hub.repository import one_line
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-TOKENIZER_FILES = (
-    "tokenizer_config.json",
-    "tokenizer.json",
-    "tokenizer.model",
-    "vocab.json",
-    "merges.txt",
-    "added_tokens.json",
-    "special_tokens_map.json",
-    *TEMPLATE_FILES.values(),
-    "generation_config.json",
-)
-"""All files that a tokenizer may need, plus the sampling defaults. A repository usually has only some of them."""
 VOCABULARIES = (("tokenizer.json",), ("tokenizer.model",), ("tekken.json",), ("vocab.json", "merges.txt"))
 """The sets of files that hold a whole vocabulary. Without one, transformers builds a tokenizer that drops or splits text."""
 

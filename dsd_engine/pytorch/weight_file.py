@@ -5,6 +5,7 @@ nothing is held twice (a mapped file counts as resident beside its copy), and a 
 instead of a bus fault.
 """
 
+from collections.abc import Mapping
 from pathlib import Path
 
 import torch
@@ -13,6 +14,7 @@ from dsd_core.errors import UnsupportedModel
 from dsd_engine.weights.hub.safetensors_header import (
     MAX_HEADER_BYTES,
     SAMPLE_BYTES,
+    StoredTensor,
     TensorShape,
     damaged,
     read_beginning,
@@ -30,9 +32,10 @@ DTYPES = {"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF1
 class WeightFile:
     """An open safetensors file, for use as a context manager."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, tensors: Mapping[str, StoredTensor] | None = None) -> None:
+        """`tensors` locates them in a file that has another kind of header: a span file from peers."""
         self.path = path
-        self.tensors = read_header(path)
+        self.tensors = read_header(path) if tensors is None else tensors
         self._file = path.open("rb", buffering=0)
 
     def __enter__(self) -> "WeightFile":

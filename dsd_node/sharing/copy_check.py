@@ -1,4 +1,4 @@
-"""Checks a node's own model file against the root that the founder has signed."""
+"""Checks a node's own copy of a model against the root that the founder has signed."""
 
 import asyncio
 import logging
@@ -48,7 +48,7 @@ class CopyCheck:
         try:
             require_same_weights(model, founders, self._on_progress)
         except InvalidWeights as error:
-            if not (may_replace and is_complete(founders.weights)):
+            if not (may_replace and is_complete(founders)):
                 raise
             log.warning("%s; this node takes its layers from its peers instead", error.cause)
             return with_settings(founders, model.shape.settings)

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1e\x64sd_core/wire/v1/weights.proto\x12\x06\x64sd.v1\":\n\x0bReadRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x0e\n\x06length\x18\x03 \x01(\r\">\n\x0cReadResponse\x12\x0f\n\x07\x63ontent\x18\x01 \x01(\x0c\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12\x0f\n\x07is_busy\x18\x03 \x01(\x08\"-\n\x08HashList\x12!\n\x05\x66iles\x18\x01 \x03(\x0b\x32\x12.dsd.v1.ListedFile\"z\n\nListedFile\x12\x0c\n\x04role\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12\x1f\n\x07\x65xtents\x18\x03 \x03(\x0b\x32\x0e.dsd.v1.Extent\x12\x1f\n\x07samples\x18\x04 \x03(\x0b\x32\x0e.dsd.v1.Sample\x12\x0e\n\x06origin\x18\x05 \x01(\x0c\"7\n\x06\x45xtent\x12\r\n\x05start\x18\x01 \x01(\x04\x12\x0e\n\x06length\x18\x02 \x01(\x04\x12\x0e\n\x06hashes\x18\x03 \x01(\x0c\"(\n\x06Sample\x12\r\n\x05start\x18\x01 \x01(\x04\x12\x0f\n\x07\x63ontent\x18\x02 \x01(\x0c\x32\x42\n\rWeightService\x12\x31\n\x04Read\x12\x13.dsd.v1.ReadRequest\x1a\x14.dsd.v1.ReadResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1e\x64sd_core/wire/v1/weights.proto\x12\x06\x64sd.v1\":\n\x0bReadRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x0e\n\x06length\x18\x03 \x01(\r\">\n\x0cReadResponse\x12\x0f\n\x07\x63ontent\x18\x01 \x01(\x0c\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12\x0f\n\x07is_busy\x18\x03 \x01(\x08\"-\n\x08HashList\x12!\n\x05\x66iles\x18\x01 \x03(\x0b\x32\x12.dsd.v1.ListedFile\"\x88\x01\n\nListedFile\x12\x0c\n\x04role\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12\x1f\n\x07\x65xtents\x18\x03 \x03(\x0b\x32\x0e.dsd.v1.Extent\x12\x1f\n\x07samples\x18\x04 \x03(\x0b\x32\x0e.dsd.v1.Sample\x12\x0e\n\x06origin\x18\x05 \x01(\x0c\x12\x0c\n\x04name\x18\x06 \x01(\t\"7\n\x06\x45xtent\x12\r\n\x05start\x18\x01 \x01(\x04\x12\x0e\n\x06length\x18\x02 \x01(\x04\x12\x0e\n\x06hashes\x18\x03 \x01(\x0c\"(\n\x06Sample\x12\r\n\x05start\x18\x01 \x01(\x04\x12\x0f\n\x07\x63ontent\x18\x02 \x01(\x0c\x32\x42\n\rWeightService\x12\x31\n\x04Read\x12\x13.dsd.v1.ReadRequest\x1a\x14.dsd.v1.ReadResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,12 +37,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_READRESPONSE']._serialized_end=164
   _globals['_HASHLIST']._serialized_start=166
   _globals['_HASHLIST']._serialized_end=211
-  _globals['_LISTEDFILE']._serialized_start=213
-  _globals['_LISTEDFILE']._serialized_end=335
-  _globals['_EXTENT']._serialized_start=337
-  _globals['_EXTENT']._serialized_end=392
-  _globals['_SAMPLE']._serialized_start=394
-  _globals['_SAMPLE']._serialized_end=434
-  _globals['_WEIGHTSERVICE']._serialized_start=436
-  _globals['_WEIGHTSERVICE']._serialized_end=502
+  _globals['_LISTEDFILE']._serialized_start=214
+  _globals['_LISTEDFILE']._serialized_end=350
+  _globals['_EXTENT']._serialized_start=352
+  _globals['_EXTENT']._serialized_end=407
+  _globals['_SAMPLE']._serialized_start=409
+  _globals['_SAMPLE']._serialized_end=449
+  _globals['_WEIGHTSERVICE']._serialized_start=451
+  _globals['_WEIGHTSERVICE']._serialized_end=517
 # @@protoc_insertion_point(module_scope)

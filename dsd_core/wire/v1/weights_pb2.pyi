@@ -88,16 +88,23 @@ class ListedFile(google.protobuf.message.Message):
     EXTENTS_FIELD_NUMBER: builtins.int
     SAMPLES_FIELD_NUMBER: builtins.int
     ORIGIN_FIELD_NUMBER: builtins.int
+    NAME_FIELD_NUMBER: builtins.int
     role: builtins.str
-    """"model", "head" or "projector". Readers ignore files with other roles."""
+    """"model", "head" or "projector" for a GGUF file; "checkpoint" or "adapter" for a file of a folder; "base" for the name
+    of an adapter's base on the hub. Readers ignore files with other roles.
+    """
     size: builtins.int
     origin: builtins.bytes
-    """If the file is on the hub, or converted, only the tensors that the list's author holds are listed. This then names the
-    file across lists.
+    """If the file is on the hub, or converted from there, only the tensors that the list's author holds are listed. This then
+    names the file across lists.
     """
+    name: builtins.str
+    """The file's name in its folder. Only those of a model's own files are valid."""
     @property
     def extents(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Extent]:
-        """The GGUF header, and then the tensors, in ascending order without overlap."""
+        """The header, and then the tensors, in ascending order without overlap. Except for a checkpoint's safetensors files, a
+        file of a folder has one extent.
+        """
 
     @property
     def samples(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Sample]:
@@ -111,8 +118,9 @@ class ListedFile(google.protobuf.message.Message):
         extents: collections.abc.Iterable[global___Extent] | None = ...,
         samples: collections.abc.Iterable[global___Sample] | None = ...,
         origin: builtins.bytes = ...,
+        name: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["extents", b"extents", "origin", b"origin", "role", b"role", "samples", b"samples", "size", b"size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["extents", b"extents", "name", b"name", "origin", b"origin", "role", b"role", "samples", b"samples", "size", b"size"]) -> None: ...
 
 global___ListedFile = ListedFile
 

@@ -40,7 +40,7 @@ def find_projector(model: Model, name: str | None = None, max_tokens: int | None
         return None
     if name is None and has_shared_projector(model.weights):  # The model came from peers, so the hub may not have it.
         return GgufProjector(model, lambda: _from_peers(model), max_tokens)
-    weights = _own(model) if name is None else _checked(model, _named(strip_hub_url(name)))
+    weights = own_projector(model) if name is None else _checked(model, _named(strip_hub_url(name)))
     return None if weights is None else GgufProjector(model, lambda: weights, max_tokens)
 
 
@@ -58,7 +58,7 @@ def image_support(model: Model) -> FormatSupport:
 def local_projector(model: GgufModel) -> Path | None:
     """Return the model's `mmproj` file if that is on this machine, for a node to share. Nothing is downloaded."""
     with suppress(DsdError):
-        if (weights := _own(model)) is not None and isinstance(weights.file, LocalFile):
+        if (weights := own_projector(model)) is not None and isinstance(weights.file, LocalFile):
             return weights.file.path
     return None
 
@@ -80,7 +80,8 @@ def _from_peers(model: GgufModel) -> Weights:
     return weights
 
 
-def _own(model: GgufModel) -> Weights | None:
+def own_projector(model: GgufModel) -> Weights | None:
+    """Return the projector that is converted with a model or lies beside it, or None if it has no usable one."""
     file = _converted(model) or _beside(model)
     try:
         return None if file is None else _checked(model, file)

@@ -37,6 +37,11 @@ def root() -> Path:
     return span_files.root().parent
 
 
+def folders_root() -> Path:
+    """Return the place of the configs, tokenizers and adapters that have come from peers."""
+    return root() / "folders"
+
+
 def last_served(node: str, data_dir: Path | None) -> in_use.LastServed:
     return in_use.LastServed(span_files.root(), node, data_dir)
 

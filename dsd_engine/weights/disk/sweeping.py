@@ -9,10 +9,11 @@ from pathlib import Path
 
 from huggingface_hub import constants
 
-from dsd_engine.weights.disk.stored_models import root
+from dsd_engine.weights.disk.stored_models import folders_root, root
 from dsd_engine.weights.gguf import span_files
 from dsd_engine.weights.retention import in_use
-from dsd_engine.weights.retention.deletion import PART_SUFFIX, Kind, delete, delete_if_empty
+from dsd_engine.weights.retention.deletion import PART_SUFFIX, Kind, delete, delete_folder, delete_if_empty
+from dsd_engine.weights.retention.lease import Lease
 
 SMALL_CACHES = ("checks", "commits", "hashes", "shared", "verified", "vocabularies")
 """The folders of headers, hash lists, checksums and checks of models. All of it can be fetched or computed again."""
@@ -42,6 +43,7 @@ def sweep_if_due() -> None:
             span_files.enforce_budget()
         _remove_earlier_projectors()
         _remove_abandoned_parts()
+        _remove_unused_folders()
         sweep_small_caches()
 
 
@@ -52,6 +54,14 @@ def _remove_abandoned_parts() -> None:
             blob = part.with_name(part.name.removesuffix(PART_SUFFIX))
             if blob.exists() or time.time() - part.stat().st_mtime > span_files.IDLE_SECONDS:
                 delete([part], Kind.HUB_PART, "its download was given up")
+
+
+def _remove_unused_folders() -> None:
+    """Delete the configs, tokenizers and adapters from peers that no process has opened for long."""
+    for lock in folders_root().glob(f"*/{in_use.FOLDER_LOCK}"):
+        with suppress(OSError):
+            if time.time() - lock.stat().st_mtime > MAX_AGE_SECONDS and not Lease.is_held(lock):
+                delete_folder(lock.parent, Kind.PEER_FOLDER, "its model has not been used for a long time")
 
 
 def _remove_earlier_projectors() -> None:

@@ -15,6 +15,18 @@ ADAPTER_WEIGHTS = "adapter_model.safetensors"
 TEMPLATE_FILES = {"default": "chat_template.jinja", "tool_use": "additional_chat_templates/tool_use.jinja"}
 """The files of the two templates between which transformers and llama.cpp choose by themselves."""
 PROCESSOR_TEMPLATE = "chat_template.json"
+TOKENIZER_FILES = (
+    TOKENIZER_CONFIG,
+    "tokenizer.json",
+    "tokenizer.model",
+    "vocab.json",
+    "merges.txt",
+    "added_tokens.json",
+    "special_tokens_map.json",
+    *TEMPLATE_FILES.values(),
+    "generation_config.json",
+)
+"""All files that a tokenizer may need, plus the sampling defaults. A repository usually has only some of them."""
 MERGE_ADAPTER = "merge it with PEFT's merge_and_unload(), and name the saved result"
 
 

@@ -133,7 +133,7 @@ def weight_files(repository: Repository) -> list[str]:
     if index is None:
         return _shards_without_index(repository)
     files = index.get("weight_map")
-    if not isinstance(files, dict) or not all(_is_plain_name(file) for file in files.values()):
+    if not isinstance(files, dict) or not all(is_shard_name(file) for file in files.values()):
         raise InvalidWeights(f"{INDEX} of {repository} is malformed", how_to_repair(repository))
     shards = sorted(set(files.values()))
     missing = [shard for shard in shards if shard not in present]
@@ -145,7 +145,7 @@ def weight_files(repository: Repository) -> list[str]:
 
 def _shards_without_index(repository: Repository) -> list[str]:
     """Return the one complete set of numbered shards."""
-    stored = sorted(file for file in repository.files if _is_plain_name(file))
+    stored = sorted(file for file in repository.files if is_shard_name(file))
     numbered = [match for file in stored if (match := _SHARD.fullmatch(file))]
     counts = {int(match["count"]) for match in numbered}
     if len(counts) > 1:
@@ -164,6 +164,6 @@ def _shards_without_index(repository: Repository) -> list[str]:
     raise InvalidWeights(cause, "name the directory or repository that has them")
 
 
-def _is_plain_name(file: object) -> bool:
+def is_shard_name(file: object) -> bool:
     """Return whether an entry of the untrusted shard index names a safetensors file in the same directory."""
     return isinstance(file, str) and file.endswith(".safetensors") and "/" not in file and "\\" not in file

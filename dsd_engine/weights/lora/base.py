@@ -3,6 +3,7 @@
 import os
 import re
 from pathlib import Path
+from typing import Protocol, runtime_checkable
 
 from dsd_core.errors import ModelNotFound
 from dsd_engine.weights.hub.names import is_hub_id
@@ -14,8 +15,17 @@ _SNAPSHOT = re.compile(r".*[/\\]models--(?P<owner>[\w.-]+?)--(?P<name>[\w.-]+)[/
 """Matches a directory in the hub's cache. Every machine finds that model by its id."""
 
 
+@runtime_checkable
+class KnowsItsBase(Protocol):
+    """An adapter whose base is settled, whatever its configuration names: one from peers has the founder's."""
+
+    def find_base(self) -> Repository: ...
+
+
 def find_base(adapter: Repository, config: LoraConfig) -> Repository:
     """Return the base in a directory or on the hub. Only a local adapter may name a directory. Raises ModelNotFound."""
+    if isinstance(adapter, KnowsItsBase):
+        return adapter.find_base()
     name = f"{config.base}@{config.revision}" if config.revision else config.base
     if cached := _SNAPSHOT.fullmatch(config.base):
         name = f"{cached['owner']}/{cached['name']}@{cached['commit']}"

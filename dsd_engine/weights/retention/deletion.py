@@ -29,6 +29,7 @@ class Kind(Enum):
 
     SPAN = rf"({_SPAN_FOLDER})/({_SPAN_FILE}|name|base|origin|{_DRAFT})"
     SPAN_FOLDER = _SPAN_FOLDER
+    PEER_FOLDER = rf"folders/{_HASH}"
     LAST_SERVED = r"last-served/[0-9a-f]{32}\.json"
     SMALL_CACHE = (
         rf"(checks|hashes|shared|verified|vocabularies)/({_HASH}|{_DRAFT})|vocabularies/{_HASH}\.gguf"

@@ -21,6 +21,8 @@ from dsd_engine.weights.retention.lease import Lease, close_all
 LOCK_SUFFIXES = (".lock", ".served")
 DATA_SUFFIXES = (".gguf", ".gguf.incomplete", ".sums", ".link")
 NAME_FILE = "name"
+FOLDER_LOCK = "served"
+"""The file in a folder from peers that its users lock."""
 LAST_SERVED = "last-served"
 """The folder beside that of the spans which holds one record for each node."""
 VERSION = 1

@@ -6,14 +6,19 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import TypeAlias
 
 from huggingface_hub import constants
 
+from dsd_engine.weights.gguf.conversion.file import ConvertedFile
 from dsd_engine.weights.gguf.local_file import LocalFile
 from dsd_engine.weights.hub.cache import store
 from dsd_engine.weights.hub.checksums import require_intact
 from dsd_engine.weights.hub.file_stamp import STAMP_RESOLUTION_SECONDS
 from dsd_engine.weights.sharing.hash_list import CHUNK_BYTES, HASH_BYTES
+
+OwnFile: TypeAlias = LocalFile | ConvertedFile
+"""A file on this machine, or one that is converted from such files as it is read."""
 
 
 def hash_bytes(content: bytes) -> bytes:
@@ -22,11 +27,11 @@ def hash_bytes(content: bytes) -> bytes:
     return b"".join(hashlib.sha256(view[at : at + CHUNK_BYTES]).digest() for at in range(0, len(view), CHUNK_BYTES))
 
 
-def hash_chunk(file: LocalFile, start: int, count: int) -> bytes:
+def hash_chunk(file: OwnFile, start: int, count: int) -> bytes:
     return hashlib.sha256(file.read(start, count)).digest()
 
 
-def hash_ranges(file: LocalFile, ranges: Sequence[range], on_progress: Callable[[float], None]) -> list[bytes]:
+def hash_ranges(file: OwnFile, ranges: Sequence[range], on_progress: Callable[[float], None]) -> list[bytes]:
     """Return the chunk hashes of each byte range. `on_progress` gets the fraction that is done, and may pause or raise.
 
     Raises InvalidWeights if the file fails a known checksum, such as the hub's, or has changed since it was opened.
@@ -38,20 +43,25 @@ def hash_ranges(file: LocalFile, ranges: Sequence[range], on_progress: Callable[
         done += nbytes
         on_progress(done / total)
 
-    if (checksum := file.checksum) is not None:  # This reads the whole file, unless it has passed before.
-        total += file.size
-        require_intact(file.path, checksum, advance)
-        done = file.size
-    file.require_intact()
-    record = _record_of(file.path)
-    wanted = f"{file.stamp} {ranges}".encode()
+    sources = [file] if isinstance(file, LocalFile) else [each for each in file.checkpoint_files if isinstance(each, LocalFile)]
+    checksums = {source: checksum for source in sources if (checksum := source.checksum)}
+    checked_bytes = sum(source.size for source in checksums)
+    total += checked_bytes
+    for source, checksum in checksums.items():  # This reads the whole file, unless it has passed before.
+        require_intact(source.path, checksum, advance)
+    done = checked_bytes
+    for source in sources:
+        source.require_intact()
+    key, stamp = (os.path.realpath(file.path), file.stamp) if isinstance(file, LocalFile) else (file.identity, "")
+    record = _record_of(key)
+    wanted = f"{stamp} {ranges}".encode()
     with suppress(OSError):
         content = record.read_bytes()
         if content[:HASH_BYTES] == hashlib.sha256(wanted + content[HASH_BYTES:]).digest():
             return _split(content[HASH_BYTES:], ranges)
     is_settled = False
     with suppress(OSError):  # The first read reports it.
-        is_settled = abs(time.time() - file.path.stat().st_mtime) >= STAMP_RESOLUTION_SECONDS
+        is_settled = all(abs(time.time() - each.path.stat().st_mtime) >= STAMP_RESOLUTION_SECONDS for each in sources)
     hashes = bytearray()
     for each in ranges:
         for start in each[::CHUNK_BYTES]:
@@ -66,11 +76,11 @@ def hash_ranges(file: LocalFile, ranges: Sequence[range], on_progress: Callable[
 def forget_hashes(path: Path) -> None:
     """Make `hash_ranges` read a file again, although it has kept its stamp."""
     with suppress(OSError):
-        _record_of(path).write_bytes(b"")
+        _record_of(os.path.realpath(path)).write_bytes(b"")
 
 
-def _record_of(path: Path) -> Path:
-    return Path(constants.HF_HOME, "dsd", "hashes", hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest())
+def _record_of(key: str) -> Path:
+    return Path(constants.HF_HOME, "dsd", "hashes", hashlib.sha256(os.fsencode(key)).hexdigest())
 
 
 def _split(hashes: bytes, ranges: Sequence[range]) -> list[bytes]:

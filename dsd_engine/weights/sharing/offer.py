@@ -5,7 +5,7 @@ import os
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeAlias
 
@@ -17,8 +17,8 @@ from dsd_engine.weights.gguf.local_file import LocalFile
 from dsd_engine.weights.gguf.span_folders import folders_of
 from dsd_engine.weights.gguf.weights import Place, Weights
 from dsd_engine.weights.sharing.hash_list import Extent, ListedFile, encode_list
-from dsd_engine.weights.sharing.hashing import hash_bytes, hash_ranges
-from dsd_engine.weights.sharing.peer_files import SharedModel
+from dsd_engine.weights.sharing.hashing import OwnFile, hash_bytes, hash_ranges
+from dsd_engine.weights.sharing.peer_files import PeerFile, SharedModel
 
 Copies: TypeAlias = Mapping[tuple[str, int], Place]
 """Where span files hold tensors, by the identity of the tensor's own file and its offset in that."""
@@ -26,7 +26,7 @@ Copies: TypeAlias = Mapping[tuple[str, int], Place]
 
 @dataclass(frozen=True, slots=True)
 class FileRange:
-    file: LocalFile
+    file: OwnFile
     start: int
     length: int
 
@@ -49,6 +49,15 @@ class OwnFiles:
     weights: Weights
     samples: Sequence[tuple[str, int, int]] = ()
     """The tensor name, file offset and length of each sample to list."""
+    names: Mapping[StoredFile, str] = field(default_factory=dict)
+    """The name of each file in its folder. One that is sent whole has no header, and one tensor."""
+    is_converted_here: bool = False
+    """Whether they are converted from a local checkpoint. No hub has that, so all of it is listed, and converted on request."""
+
+    def own(self, file: StoredFile) -> OwnFile | None:
+        """Return `file` if this machine can supply all of it."""
+        is_own = isinstance(file, LocalFile) or self.is_converted_here
+        return file if is_own and isinstance(file, OwnFile) else None
 
 
 def copies_in_spans(weights: Weights, cut_of: Callable[[range], Cut]) -> Iterator[tuple[tuple[str, int], Place]]:
@@ -67,9 +76,10 @@ def copies_in_spans(weights: Weights, cut_of: Callable[[range], Cut]) -> Iterato
                     yield (identities[own.file], own.tensor.start), Place(file, stored[name])
 
 
-def pass_on(model: SharedModel, opened: Container[StoredFile], copies: Copies) -> Offer:
-    """Offer what this node has received of a model that came from peers. Nothing is hashed again."""
+def pass_on(model: SharedModel, opened: Container[StoredFile], copies: Copies, whole: Mapping[PeerFile, LocalFile]) -> Offer:
+    """Offer what this node has received of a model from peers: headers, tensors and `whole` files. Nothing is hashed again."""
     items: dict[bytes, bytes | FileRange] = {bytes.fromhex(model.root): model.hash_list}
+    items |= {file.listed.header.key: FileRange(stored, 0, stored.size) for file, stored in whole.items()}
     for own in (file for file in model.files if file in opened):
         items[own.listed.header.key] = own.header
         for extent in own.listed.extents[1:]:
@@ -84,33 +94,38 @@ def hash_and_offer(groups: Sequence[OwnFiles], copies: Copies, on_chunk: Callabl
 
     `on_chunk` gets the percentage that is done after each chunk, and may pause or raise.
     """
-    tensors = {file: _held_tensors(file, group.weights, copies) for group in groups for file in group.weights.files}
+    tensors = {file: _held_tensors(file, group, copies) for group in groups for file in group.weights.files}
     hasher = _Hasher(sum(len(each) for held in tensors.values() for each in held.values()), on_chunk)
     items: dict[bytes, bytes | FileRange] = {}
     listed = []
     for group in groups:
         for file, header_bytes in group.weights.files.items():
-            header = file.beginning(header_bytes)
-            extents = [Extent(0, header_bytes, hash_bytes(header))]
-            items[extents[0].key] = FileRange(file, 0, header_bytes) if isinstance(file, LocalFile) else header
+            extents = []
+            if header := file.beginning(header_bytes):
+                extents.append(Extent(0, header_bytes, hash_bytes(header)))
+                items[extents[0].key] = FileRange(file, 0, header_bytes) if isinstance(file, LocalFile) else header
             for extent, held in hasher.extents(tensors[file]):
                 extents.append(extent)
                 items[extent.key] = held
             extents.sort(key=lambda extent: extent.start)
-            origin = b"" if isinstance(file, LocalFile) else hashlib.sha256(os.fsencode(file.identity)).digest()
-            listed.append(ListedFile(group.role, file.size, tuple(extents), _samples(file, group), origin))
+            origin = b"" if group.own(file) else hashlib.sha256(os.fsencode(file.identity)).digest()
+            name = group.names.get(file, "")
+            listed.append(ListedFile(group.role, file.size, tuple(extents), _samples(file, group), origin, name))
     hash_list = encode_list(listed)
     root = hashlib.sha256(hash_list).digest()
     return Offer(root.hex(), {**items, root: hash_list})
 
 
-def _held_tensors(file: StoredFile, weights: Weights, copies: Copies) -> dict[int, FileRange]:
+def _held_tensors(file: StoredFile, group: OwnFiles, copies: Copies) -> dict[int, FileRange]:
     """Return where this machine has the tensors of `file`, by their offsets in it."""
+    tensors = [place.tensor for place in group.weights.places.values() if place.file == file]
+    if own := group.own(file):
+        return {tensor.start: FileRange(own, tensor.start, tensor.nbytes) for tensor in tensors}
     identity, held = file.identity, {}
-    for place in (place for place in weights.places.values() if place.file == file):
-        copy = place if isinstance(file, LocalFile) else copies.get((identity, place.tensor.start))
+    for tensor in tensors:
+        copy = copies.get((identity, tensor.start))
         if copy and isinstance(copy.file, LocalFile):
-            held[place.tensor.start] = FileRange(copy.file, copy.tensor.start, copy.tensor.nbytes)
+            held[tensor.start] = FileRange(copy.file, copy.tensor.start, copy.tensor.nbytes)
     return held
 
 
@@ -123,7 +138,7 @@ class _Hasher:
     done_bytes: int = 0
 
     def extents(self, held: Mapping[int, FileRange]) -> Iterator[tuple[Extent, FileRange]]:
-        by_file: defaultdict[LocalFile, list[int]] = defaultdict(list)
+        by_file: defaultdict[OwnFile, list[int]] = defaultdict(list)
         for start in sorted(held):
             by_file[held[start].file].append(start)
         for file, starts in by_file.items():

@@ -16,7 +16,7 @@ OVERRIDES = "overrides"
 
 
 @dataclass(frozen=True, slots=True)
-class _FileInMemory:
+class FileInMemory:
     """Implements `StoredFile`."""
 
     content: bytes
@@ -43,7 +43,7 @@ class _FileInMemory:
 
 
 def overrides_to_offer(overrides: Mapping[str, bytes]) -> OwnFiles:
-    return OwnFiles(OVERRIDES, Weights.of([_FileInMemory(lay_out(overrides, {}).header)]))
+    return OwnFiles(OVERRIDES, Weights.of([FileInMemory(lay_out(overrides, {}).header)]))
 
 
 def shared_overrides(model: SharedModel) -> dict[str, bytes]:

@@ -2,9 +2,8 @@
 
 from collections.abc import Callable
 
-from dsd_engine.weights.gguf.local_file import LocalFile
 from dsd_engine.weights.gguf.weights import Weights
-from dsd_engine.weights.sharing.hashing import hash_ranges
+from dsd_engine.weights.sharing.hashing import OwnFile, hash_ranges
 from dsd_engine.weights.sharing.peer_files import PeerFile
 
 
@@ -24,7 +23,7 @@ def differing_tensors(own: Weights, founders: Weights, on_progress: Callable[[fl
     differing = []
     for file in own.files:
         tensors = {name: place.tensor for name, place in own.places.items() if place.file == file}
-        if isinstance(file, LocalFile) and tensors:
+        if isinstance(file, OwnFile) and tensors:
             names = sorted(tensors, key=lambda name: tensors[name].start)
             ranges = [range(tensors[name].start, tensors[name].start + tensors[name].nbytes) for name in names]
             found = dict(zip(names, hash_ranges(file, ranges, on_progress), strict=True))

@@ -59,7 +59,7 @@ class _ReadAhead(threading.local):
 
 
 class PeerFile:
-    """A GGUF file of which only the header, the samples and the listed tensors can be read."""
+    """A file of which only the header, the samples and the listed tensors can be read."""
 
     def __init__(self, model: SharedModel, listed: ListedFile) -> None:
         self.model = model
@@ -70,7 +70,7 @@ class PeerFile:
 
     def __str__(self) -> str:
         name = f"the founder's {self.model.name[:200]}"
-        return name if self.listed.role == MODEL else f"the {self.listed.role} of {name}"
+        return name if self.listed.role == MODEL else f"the {self.listed.name[:100] or self.listed.role} of {name}"
 
     @property
     def is_here(self) -> bool:

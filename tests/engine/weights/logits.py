@@ -21,7 +21,10 @@ def logits_of(model):
 
 def split_logits(name):
     """Return the logits [tokens, vocabulary] of a model that is split in the middle, on the backend that its name asks for."""
-    model = find_model(name)
+    return span_logits(find_model(name))
+
+
+def span_logits(model):
     is_gguf = isinstance(model, GgufModel)
     runtime = GgufRuntime(PROCESSOR, model.shape, model.weights, model.cutter) if is_gguf else model.runtime("cpu", "float32")
     count, nodes, output = model.shape.num_layers, np.arange(1, len(TOKENS) + 1), Output(None, None)

@@ -57,6 +57,8 @@ class ConvertedFile:
         """Converts the checkpoint's vision half, if it has one. Nodes never call it."""
         self.generation: Mapping[str, Any] = {}
         """The checkpoint's generation settings. The header has only some of them."""
+        self.quantisation = ""
+        """The key of QUANTISATIONS that was asked for."""
         self.adapter: Adapter | None = None
         """The LoRA adapter that is merged into the weights."""
 
@@ -187,6 +189,7 @@ def convert(repository: Repository, open_file: Callable[[str], StoredFile], quan
     metadata = {key: encode(value) for key, value in values.items()} | _tokenizer(text_files, config.vocab_size, has_projector)
     converted = ConvertedFile(place, metadata, shapes, contents)
     converted.generation = text_files.generation()
+    converted.quantisation = quantisation
     converted.adapter = adapter
     if has_projector:
         converted.projector = partial(_convert_projector, base, tensors, quantisation, settings, adapter)

@@ -24,14 +24,14 @@ def split_logits(name):
     return span_logits(find_model(name))
 
 
-def span_logits(model):
+def span_logits(model, tokens=TOKENS):
     is_gguf = isinstance(model, GgufModel)
     runtime = GgufRuntime(PROCESSOR, model.shape, model.weights, model.cutter) if is_gguf else model.runtime("cpu", "float32")
-    count, nodes, output = model.shape.num_layers, np.arange(1, len(TOKENS) + 1), Output(None, None)
+    count, nodes, output = model.shape.num_layers, np.arange(1, len(tokens) + 1), Output(None, None)
     for layers in (range(count // 2), range(count // 2, count)):
         span = runtime.load(layers)
-        memory, asked = span.reserve(len(TOKENS) + 1), range(len(TOKENS)) if layers.stop == count else ()
-        output = compute_alone(span, TreeRows(memory, nodes, nodes - 1, nodes - 1, (), TOKENS, output.hidden, asked))
+        memory, asked = span.reserve(len(tokens) + 1), range(len(tokens)) if layers.stop == count else ()
+        output = compute_alone(span, TreeRows(memory, nodes, nodes - 1, nodes - 1, (), tokens, output.hidden, asked))
         memory.close()
         span.close()
     return np.array(output.scores)

@@ -2,7 +2,7 @@
 
 import hashlib
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
@@ -37,10 +37,8 @@ class Adapter:
         return hashlib.sha256(f"{hash_of_base} {self.digest}".encode()).hexdigest()
 
 
-def open_adapter(
-    repository: Repository, find: Callable[[Repository, LoraConfig], Repository] = find_base
-) -> Adapter | None:
-    """Open the adapter in a repository, or return None if that holds a whole model. `find` returns its base.
+def open_adapter(repository: Repository) -> Adapter | None:
+    """Open the adapter in a repository, or return None if that holds a whole model.
 
     Raises UnsupportedModel for another kind of adapter or another base, ModelNotFound, or InvalidWeights.
     """
@@ -48,7 +46,7 @@ def open_adapter(
         return None
     config = LoraConfig.parse(read_json(repository, ADAPTER_CONFIG) or {}, str(repository))
     _require_safetensors(repository)
-    base = find(repository, config)
+    base = find_base(repository, config)
     settings = _base_settings(repository, base)
     finder = _finder(repository, config, base, settings)
     patches = finder.find(repository.layout(ADAPTER_WEIGHTS))

@@ -36,6 +36,8 @@ class Reason(StrEnum):
     GPU_MEMORY = "gpu_memory"
     HOURS = "hours"
     PAUSED = "paused"
+    BATTERY = "battery"
+    TRAFFIC = "traffic"
 
 
 _PROBLEMS: dict[str, str] = {
@@ -57,6 +59,8 @@ _PROBLEMS: dict[str, str] = {
     Reason.GPU_MEMORY: "another program has its GPU's memory; once that is free, it reloads by itself when idle",
     Reason.HOURS: "its hours have ended for now",
     Reason.PAUSED: "its owner has paused it",
+    Reason.BATTERY: "it is on battery",
+    Reason.TRAFFIC: "it has reached its traffic limit for this month",
 }
 
 

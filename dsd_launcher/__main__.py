@@ -349,12 +349,18 @@ def down(data_dir: Path | None) -> None:
 
 
 @cli.command()
+@click.argument("duration", required=False)
 @DATA_DIR
-def pause(data_dir: Path | None) -> None:
-    """Hand this machine's layers to the others, and free its memory. It still relays, and the page stays open."""
-    from dsd_launcher import owner
+def pause(duration: str | None, data_dir: Path | None) -> None:
+    """Hand this machine's layers to the others, and free its memory. It still relays, and the page stays open.
 
-    owner.pause(_instance(data_dir))
+    The pause ends after DURATION, such as 45m, 2h or 1d, or else with `dsd resume`.
+    """
+    from dsd_launcher import owner
+    from dsd_node.pause_request import parse_duration
+
+    seconds = None if duration is None else parse_duration(duration)
+    owner.pause(_instance(data_dir), seconds)
 
 
 @cli.command()

@@ -16,6 +16,7 @@ from dsd_launcher.home import START_POLL_SECONDS, Home
 from dsd_launcher.instance import Instance
 from dsd_launcher.instance_choice import ambiguous, note_choice
 from dsd_launcher.output import printable, show
+from dsd_launcher.owner import wake_for_request
 from dsd_launcher.plain_node import PlainNode
 from dsd_launcher.programs import client_drafter
 from dsd_launcher.second_model import LABEL
@@ -40,12 +41,16 @@ def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:
     uses_home = flags.isdisjoint(("-h", "--help", "--join")) and not starts_own_swarm
     if uses_home and (node := _volunteers_node(home)):
         os.environ["DSD_JOIN"] = join_token_of(*node)
+        if name == "chat":
+            wake_for_request(PlainNode(node[0]))
     elif uses_home:
         setup = home.require_setup()
         if setup.model is None:
             _wait_for_first_news(home)
         state = home.read_state() if home.is_running() else None
-        if state and state.phase == Phase.WAITING and setup.model is None and state.model is None:
+        if state and name == "chat":
+            wake_for_request(home)
+        if state and state.phase == Phase.WAITING and not state.pause and setup.model is None and state.model is None:
             if name == "status" and "--json" not in flags:
                 show("not ready: this machine has not found its swarm's model")
             raise NoPeers(printable(state.detail))  # A client would wait for half a minute to learn the same.

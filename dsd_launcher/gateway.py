@@ -53,6 +53,7 @@ class HomeControls(HomeMembers):
             "is_needed": state.is_needed,
             "drafter": state.drafter_detail,
             "problem": state.problem,
+            "pause": state.pause,
         }
 
     def drafter(self) -> str:
@@ -65,7 +66,10 @@ class HomeControls(HomeMembers):
         return None
 
     def set_paused(self, is_paused: bool) -> None:
-        self._home.set_paused(is_paused)
+        if is_paused and self._home.has_wish(Wish.PAUSE):  # The pause keeps its end.
+            self._home.set_wish(Wish.AT_ONCE, True)
+        elif is_paused or not self._home.wake():
+            self._home.set_paused(is_paused)
 
     def invitation(self) -> "Invitation":
         return invitation(self._home, self._home.require_setup(), self._home.read_state().listen)

@@ -12,7 +12,9 @@ from dsd_core.cli import log_file
 from dsd_core.local_state.home_files import State
 from dsd_core.network import private_file
 from dsd_core.system.data_dirs import SERVICE_ENVIRONMENT_FILE
+from dsd_core.waiting import Reason
 from dsd_node import control
+from dsd_node.pause_request import request_pause, requested_pause
 
 
 class Wish(StrEnum):
@@ -40,6 +42,10 @@ class Instance(ABC):
     def read_state(self) -> State:
         """Return the last published state, which is stale unless `is_running`."""
 
+    def is_model_down(self) -> bool:
+        state = self.read_state()
+        return state.model is None or bool(state.outage)
+
     def require_obedient(self) -> None:  # noqa: B027 - every `dsd up` is
         """Raise UsageError if what runs here would ignore the owner's wishes."""
 
@@ -52,12 +58,24 @@ class Instance(ABC):
         """It exists while the service starts this instance."""
         return self.directory / SERVICE_ENVIRONMENT_FILE
 
-    def set_paused(self, is_paused: bool) -> None:
-        """Asking for a pause a second time ends the wait for the other machines."""
-        self.set_wish(Wish.AT_ONCE, is_paused and self.has_wish(Wish.PAUSE))
-        self.set_wish(Wish.PAUSE, is_paused)
+    def set_paused(self, is_paused: bool, seconds: float | None = None) -> None:
+        """Pause for `seconds`, or without an end. Asking for the latter during a pause ends the wait for the other machines."""
+        self.set_wish(Wish.AT_ONCE, is_paused and seconds is None and self.has_wish(Wish.PAUSE))
+        if is_paused:
+            request_pause(self.directory, seconds)
+        else:
+            self.set_wish(Wish.PAUSE, False)
+
+    def wake(self) -> bool:
+        """Let a node that has paused on battery serve for its owner, and return whether there is one."""
+        is_on_battery = self.read_state().pause == Reason.BATTERY
+        if is_on_battery:
+            private_file.replace(self.directory / control.WAKE_FILE, b"")
+        return is_on_battery
 
     def has_wish(self, wish: Wish) -> bool:
+        if wish is Wish.PAUSE:
+            return requested_pause(self.directory) is not None
         return (self.directory / wish).exists()
 
     def set_wish(self, wish: Wish, is_set: bool) -> None:

@@ -7,12 +7,15 @@ import click
 
 from dsd_core.errors import TimedOut, UsageError
 from dsd_core.local_state.home_files import Phase
+from dsd_core.waiting import Reason
 from dsd_launcher.child import STOP_SECONDS
 from dsd_launcher.instance import Instance, Wish
 from dsd_launcher.output import printable, show
 from dsd_launcher.progress import HANDING_OVER, PAUSE_STOPS_MODEL, STOP_CUTS_OFF
 from dsd_launcher.supervisor import STOP_HAND_OVER_SECONDS
 from dsd_node.control import PAUSE_HAND_OVER_SECONDS
+from dsd_node.limits.pause_policy import OWNER_LINGER_SECONDS
+from dsd_node.pause_request import requested_pause
 
 WAIT_SECONDS = STOP_HAND_OVER_SECONDS + STOP_SECONDS + 10.0
 POLL_SECONDS = 0.1
@@ -20,13 +23,16 @@ QUIET_SECONDS, PROGRESS_SECONDS = 3.0, 20.0
 """A hand-over is first shown after the one, and then at intervals of the other."""
 
 
-def pause(instance: Instance) -> None:
-    """Hand the layers over, drain the node, and return once its memory is free. Ctrl-C skips the hand-over."""
+def pause(instance: Instance, seconds: float | None = None) -> None:
+    """Hand the layers over, drain the node, and return once its memory is free. Ctrl-C skips the hand-over.
+
+    The pause ends `seconds` from now, or else with `resume`.
+    """
     _require_running(instance)
     state = instance.read_state()
     if state.is_needed and state.phase == Phase.SERVING:
         click.echo(f"warning: {PAUSE_STOPS_MODEL}", err=True)
-    instance.set_paused(True)
+    instance.set_paused(True, seconds)
 
     def has_ended() -> bool:
         return instance.read_state().phase == Phase.PAUSED or not instance.has_wish(Wish.PAUSE)
@@ -43,15 +49,40 @@ def pause(instance: Instance) -> None:
     except KeyboardInterrupt:
         instance.set_wish(Wish.AT_ONCE, True)
     _wait(instance, has_ended)
-    show(printable(instance.read_state().describe()) if instance.is_running() else "stopped")
+    if not instance.is_running():
+        show("stopped")
+    elif seconds and (requested := requested_pause(instance.directory)):  # The state may still name an earlier end.
+        show(f"paused: {requested.describe()}")
+    else:
+        show(printable(instance.read_state().describe()))
 
 
 def resume(instance: Instance) -> None:
     """Let the node serve again. This does not wait for its layers, which may have to be downloaded."""
     _require_running(instance)
     instance.set_paused(False)
-    _wait(instance, lambda: instance.read_state().phase not in (Phase.PAUSED, Phase.DRAINING))
-    show("resumed; `dsd status` shows when it serves" if instance.is_running() else "stopped")
+
+    def has_ended() -> bool:
+        state = instance.read_state()
+        return state.phase not in (Phase.PAUSED, Phase.DRAINING) or state.pause not in ("", Reason.PAUSED)
+
+    _wait(instance, has_ended)
+    state = instance.read_state()
+    if not instance.is_running():
+        show("stopped")
+    elif instance.wake():
+        show(f"resumed; on battery, it pauses again {OWNER_LINGER_SECONDS / 60:.0f} minutes after your last request")
+    elif state.pause not in ("", Reason.PAUSED):
+        show(f"not resumed: {printable(state.detail)}")
+    else:
+        show("resumed; `dsd status` shows when it serves")
+
+
+def wake_for_request(instance: Instance) -> None:
+    """If the model is down while the node has paused on battery, let it serve for its owner, and wait until it does."""
+    if instance.is_model_down() and instance.wake():
+        click.echo("this machine has paused on battery, and loads its layers for you", err=True)
+        _wait(instance, lambda: instance.read_state().phase == Phase.SERVING)
 
 
 def down(instance: Instance) -> bool:

@@ -10,7 +10,7 @@ from dsd_core.local_state.node_files import running_nodes
 from dsd_core.system import data_dirs
 from dsd_core.system.shell import command_line
 from dsd_launcher.instance import Instance
-from dsd_launcher.progress import HANDING_OVER, PAUSED
+from dsd_launcher.progress import HANDING_OVER
 
 FIRST_STATE_SECONDS, POLL_SECONDS = 3.0, 0.1
 """How long a node may take from its lock to its first published state."""
@@ -35,9 +35,14 @@ class PlainNode(Instance):
             cause = f"what runs in {self.directory} is a relay, a node of an earlier release, or one that has yet to listen"
             raise UsageError(cause, "stop it with Ctrl-C or its service manager")
 
+    def is_model_down(self) -> bool:
+        return not any(node.is_ready for node in running_nodes(self.directory).values())
+
     def read_state(self) -> State:
         node = running_nodes(self.directory).get(self.directory)
         if node is None:
             return State()
-        details: dict[str, str] = {Phase.PAUSED: PAUSED, Phase.DRAINING: "" if node.is_needed else HANDING_OVER}
-        return State(node.phase, details.get(node.phase, ""), is_needed=node.is_needed, is_sole_relay=node.is_sole_relay)
+        detail = node.activity.removeprefix("paused; ") if node.pause else ""
+        if node.phase == Phase.DRAINING:
+            detail = "" if node.is_needed else HANDING_OVER
+        return State(node.phase, detail, is_needed=node.is_needed, is_sole_relay=node.is_sole_relay, pause=node.pause)

@@ -6,24 +6,25 @@ from functools import partial
 
 from dsd_core.address import Address
 from dsd_core.local_state.home_files import Phase, State
+from dsd_core.membership.record import PAUSE_REASONS
 from dsd_core.network.links.interfaces import hosts_for_devices
 from dsd_core.reporting.swarm_news import SwarmNews
 from dsd_core.sizes import format_bytes
-from dsd_core.waiting import Reason
+from dsd_core.waiting import Reason, describe_problem
 from dsd_launcher.child import Message
 from dsd_launcher.output import Output
 from dsd_launcher.programs import GATEWAY, NODE
 from dsd_launcher.second_model import SECOND, SecondProgress
 from dsd_launcher.speed_advice import SpeedAdvice
 from dsd_launcher.transfer import Transfer, percent
+from dsd_node.limits.pause_policy import Pause
 
 PERCENT_STEP = 20
 """The terminal gets a line for each such step of a download or a load. The state has every percent."""
-PAUSE_STOPS_MODEL = "the other machines cannot hold the model, so it stops until `dsd resume`"
+PAUSE_STOPS_MODEL = "the other machines cannot hold the model, so it stops until this one serves again"
 STOP_CUTS_OFF = "this is the only relay, so the other homes are cut off until it returns; `dsd pause` keeps them connected"
 MAX_LAN_URLS = 2
 HANDING_OVER = "it serves until the other machines have taken over its layers"
-PAUSED = "its memory is free, and it still relays for the others; `dsd resume` serves again"
 
 
 class Progress:
@@ -62,21 +63,22 @@ class Progress:
         if self.state.phase in (Phase.WAITING, Phase.LOADING, Phase.SERVING, Phase.USING):
             self._news.tell(time.monotonic())
 
-    def follow_pause(self, *, is_wanted: bool) -> None:
+    def follow_pause(self, requested: Pause | None) -> None:
         """Show the pause of a node that waits for its address or its restart. One that listens reports its pauses itself."""
         if self._node_listens:
             return
-        if is_wanted and self.state.phase in (Phase.WAITING, Phase.RESTARTING):
-            self.enter(Phase.PAUSED, "its memory is free; `dsd resume` serves again")
-        elif not is_wanted and self.state.phase == Phase.PAUSED:
+        if requested and self.state.phase in (Phase.WAITING, Phase.RESTARTING):
+            self.enter(Phase.PAUSED, requested.describe(is_relay=False))
+        elif not requested and self.state.phase == Phase.PAUSED:
             self.state.phase, self.state.detail = Phase.WAITING, ""
 
-    def _on_pausing(self) -> None:
-        self.is_serving = False
+    def _on_pausing(self, reason: str) -> None:
+        self.is_serving, self.state.pause = False, reason
         if self.state.phase == Phase.SERVING:
             if self.state.is_needed:
                 self._output.say(f"warning: {PAUSE_STOPS_MODEL}")
-            self.enter(Phase.DRAINING, "running requests get 30 s to end" if self.state.is_needed else HANDING_OVER)
+            detail = "running requests get 30 s to end" if self.state.is_needed else HANDING_OVER
+            self.enter(Phase.DRAINING, detail if reason == Reason.PAUSED else f"{detail}; {describe_problem(reason)}")
 
     def on_stop(self) -> None:
         self._is_stopping = True
@@ -101,6 +103,7 @@ class Progress:
             case {"event": "started", "pid": pid}:
                 state.phase, state.detail, state.pids[NODE], self._shown_step = Phase.STARTING, "", pid, None
                 self._node_listens = state.is_sole_relay = False
+                state.pause = ""
                 # The gateway unloads its draft model, so that the new node measures the memory without it.
                 self.is_serving, state.drafter, state.drafter_detail, state.problem = False, "", "", ""
                 self.second.on_reserve({})
@@ -115,19 +118,24 @@ class Progress:
                 self.has_worked.discard(NODE)  # Its error then ends `dsd up`, instead of causing a restart.
             case {"event": "switched", "model": model}:
                 self.on_switch(model)
-            case {"event": "paused"} if not self._is_stopping:
+            case {"event": "paused", "message": message} if not self._is_stopping:
                 self.has_worked.add(NODE)  # A failure after the pause must not end the relay for good.
-                self.enter(Phase.PAUSED, PAUSED)
+                state.pause = Reason.PAUSED
+                self.enter(Phase.PAUSED, message)
+            case {"event": "waiting", "reason": reason, "message": message} if reason in PAUSE_REASONS:
+                if not self._is_stopping:
+                    state.pause = reason
+                    self.enter(Phase.WAITING, message)
             case {"event": "resumed"} if not self._is_stopping:
                 state.phase, state.detail, self._shown_step = Phase.STARTING, "", None
-            case {"event": "pausing"}:
-                self._on_pausing()
+                state.pause = ""
+            case {"event": "pausing", "reason": reason}:
+                self._on_pausing(reason)
             case _ if state.phase == Phase.DRAINING:
                 pass
             case {"event": "listening", "peer_id": peer_id}:
                 state.peer_id, self._node_listens = peer_id, True
             case {"event": "waiting", "message": message}:
-                self.is_serving = self.is_serving and event.get("reason") != Reason.HOURS
                 state.phase, state.detail = Phase.WAITING, message
                 self._output.warn(Phase.WAITING, state.detail)
             case {"event": "loading", "layers": [first, end], "loaded_bytes": loaded, "total_bytes": total}:

@@ -18,6 +18,7 @@ from dsd_launcher.programs import GATEWAY, NODE
 from dsd_launcher.progress import Progress
 from dsd_launcher.second_model import SECOND, Reserve
 from dsd_node import control
+from dsd_node.pause_request import requested_pause
 
 POLL_SECONDS = 0.2
 """The interval at which the owner's wishes are read, and the state is published."""
@@ -163,7 +164,7 @@ class Supervisor:
             self._home.set_wish(Wish.RESTART, False)
             self._stop_node.set()
         else:
-            self._progress.follow_pause(is_wanted=self._home.has_wish(Wish.PAUSE))
+            self._progress.follow_pause(requested_pause(self._home.directory))
 
     async def _publish(self) -> None:
         if self._progress.state != self._published:

@@ -35,6 +35,7 @@ from dsd_launcher.switching import apply_auto_switch
 from dsd_launcher.up_options import OF_ONE_MODEL, SAVED_OPTIONS, for_another_model
 from dsd_launcher.volunteering import describe_terms
 from dsd_node.directory_lock import DirectoryLock
+from dsd_node.pause_request import end_untimed_pause
 from dsd_node.prefix_expiry import delete_plain_prefixes
 from dsd_node.reachability.announced_address import dns_advice, is_numeric_public
 
@@ -89,7 +90,7 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
         state = State(listen=str(ports.node), environment=live_variables(), release=RELEASE)
         home.publish(state)
         if not presentation.is_service:
-            home.set_wish(Wish.PAUSE, False)
+            end_untimed_pause(home.directory)
             _show_invitation(home, setup, state)
             advise_backup(home, setup, previous)
         with closing(Output(home.log_file, verbose=presentation.verbose)) as output:

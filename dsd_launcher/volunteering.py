@@ -29,13 +29,16 @@ def describe_terms(home: Home, setup: Setup, ports: Ports) -> str:
 
 def _given(home: Home, setup: Setup, listen: Address) -> list[str]:
     memory, hours = chosen(setup, node_cli, "memory"), chosen(setup, node_cli, "hours")
+    gib = NODE_OPTIONS["traffic-limit"].read(chosen(setup, node_cli, "traffic-limit") or "0")
     given = [
         f"{f'{memory} GiB of' if memory else 'all free'} memory (--memory), and disk space for the layers (`dsd rm`)",
         f"the GPU or CPU for strangers' requests, {f'in the hours {hours}' if hours else 'at any time'} (--hours)",
-        "upload bandwidth for their hidden states",
+        f"bandwidth for their hidden states, {f'up to {gib:g} GiB a month' if gib else 'without a cap'} (--traffic-limit)",
     ]
     if follows_host(replace(node_config_of(setup), data_dir=home.node_dir)):
         given.append(TERMS)
+    if _is_on(setup, "serve-on-battery"):
+        given.append("a laptop's battery (--no-serve-on-battery)")
     if _relays(setup, listen):
         megabits = chosen(setup, node_cli, "relay-bandwidth") or NODE_OPTIONS["relay-bandwidth"].default
         given.append(f"up to {megabits} Mbit/s as a relay, if others can dial this machine (--relay off)")

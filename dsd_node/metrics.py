@@ -14,6 +14,7 @@ from prometheus_client.metrics_core import Metric
 from dsd_core.address import Address
 from dsd_core.local_state.totals import Totals
 from dsd_core.membership.record import PeerRecord, State
+from dsd_engine.weights.downloaded_bytes import DOWNLOADED
 from dsd_node.limits.quotas import Quotas
 
 log = logging.getLogger(__name__)
@@ -43,7 +44,7 @@ class Metrics:
     def __init__(self) -> None:
         self._registry = registry = CollectorRegistry()
         self._pending = _Pending()
-        self.served_requests = self.computed_rows = self._sent_bytes = 0
+        self.served_requests = self.computed_rows = self._sent_bytes = self._received_bytes = 0
         registry.register(self)  # first, so that a scrape applies the pending events before it reads the metrics
         ProcessCollector(registry=registry)
         self._frames = Counter("dsd_node_frames", "Frames scheduled, including stale ones.", registry=registry)
@@ -80,6 +81,10 @@ class Metrics:
     def work(self) -> Totals:
         """Return what the node has done since it started, without the time."""
         return Totals(0, self.served_requests, self.computed_rows, self._sent_bytes)
+
+    def traffic_bytes(self) -> int:
+        """Return the bytes of messages and weights that the process has sent, received, relayed or downloaded."""
+        return self._sent_bytes + self._received_bytes + DOWNLOADED.total
 
     def describe(self) -> list[Metric]:
         return []
@@ -148,6 +153,7 @@ class Metrics:
 
     def on_relayed(self, nbytes: int) -> None:
         self._relayed_bytes.inc(nbytes)
+        self._received_bytes += nbytes
         self._sent_bytes += nbytes
 
     def on_relay_refusal(self, reason: str) -> None:
@@ -155,6 +161,7 @@ class Metrics:
 
     def on_received(self, nbytes: int) -> None:
         self._pending.received_bytes += nbytes
+        self._received_bytes += nbytes
 
     def on_sent(self, nbytes: int) -> None:
         self._pending.sent_bytes += nbytes

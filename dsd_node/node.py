@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import logging
+import math
 import os
 import time
 from collections.abc import Sequence
@@ -112,7 +113,14 @@ class Node:
         self._config = config
         self._name = published_name(config.name, is_private=seeds.anchor is not None)
         self._status = status
-        self._pauses = Pauses(config, status)
+        self._owner_active_at = -math.inf
+        self._pauses = Pauses(
+            config,
+            status,
+            is_volunteer=bool(seeds.peers) and not (seeds.secret or seeds.founder_proof or config.listen.is_loopback),
+            traffic_bytes=metrics.traffic_bytes,
+            owner_active_at=self._last_owners_frame,
+        )
         self._transport = ends
         self._metrics = metrics
         self._quotas = Quotas(Limits(peer_share=config.peer_share, is_private=seeds.anchor is not None))
@@ -156,19 +164,26 @@ class Node:
     def _is_busy(self) -> bool:
         return self._service is not None and not self._service.sessions.is_idle()
 
+    def _last_owners_frame(self) -> float:
+        """Return the loop's time of the last frame of the owner's requests, on this span or an earlier one."""
+        if self._service:
+            self._owner_active_at = max(self._owner_active_at, self._service.sessions.owner_active_at)
+        return self._owner_active_at
+
     def _has_work(self) -> bool:
         """Return whether a request runs, or weights are being loaded, downloaded or sent."""
         sharing = self._presence.sharing
         return self._is_busy() or self._loader.is_working or (sharing is not None and sharing.is_transferring)
 
     async def run(self, load: Load, lock: DirectoryLock) -> None:
-        """Serve until a stop signal. During a pause, and outside the node's hours, only gossip and relay."""
+        """Serve until a stop signal. During a pause of any kind, only gossip and relay."""
         async with AsyncExitStack() as cleanup:
             await self._listen(lock, cleanup)
             await cleanup.enter_async_context(in_background(self._admission.watch_bans()))
+            await cleanup.enter_async_context(self._pauses.following())
             while True:
-                if reason := self._pauses.reason():
-                    self._status.report_pausing(reason)
+                if pause := self._pauses.current():
+                    self._status.report_pausing(pause)
                 else:
                     await self._serve_until_paused(load)
                 if self._status.phase is NodePhase.STOPPED:
@@ -214,11 +229,13 @@ class Node:
             await asyncio.to_thread(release_memory)
             await end_second_node(self._config, self._status)
             reported = None
-            while reason := self._pauses.reason():
-                if reason is not reported:
-                    self._status.report_paused(reported := reason)
+            while pause := self._pauses.current():
+                self._presence.withhold_traffic(is_withheld=self._pauses.conditions().is_traffic_used_up)
+                if pause != reported:
+                    self._status.report_paused(reported := pause)
                 await asyncio.sleep(self._pauses.poll_seconds)
                 self._config = await asyncio.to_thread(take_settings, self._config)
+        self._presence.withhold_traffic(is_withheld=False)
         self._status.phase, self._late.is_paused = NodePhase.STARTING, False
         self._status.report_resumed()
 

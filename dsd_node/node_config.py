@@ -84,6 +84,10 @@ class NodeConfig:
     """The time without a request after which the span is unloaded until the next one; None keeps it loaded."""
     hours: Hours | None = None
     """The times of day at which the node serves; None for all."""
+    serve_on_battery: bool = False
+    """Whether a public swarm's volunteer also serves on battery. Any other node always does."""
+    traffic_limit_bytes: int = 0
+    """The cap on what the node sends and receives in a calendar month; 0 for none."""
     pause_dir: Path | None = None
     """The directory of the `dsd up` that runs this node."""
     beside: Path | None = None

@@ -18,6 +18,7 @@ from dsd_core.membership.record import ModelIdentity, PeerRecord
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.waiting import Reason
 from dsd_engine.model.load_attempt import LoadAbandoned
+from dsd_node.limits.pause_policy import Pause
 from dsd_node.node_config import NodeConfig
 from dsd_node.phase import NodePhase
 
@@ -55,7 +56,7 @@ class NodeStatus:
         """Whether the toy model was chosen for want of another, and the user has not been warned yet."""
         self.abandoned_layers: range | None = None
         """A span whose load should stop at its next progress report."""
-        self.pause: Reason | None = None
+        self.pause: Pause | None = None
         """Why the node is pausing or paused. Like a stop signal, a pause may begin in any phase."""
         self.pausing = asyncio.Event()
         """Set while there is a `pause`."""
@@ -77,7 +78,6 @@ class NodeStatus:
         """The swarm's live members, including this node, and those that have left. Only the event loop may call these."""
         self.listening: tuple[Address, PeerId] | None = None
         """The node's address and id, once it has joined its swarm."""
-        self._hours = config.hours
         self._reported_at = -math.inf
         self._lacks_hub = False
         self._problem = self._problem_message = ""
@@ -104,7 +104,9 @@ class NodeStatus:
     @property
     def problem(self) -> str:
         """The Reason why this node is of no use to its swarm, or "" if none is known."""
-        return self.pause or self._problem or (Reason.HUB if self._lacks_hub else "")
+        if self.pause:
+            return self.pause.reason
+        return self._problem or (Reason.HUB if self._lacks_hub else "")
 
     @property
     def stated_problem(self) -> str:
@@ -171,27 +173,26 @@ class NodeStatus:
         log.info("the layers are unloaded until the next request")
         self._events.emit("unloaded")
 
-    def report_pausing(self, reason: Reason) -> None:
-        self.pause = reason
+    def report_pausing(self, pause: Pause) -> None:
+        self.pause = pause
         self.pausing.set()
-        log.info("pausing: %s", waiting.describe_problem(reason))
-        if reason is Reason.PAUSED:
-            self._events.emit("pausing")
+        log.info("pausing: %s", waiting.describe_problem(pause.reason))
+        self._events.emit("pausing", reason=pause.reason)
 
-    def report_paused(self, reason: Reason) -> None:
-        """Record that the node's memory is free, or that the pause now has another reason."""
-        if self.pause is Reason.PAUSED and reason is not Reason.PAUSED:
+    def report_paused(self, pause: Pause) -> None:
+        """Record that the node's memory is free, or that the pause now has another reason or end."""
+        if self.has_paused and pause.reason is not Reason.PAUSED:
             self._events.emit("resumed")
-        self.pause, self.has_paused = reason, reason is Reason.PAUSED
-        if self._hours and reason is Reason.HOURS:
-            self.report_waiting(reason, f"outside this machine's --hours; it serves from {self._hours.next_start()}")
+        self.pause, self.has_paused = pause, pause.reason is Reason.PAUSED
+        if self.has_paused:
+            log.info("paused: %s", pause.describe())
+            self._events.emit("paused", message=pause.describe())
         else:
-            log.info("paused; `dsd resume` serves again")
-            self._events.emit("paused")
+            self.report_waiting(pause.reason, pause.describe())
 
     def report_resumed(self) -> None:
         self.pause = self.abandoned_layers = None
-        self.has_paused = False
+        self.has_paused, self.waits_for = False, ""
         self.pausing.clear()
         self._waits = True  # Nobody may be there to start it again if its peers are off.
         self._events.emit("resumed")

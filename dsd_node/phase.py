@@ -5,7 +5,7 @@
     a shortage's end     the same, with a new plan while MOVING
     --idle-unload        SERVING -> DRAINING -> MOVING -> UNLOADED -> WAKING -> SERVING
     a stop               SERVING or UNLOADED -> LEAVING -> STOPPED
-    a pause or --hours   SERVING or UNLOADED -> LEAVING -> PAUSED -> STARTING; a load is given up
+    any kind of pause    SERVING or UNLOADED -> LEAVING -> PAUSED -> STARTING; a load is given up
 """
 
 from enum import Enum, auto

@@ -124,6 +124,9 @@ class Presence:
     async def leave(self) -> None:
         """Announce that the node is draining."""
 
+    def withhold_traffic(self, *, is_withheld: bool) -> None:
+        """Stop or resume relaying and sending weights, which a paused node otherwise goes on with."""
+
     @asynccontextmanager
     async def only_relaying(self) -> AsyncIterator[None]:
         """Forget the span, and be a member without a model. After the block the node starts again with `choose_model`."""

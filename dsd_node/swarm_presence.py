@@ -165,7 +165,7 @@ class SwarmPresence(Presence):
     async def join(self, port: int, cleanup: AsyncExitStack) -> None:
         self._port = port
         config, membership, transport = self._config, self._membership, self._transport
-        relay = Relay(transport, membership.swarm, config.relay, self._metrics, membership.is_diallable)
+        relay = self._relay = Relay(transport, membership.swarm, config.relay, self._metrics, membership.is_diallable)
         relay.add_to(self._late)  # type: ignore[arg-type]
         peers = PeerService(membership.gossiper, self.weight_check.is_damaged)
         peer_pb2_grpc.add_PeerServiceServicer_to_server(peers, self._late)  # type: ignore[arg-type]
@@ -355,6 +355,10 @@ class SwarmPresence(Presence):
         self._choice.advertise(next_span=None, is_ready=False)
         self._report.publish()  # The last record says why.
         await self._choice.leave()  # Peers can fill the gap while sessions are migrating.
+
+    def withhold_traffic(self, *, is_withheld: bool) -> None:
+        self._relay.withhold(is_withheld=is_withheld)
+        self.sharing.withhold(is_withheld=is_withheld)
 
     @asynccontextmanager
     async def only_relaying(self) -> AsyncIterator[None]:

@@ -23,6 +23,7 @@ from dsd_client.gateway.engine.preprocessor import Preprocessor
 from dsd_client.gateway.engine.request_size import add_request_bytes
 from dsd_client.gateway.models.model_picker import ModelPicker
 from dsd_client.gateway.models.model_router import ModelRouter
+from dsd_client.gateway.models.own_node import wake_own_node
 from dsd_client.gateway.models.served_model import ServedModel, served_name
 from dsd_client.gateway.monitoring.metrics import Metrics
 from dsd_client.gateway.openai_responses.store import ResponseStore
@@ -114,6 +115,8 @@ class Gateway:
 
     async def prepare(self, request: InferenceRequest, caller: str = "") -> GenerationRequest:
         """Validate and tokenise a request. Raises DsdError if it is invalid, naming the field as the request's API does."""
+        if self.config.controls and self.config.is_public:
+            await wake_own_node(self.router, self.config.controls)
         request = await self.with_document_texts(request, caller)
         if unserved := await self.picker.unserved(request.model):  # An invalid request must not cost others their model.
             with unserved.in_use():

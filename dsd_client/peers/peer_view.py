@@ -110,7 +110,7 @@ class PeerView:
     """Whether the peer says that the fastest pipeline does not need it, and this client's pipeline does not use it."""
     problem_code: str | None = None
     """The code of `problem` if the peer reports that itself: "hub", "other_model", "copied_key", "stale_token", "announce",
-    "cannot_follow", "not_following", "firewall", "local_network", "gpu_memory" or "hours"."""
+    "cannot_follow", "not_following", "firewall", "local_network", "gpu_memory", "paused", "hours", "battery" or "traffic"."""
     layout: str | None = None
     """Which parts of the peer's span lie in which memory: one line of the peer's own text."""
     is_leaving: bool = False

@@ -8,7 +8,7 @@ MIN_GROUPED_OPTIONS = 12
 """A shorter list is easier to read without headings."""
 
 GROUPS = {
-    "Swarm": "--join --private --name --hours --fresh --data-dir --timeout",
+    "Swarm": "--join --private --name --hours --serve-on-battery --traffic-limit --fresh --data-dir --timeout",
     "Model": (
         "--model --chat-template --yarn --layers --role --draft-head --recommend-drafter --share-weights --upload-limit "
         "--auto-switch --follow"

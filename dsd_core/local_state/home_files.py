@@ -112,6 +112,8 @@ class State:
     """The state of the node that keeps the model of `--also` loaded. Both are "" while there is none."""
     second_price: str = ""
     """What that model costs the first one on this machine."""
+    pause: str = ""
+    """The `Reason` why the node is pausing or paused."""
 
     def describe_page(self) -> str:
         return f"{self.url}, and from other devices {' or '.join(self.lan_urls)}" if self.lan_urls else self.url or ""

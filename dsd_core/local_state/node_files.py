@@ -46,6 +46,8 @@ class NodeState:
     is_needed: bool = False
     """Whether the model would stop without it."""
     is_sole_relay: bool = False
+    pause: str = ""
+    """The `Reason` why it is pausing or paused."""
 
     def lines(self) -> dict[str, str]:
         """Return the texts by their labels in the node's terminal."""

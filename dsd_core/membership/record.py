@@ -18,6 +18,8 @@ from dsd_core.release import PROTOCOL_VERSION
 REQUEST_SHARE = 7 / 8
 """The share of a node's KV cells that one request may use in a public swarm, where a stranger could otherwise lock all others
 out."""
+PAUSE_REASONS = ("paused", "hours", "battery", "traffic")
+"""The problems of a peer that yields to its owner, as values of `dsd_core.waiting.Reason`."""
 
 
 class Role(Enum):
@@ -284,8 +286,8 @@ class PeerRecord:
 
     @property
     def is_paused(self) -> bool:
-        """Whether its owner or its --hours keep the peer from serving. Once it has drained, it has the role of a relay."""
-        return self.machine.problem in ("paused", "hours")
+        """Whether its owner or their limits keep the peer from serving. Once it has drained, it has the role of a relay."""
+        return self.machine.problem in PAUSE_REASONS
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,17 @@ from dsd_core.membership.releases import describe_mismatch, needed_but_set_aside
 from dsd_core.waiting import Reason
 
 MAX_NAMED_MACHINES = 3
+_LIMIT_EVENTS: dict[str, str] = {
+    Reason.HOURS: "ended its --hours",
+    Reason.BATTERY: "went on battery",
+    Reason.TRAFFIC: "reached its --traffic-limit",
+}
+_LIMIT_STATES: dict[str, str] = {
+    Reason.HOURS: "outside its --hours",
+    Reason.BATTERY: "on battery",
+    Reason.TRAFFIC: "at its --traffic-limit",
+}
+"""The pauses that end by themselves, in words."""
 
 
 def machine_name(record: PeerRecord) -> str:
@@ -37,12 +48,12 @@ def describe_departure(departure: Departure) -> str:
 
 def describe_leaving(departure: Departure) -> str:
     what = "was paused or stopped" if departure.is_announced else "stopped answering"
-    what = "ended its --hours" if _is_off_hours(departure) else what
+    what = _LIMIT_EVENTS[departure.record.machine.problem] if _has_met_limit(departure) else what
     return f"{what} at {time.strftime('%H:%M', time.localtime(departure.at))}"
 
 
-def _is_off_hours(departure: Departure) -> bool:
-    return departure.record.machine.problem == Reason.HOURS and departure.record.role is not Role.RELAY
+def _has_met_limit(departure: Departure) -> bool:
+    return departure.record.machine.problem in _LIMIT_EVENTS and departure.record.role is not Role.RELAY
 
 
 def describe_sole_relay(relay: PeerRecord, behind: Sequence[PeerRecord]) -> str:
@@ -102,7 +113,7 @@ def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departe
         relay = lost_relays(cut_off[0], records, departed)[0]
         return _describe_lost_relay(describe_departure(relay), relay.record, [each.record for each in cut_off])
     it = "it" if len(missed) == 1 else "them"
-    if all(map(_is_off_hours, missed)):
+    if all(map(_has_met_limit, missed)):
         advice = f"wait for {it} to return, or add a machine"
     elif not missed[0].record.swarm:  # `dsd up` runs private swarms.
         advice = f"start {it} again, or another node"
@@ -122,7 +133,7 @@ def describe_vacancy(missing: str, relays: Sequence[PeerRecord]) -> ErrorText:
     cause = f"no node holds {missing}"
     if paused := sorted((each for each in relays if each.is_paused), key=machine_name)[:MAX_NAMED_MACHINES]:
         states = (f"{machine_name(each)} is {_describe_pause(each)}" for each in paused)
-        by_owner = [machine_name(each) for each in paused if each.machine.problem != Reason.HOURS]
+        by_owner = [machine_name(each) for each in paused if each.machine.problem == Reason.PAUSED]
         remedy = f"run `dsd resume` on {' or '.join(by_owner)}" if by_owner else "wait"
         return ErrorText(f"{cause}: {' and '.join(states)}", remedy, "start DSD on another machine")
     if relays:
@@ -131,7 +142,7 @@ def describe_vacancy(missing: str, relays: Sequence[PeerRecord]) -> ErrorText:
 
 
 def _describe_pause(record: PeerRecord) -> str:
-    return "outside its --hours" if record.machine.problem == Reason.HOURS else "paused"
+    return _LIMIT_STATES.get(record.machine.problem, "paused")
 
 
 def _by_layers(departure: Departure) -> tuple[int, str]:

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-import psutil
+from dsd_core.system import battery
 
 log = logging.getLogger(__name__)
 
@@ -36,14 +36,7 @@ async def stay_awake_while(is_busy: Callable[[], bool]) -> None:
                 if is_busy():
                     busy_at, linger = clock(), math.inf
                 elif linger == math.inf:
-                    linger = BATTERY_LINGER_SECONDS if await asyncio.to_thread(_is_on_battery) else LINGER_SECONDS
-
-
-def _is_on_battery() -> bool:
-    with suppress(AttributeError, OSError, psutil.Error):  # Not every platform has the sensor.
-        battery = psutil.sensors_battery()
-        return battery is not None and battery.power_plugged is False
-    return False
+                    linger = BATTERY_LINGER_SECONDS if await asyncio.to_thread(battery.is_on_battery) else LINGER_SECONDS
 
 
 def inhibitors(platform: str = sys.platform) -> Sequence[Sequence[str]]:

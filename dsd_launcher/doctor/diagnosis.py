@@ -203,7 +203,8 @@ def _absences(facts: Facts) -> Iterator[Finding]:
             yield Finding("machine", gravity, f"it {what}; check its power, its network and its firewall", name)
         else:
             what = describe_leaving(member.departure) if member.departure else "is paused"
-            advice = "wait for them" if member.record.machine.problem == Reason.HOURS else "run `dsd resume` or `dsd up` there"
+            ends_by_itself = member.record.is_paused and member.record.machine.problem != Reason.PAUSED
+            advice = "wait for them" if ends_by_itself else "run `dsd resume` or `dsd up` there"
             yield Finding("machine", gravity if gravity is Level.WRONG else Level.NOTE, f"it {what}; {advice}", name)
 
 

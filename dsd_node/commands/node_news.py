@@ -81,6 +81,7 @@ async def follow_node(config: NodeConfig, status: NodeStatus, say: Callable[[str
             activity, problem = _activity(status, own), status.described_problem
             state = replace(state, activity=activity, problem=problem, work=_work(own) or state.work, fallback=status.fallback)
             state = replace(state, phase=_phase(status), is_sole_relay=status.is_sole_relay)
+            state = replace(state, pause=status.pause.reason if status.pause else "")
             if own and status.phase in (NodePhase.SERVING, NodePhase.UNLOADED):  # Otherwise this node is the missing one.
                 missed = missed_machines(own.holding, records, departed)
                 news.tell(state, machine_name(missed[0].record) if missed else "", now)
@@ -153,8 +154,10 @@ def _phase(status: NodeStatus) -> Phase:
 
 
 def _activity(status: NodeStatus, own: PeerRecord | None) -> str:
+    if status.pause and status.phase is NodePhase.PAUSED:
+        return f"paused; {status.pause.describe()}"
     if status.pause:
-        return f"paused; {describe_problem(status.pause)}"
+        return f"pausing; {describe_problem(status.pause.reason)}"
     if own is None or not own.holding.span:
         return f"waiting; {' '.join(status.waits_for.split())}" if status.waits_for else "starting"
     verbs = {NodePhase.SERVING: "serving", NodePhase.UNLOADED: "idle, and has unloaded", NodePhase.LEAVING: "handing over"}

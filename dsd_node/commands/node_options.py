@@ -48,7 +48,7 @@ def node_config(given: Mapping[str, Any]) -> NodeConfig:
 def _as_second_node(config: NodeConfig) -> NodeConfig:
     """Drop the settings of the environment and of config.toml that are meant for a machine's first node.
 
-    That one alone relays, maps ports and is found on the LAN. It also ends this one for a pause, and outside its hours.
+    That one alone relays, maps ports and is found on the LAN. It also ends this one for every kind of pause.
     """
     return replace(
         config,
@@ -61,6 +61,8 @@ def _as_second_node(config: NodeConfig) -> NodeConfig:
         idle_unload_seconds=None,
         prefix_cache_disk_bytes=0,
         hours=None,
+        serve_on_battery=True,
+        traffic_limit_bytes=0,
         announce=None,
         metrics=None,
         relay=RelayConfig(nodes=0),

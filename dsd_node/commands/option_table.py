@@ -211,6 +211,15 @@ _TABLE = (
         Kind.LIMIT, convert=lambda text: Hours.parse(text) if text else None, is_reported=True,
     ),
     Option(
+        "--serve-on-battery/--no-serve-on-battery", "", "Serve a public swarm on battery too, instead of pausing.",
+        Kind.LIMIT, default=False, is_reported=True,
+    ),
+    Option(
+        "--traffic-limit", "GIB|off", "Pause for the rest of the month after sending and receiving this much.",
+        Kind.LIMIT, MemoryOrOff(MAX_DISK_GIB), _bytes, field="traffic_limit_bytes", default=0, shown_default="off",
+        is_reported=True,
+    ),
+    Option(
         "--keep --prefix-cache-minutes", "MINUTES",
         "Prefix cache lifetime; 0 disables it. Cached prefixes are evicted earlier if sessions need the memory.",
         Kind.LIMIT, Number(0, 30), lambda minutes: 60 * minutes, field="keep_seconds", default=30, is_backed_up=True,

@@ -18,9 +18,10 @@ from dsd_core.local_state.node_files import STATE_FILE
 from dsd_core.network import private_file
 from dsd_core.network.identity import KEY_FILE
 from dsd_core.system.tasks import in_background
-from dsd_node.control import AT_ONCE_FILE, PAUSE_FILE, STOP_FILE
+from dsd_node.control import AT_ONCE_FILE, STOP_FILE
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.node_config import NodeConfig
+from dsd_node.pause_request import end_untimed_pause
 
 POLL_SECONDS = 0.5
 SOURCE = "node"
@@ -53,9 +54,11 @@ def _forget_last_run(directory: Path, *, keeps_pause: bool) -> bool:
         private_file.exists(directory / KEY_FILE)
         with DirectoryLock(directory) as lock:
             lock.take()
-            for name in (STATE_FILE, STOP_FILE, AT_ONCE_FILE, *[PAUSE_FILE] * (not keeps_pause)):
+            for name in (STATE_FILE, STOP_FILE, AT_ONCE_FILE):
                 if (directory / name).exists():  # On a read-only disk, even a missing file cannot be deleted.
                     (directory / name).unlink()
+            if not keeps_pause:
+                end_untimed_pause(directory)
     except (UsageError, OSError):
         return False
     return True

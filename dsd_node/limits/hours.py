@@ -1,8 +1,8 @@
 """The hours of the day in which a node serves, by this machine's clock and time zone."""
 
 import re
-import time
 from dataclasses import dataclass
+from datetime import datetime
 
 from dsd_core.errors import UsageError
 
@@ -29,17 +29,7 @@ class Hours:
             minutes.update(minute % DAY_MINUTES for minute in range(start, end + DAY_MINUTES * (end < start)))
         return cls(frozenset(minutes))
 
-    @property
-    def are_now(self) -> bool:
-        return minute_of_day() in self.minutes
-
-    def next_start(self) -> str:
-        """Return the next time of day within these hours, as HH:MM."""
-        now = minute_of_day()
-        start = min(self.minutes, key=lambda minute: (minute - now) % DAY_MINUTES)
-        return f"{start // 60:02}:{start % 60:02}"
-
-
-def minute_of_day() -> int:
-    now = time.localtime(time.time())
-    return 60 * now.tm_hour + now.tm_min
+    def minutes_until_open(self, now: datetime) -> int:
+        """Return the minutes from the local time `now` until the next one within these hours, which is 0 within them."""
+        minute = 60 * now.hour + now.minute
+        return next(wait for wait in range(DAY_MINUTES) if (minute + wait) % DAY_MINUTES in self.minutes)

@@ -77,6 +77,7 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
         self._config = config
         self._metrics = metrics
         self._is_reachable = is_reachable
+        self._is_withheld = False
         self.port = 0
         """The port that the relay listens on, or 0 while it does not."""
         self.public_port = 0
@@ -102,6 +103,13 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
         """Return the relay's public port and its limit, if that has lately slowed callers down."""
         is_recent = asyncio.get_running_loop().time() - self._forwarder.bandwidth.saturated_at < REPORT_SECONDS
         return Saturation(self.public_port or self.port, self._config.megabits) if is_recent else None
+
+    def withhold(self, *, is_withheld: bool) -> None:
+        """Refuse or accept nodes from now on. The registered ones are dropped, so that they seek another relay."""
+        self._is_withheld = is_withheld
+        if is_withheld:
+            for registration in self._nodes.values():
+                registration.end()
 
     def add_to(self, server: grpc.aio.Server) -> None:
         relay_pb2_grpc.add_RelayServiceServicer_to_server(self, server)
@@ -145,7 +153,7 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
     async def Register(self, request: relay_pb2.RegisterRequest, context: Any) -> None:  # type: ignore[override]
         name = relayed_name(self._transport.caller(context))
         key = name_hash(name)
-        if not (self.port and self._max_nodes and self._is_reachable()):
+        if self._is_withheld or not (self.port and self._max_nodes and self._is_reachable()):
             raise Refused("this node does not relay", "use another relay")
         if request.swarm != self._swarm:
             raise Refused("this relay belongs to another swarm", "use that swarm's join token")

@@ -90,7 +90,7 @@ async def _refuse(requests: Any, context: Any) -> None:
 
 
 async def _refuse_as_paused(requests: Any, context: Any) -> None:
-    raise Refused("this node only relays", "run `dsd resume` on it", "wait for its --hours", code=Code.ONLY_RELAYS)
+    raise Refused("this node only relays", "run `dsd resume` on it", "wait for its pause to end", code=Code.ONLY_RELAYS)
 
 
 async def _refuse_as_drafter(requests: Any, context: Any) -> None:

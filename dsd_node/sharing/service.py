@@ -30,6 +30,7 @@ class WeightService(weights_pb2_grpc.WeightServiceServicer):
         self._bandwidth = Bandwidth(megabits or math.inf)
         self._is_busy = is_busy
         self._reads = asyncio.Semaphore(CONCURRENT_READS)
+        self.is_withheld = False
         self.read_at = -math.inf
         """When a peer last read anything, by `time.monotonic`."""
 
@@ -37,7 +38,7 @@ class WeightService(weights_pb2_grpc.WeightServiceServicer):
         if len(request.key) != HASH_BYTES or request.length > CHUNK_BYTES:
             raise ProtocolError(f"a read names a key of {HASH_BYTES} bytes, and at most {CHUNK_BYTES} bytes of its data")
         item = self._offers.find(request.key)
-        if item is None:
+        if item is None or self.is_withheld:
             return weights_pb2.ReadResponse(is_busy=self._is_busy())
         count = min(request.length, len(item) - request.offset)
         if count <= 0:

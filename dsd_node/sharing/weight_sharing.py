@@ -173,6 +173,10 @@ class WeightSharing:
         else:
             self.drafter.follow(Request(plan.source, choice, device, lacking, left, loan))
 
+    def withhold(self, *, is_withheld: bool) -> None:
+        """Stop or resume sending weights to peers."""
+        self._service.is_withheld = is_withheld
+
     def pause(self) -> None:
         """Stop following the served model. Its weights stay on offer, since the peers that take over may need them."""
         self.is_outdated = lambda: False

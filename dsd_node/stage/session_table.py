@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 
 from dsd_core.errors import Code, DsdError, OutOfCapacity, Refused
 from dsd_core.membership.record import State
@@ -38,6 +39,7 @@ class SessionTable:
         """Whether the stage drains for another load, for which clients should wait."""
         self.needs_trim = False
         """Whether a session has closed since free heap memory was last returned to the operating system."""
+        self._owner_left_at = -math.inf
         scheduler.on_long_wait = self._keep_alive
 
     @property
@@ -47,6 +49,11 @@ class SessionTable:
     @property
     def has_arrivals(self) -> bool:
         return self.admission.has_arrivals
+
+    @property
+    def owner_active_at(self) -> float:
+        """The time of the latest frame from the node's own machine or LAN."""
+        return max([self._owner_left_at, *(each.last_frame_at for each in self.running.values() if each.options.is_owners)])
 
     def is_idle(self) -> bool:
         """Return whether no session has had a frame lately."""
@@ -133,6 +140,8 @@ class SessionTable:
         """Begin to close a session, if it is running."""
         session = self.running.pop(session_id, None)
         if session is not None:
+            if session.options.is_owners:
+                self._owner_left_at = max(self._owner_left_at, session.last_frame_at)
             with self._waits.event():
                 self.admission.stop(session_id, reason)
             # A separate task frees the resources even if this RPC is cancelled during the session's last forward pass.

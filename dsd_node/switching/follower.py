@@ -84,7 +84,9 @@ class Follower:
         """Whether the node downloads another model, or has been left behind by a switch that must download nothing."""
         order = self._book.latest()
         is_left_out = order is not None and order.is_stored_only and not self._current.holds(order.wanted)
-        return is_left_out or (bool(self._answer.span) and not self._answer.is_ready)
+        is_downloading = bool(self._answer.span) and not self._answer.is_ready
+        awaits_hand_over = any(record.placement.is_leaving for record in self._choice.known_records)
+        return is_left_out or (is_downloading and not awaits_hand_over)
 
     async def next_move(self) -> Move:
         """Wait until the node should load a span of another model or of a replaced file, and return it."""

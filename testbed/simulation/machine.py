@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
+from dsd_core.membership.record import PAUSE_REASONS
 from dsd_core.network.identity import Identity
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
@@ -74,6 +75,7 @@ class Machine:
         self.secret_file.write_text(name)
         self.slowdown = 1.0
         """The factor by which other programs slow it down at present."""
+        self.is_on_battery = False
         self.config: NodeConfig | None = None
         self.process: Process | None = None
         self.error: DsdError | None = None
@@ -236,7 +238,7 @@ class Machine:
             self.state = event["event"]
         elif event["event"] == "pausing":
             self.is_pausing = True
-        elif event["event"] == "paused" or event.get("reason") == "hours":
+        elif event["event"] == "paused" or event.get("reason") in PAUSE_REASONS:
             self.world.require(self.span is None, f"{self} is paused, but holds its layers")
             self.state = "paused"
         elif event["event"] == "resumed":

@@ -36,7 +36,7 @@ from dsd_core.network.tls import certificates
 from dsd_core.network.tls.leaf import server_leaf
 from dsd_core.network.tls.link_keys import LinkKey, new_link_key
 from dsd_core.network.transport import Plaintext, Secure
-from dsd_core.system import wake_lock
+from dsd_core.system import battery, wake_lock
 from dsd_core.wire.v1 import stage_pb2
 from dsd_engine.llama_cpp.ipc.process import SPIN_SHARED, SPIN_VARIABLE
 from dsd_engine.loader.find import find_model
@@ -239,4 +239,4 @@ def _patch_machine(patches: Patches, world: Any) -> None:
     patches.everywhere(cpu_tag.machine_secret_file, lambda: PROCESS.get().machine.secret_file)
     patches.function(cpu_tag, "_machine_secret", lambda: PROCESS.get().machine.name.encode())
     patches.function(wake_lock, "inhibitors", tuple)
-    patches.function(wake_lock, "_is_on_battery", bool)
+    patches.function(battery, "is_on_battery", lambda: PROCESS.get().machine.is_on_battery)

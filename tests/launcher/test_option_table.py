@@ -41,6 +41,7 @@ VALUES = {
     "recommend-drafter": "org/small", "sessions": "2", "swa-full": "on", "cpu-moe": "on", "dtype": "fp32", "keep": "0",
     "peer-share": "0.1", "share-weights": "off", "no-port-mapping": "on", "no-lan": "on", "activations": "fp32",
     "relay": "off", "relay-bandwidth": "5", "relay-port": "5200", "metrics": "127.0.0.1:9100", "follow": "off",
+    "serve-on-battery": "on", "traffic-limit": "50",
 }  # fmt: skip
 """A value for each option of `dsd up`, as it is saved."""
 

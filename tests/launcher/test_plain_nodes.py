@@ -3,8 +3,9 @@
 import os
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from unittest.mock import patch
 
 import pytest
@@ -29,6 +30,7 @@ from dsd_launcher.instance import Wish
 from dsd_launcher.plain_node import PlainNode
 from dsd_launcher.service.installation import manager_of
 from dsd_node.directory_lock import DirectoryLock
+from dsd_node.pause_request import requested_pause
 from tests.launcher.test_service import calls
 
 __all__ = ["calls"]
@@ -53,6 +55,8 @@ class Node(PlainNode):
 
     def _publish(self, phase):
         state = NodeState(str(self.address), PEER, phase=phase, is_needed=self._is_needed)
+        if pause := requested_pause(self.directory):
+            state = replace(state, activity=f"paused; {pause.describe()}", pause=pause.reason)
         write_json(self.directory / STATE_FILE, asdict(state))
 
     def follow_wishes(self):
@@ -93,11 +97,20 @@ def dsd(*words):
     return CliRunner().invoke(cli, [str(word) for word in words], catch_exceptions=False)
 
 
+def test_a_pause_for_a_while_names_its_end_and_a_bad_duration_pauses_nothing(start):
+    node = start()
+    with pytest.raises(UsageError, match="a pause cannot last '2'"):
+        dsd("pause", "2")
+    assert not node.has_wish(Wish.PAUSE)
+    assert dsd("pause", "2h").stdout.startswith("paused: until ")
+    assert requested_pause(node.directory).until.timestamp() == pytest.approx(time.time() + 7200, abs=600)
+
+
 def test_pause_resume_logs_and_down_find_the_only_node(start):
     node = start(is_needed=True)
     paused = dsd("pause")
     assert (paused.stdout.startswith("paused: its memory is free"), node.read_state().phase) == (True, Phase.PAUSED)
-    assert paused.stderr == "warning: the other machines cannot hold the model, so it stops until `dsd resume`\n"
+    assert paused.stderr == "warning: the other machines cannot hold the model, so it stops until this one serves again\n"
     assert (dsd("resume").output.startswith("resumed"), node.read_state().phase) == (True, Phase.SERVING)
     assert (dsd("down").output, node.is_running()) == ("stopped; `dsd-node start` starts it again\n", False)
     node.log_file.write_text("its last words\n")

@@ -103,7 +103,7 @@ async def test_the_second_node_runs_only_while_the_first_has_left_memory_for_it(
         children.emit(RESERVE)
         await until(lambda: home.read_state().second_phase == "serving")
         children.emit(RESERVE)  # as after a switch or a move
-        children.emit({"event": "paused"})
+        children.emit({"event": "paused", "message": "its memory is free"})
         await phase(home, "paused")
         assert (seconds.count, home.read_state().second_phase) == (1, "serving")
         for end in (lambda: children.emit({"event": "second_model"}), lambda: children.crash.put_nowait(CRASH)):

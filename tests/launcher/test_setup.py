@@ -144,6 +144,7 @@ INVALID_VALUES = {
     "idle-unload": ["nan"],
     "auto-switch": ["yes"],
     "hours": ["22,"],
+    "traffic-limit": ["lots", "-1"],
     "prefix-cache-disk": ["-1", "1e9"],
     "upload-limit": ["fast", "0"],
     "listen": ["4100", "0.0.0.0:0"],

@@ -118,9 +118,22 @@ async def test_a_paused_node_keeps_running_and_reports_its_phases(home, children
         await phase(home, "serving")
         home.set_paused(True)
         for event, name in (("pausing", "draining"), ("paused", "paused"), ("resumed", "starting")):
-            children.emit({"event": event})
+            children.emit({"event": event, "reason": "paused", "message": "its memory is free"})
             await phase(home, name)
         assert (children.node_runs, children.running) == (1, {NODE, GATEWAY})
+
+
+async def test_a_pause_on_battery_is_published_with_its_cause_and_a_resume_wakes_the_node(home, children):
+    async with supervised(home):
+        await phase(home, "serving")
+        assert not home.wake()
+        children.emit({"event": "pausing", "reason": "battery"})
+        await phase(home, "draining")
+        assert home.read_state().detail.endswith("it is on battery")
+        children.emit({"event": "waiting", "reason": "battery", "message": "on battery"})
+        await phase(home, "waiting")
+        assert (home.read_state().describe(), home.wake()) == ("waiting: on battery", True)
+        assert (home.directory / control.WAKE_FILE).exists()
 
 
 async def test_a_node_that_waits_for_its_restart_pauses_at_once(home, children, monkeypatch):

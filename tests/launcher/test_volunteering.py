@@ -120,6 +120,8 @@ def test_its_gateway_stays_on_this_machine_and_switches_no_model(home):
         ({"follow": "off"}, "the swarm's host chooses", True),
         ({"drafter": "none"}, "draft model", True),
         ({"hours": "22-7"}, "at any time", True),
+        ({"traffic-limit": "50GB"}, "up to 50 GiB a month", False),
+        ({"serve-on-battery": "on"}, "a laptop's battery", False),
         ({"listen": "127.0.0.1:4100"}, "TCP port", True),
         ({"prefix-cache-disk": "5"}, "5 GiB of disk", False),
         ({"share-weights": "on"}, "weights", False),

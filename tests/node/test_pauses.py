@@ -10,11 +10,16 @@ from dsd_core.errors import DsdError, NoPeers, Refused
 from dsd_core.membership.record import Role, State
 from dsd_node import control
 from dsd_node.commands.invitations import machine_label
-from dsd_node.limits.hours import Hours, minute_of_day
+from dsd_node.limits.hours import Hours
+from dsd_node.pauses import local_time
 from dsd_node.rpc.stage import StageService
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import GIB, SMALL, FakeModel
 from testbed.simulation.world import simulated
+
+
+def minute_of_day():
+    return 60 * local_time().hour + local_time().minute
 
 
 async def assert_only_relays(world, machine, asked):

@@ -13,7 +13,7 @@ from dsd_core.system.tasks import cancel_all
 from dsd_core.wire.v1.stage_pb2 import Load
 from dsd_launcher.supervisor import STOP_HAND_OVER_SECONDS
 from dsd_node import control
-from dsd_node.limits.hours import Hours, minute_of_day
+from dsd_node.limits.hours import Hours
 from dsd_node.node import WAKE_HOLD_SECONDS
 from dsd_node.node_status import NodeStatus
 from dsd_node.phase import NodePhase
@@ -22,6 +22,7 @@ from testbed.simulation.machine import Computer
 from testbed.simulation.model import GIB, MIB, SMALL, FakeModel
 from testbed.simulation.world import simulated
 from tests.node.stage.disk.test_store import save, text
+from tests.node.test_pauses import minute_of_day
 
 HOUR = 3600.0
 

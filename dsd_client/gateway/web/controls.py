@@ -27,7 +27,8 @@ class Machine(TypedDict):
 
     So a pause and a resume return at once, without waiting for the change. `is_founder` means that this machine has created the
     swarm, and `is_needed` that a pause would stop the model. `drafter` says why there is no draft model yet, and `problem` what
-    keeps the node from being of use; both may be empty.
+    keeps the node from being of use; both may be empty. `pause` is the reason of a pause that has begun: "paused", "hours",
+    "battery" or "traffic".
     """
 
     state: str
@@ -38,6 +39,7 @@ class Machine(TypedDict):
     is_needed: NotRequired[bool]
     drafter: NotRequired[str]
     problem: NotRequired[str]
+    pause: NotRequired[str]
 
 
 class Invitation(TypedDict):
@@ -125,7 +127,8 @@ class Controls(MemberControls, Protocol):
 
     def machine(self) -> Machine: ...
 
-    def set_paused(self, is_paused: bool) -> None: ...
+    def set_paused(self, is_paused: bool) -> None:
+        """Pause, cut a pause's hand-over short, or resume. A resume also wakes a node that has paused on battery."""
 
     def invitation(self) -> Invitation: ...
 

@@ -8,6 +8,7 @@ from huggingface_hub import constants
 from huggingface_hub.utils import build_hf_headers, get_session, hf_raise_for_status  # type: ignore[attr-defined]
 
 from dsd_core.errors import ModelNotFound
+from dsd_engine.weights.downloaded_bytes import DOWNLOADED
 from dsd_engine.weights.hub.cache import cache_path, read_metadata, store, write_metadata
 from dsd_engine.weights.hub.errors import hub_errors, wait_or_raise
 from dsd_engine.weights.hub.http import NetworkError
@@ -150,6 +151,7 @@ class _Download:
             raise NetworkError("the hub ended its response too soon")
         taken, self._left = self._left[:max_bytes], self._left[max_bytes:]
         self.position += len(taken)
+        DOWNLOADED.add(len(taken))
         if self.position == self.end and not self._left:
             self._left = next(self._pieces, b"")  # only a response that is read to its end leaves its connection reusable
         return taken

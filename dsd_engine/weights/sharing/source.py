@@ -18,6 +18,7 @@ from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.rpc.stubs import weight_stub
 from dsd_core.network.status import errors_of
 from dsd_core.wire.v1 import weights_pb2
+from dsd_engine.weights.downloaded_bytes import DOWNLOADED
 from dsd_engine.weights.sharing.hash_list import MAX_LIST_BYTES, Chunk
 from dsd_engine.weights.sharing.pacing import Pace
 
@@ -142,6 +143,7 @@ class Source:
             started = time.perf_counter()
             reply = await weight_stub(channel).Read(request, timeout=CALL_SECONDS)
         self._is_busy_there = reply.is_busy
+        DOWNLOADED.add(len(reply.content))
         return reply, time.perf_counter() - started
 
     @property

@@ -22,7 +22,7 @@ def held(tmp_path, monkeypatch):
     tool.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(wake_lock, "SYSTEMD_MARK", tmp_path)
-    monkeypatch.setattr(wake_lock, "_is_on_battery", lambda: False)
+    monkeypatch.setattr(wake_lock.battery, "is_on_battery", lambda: False)
 
     class Tool(subprocess.Popen):
         def wait(self, timeout=None):

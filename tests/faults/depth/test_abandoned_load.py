@@ -11,6 +11,7 @@ from dsd_core.waiting import Reason
 from dsd_engine.llama_cpp.heads import head
 from dsd_engine.loader.find import find_model
 from dsd_engine.model.load_attempt import LoadAbandoned, LoadAttempt
+from dsd_node.limits.pause_policy import Pause
 from dsd_node.node_status import NodeStatus
 from dsd_node.placement.serving_plan import plan_runtime
 from dsd_node.sizing import DEFAULT_SIZING
@@ -75,7 +76,7 @@ async def test_a_move_kills_the_loading_worker_and_loads_the_other_layers(node):
 async def test_a_pause_kills_the_loading_worker(node):
     loading = asyncio.create_task(node.loader.load(None))
     worker = await node.stalled_worker()
-    node.status.report_pausing(Reason.PAUSED)
+    node.status.report_pausing(Pause(Reason.PAUSED))
     with pytest.raises(LoadAbandoned):
         async with time_limit(START_SECONDS):
             await loading

@@ -204,7 +204,7 @@ async def test_outside_its_hours_a_machine_ends_its_second_node_too(tmp_path):
     off = tmp_path / "hours are over"
     with (tmp_path / "sitecustomize.py").open("a") as site:
         site.write("\nimport os\nfrom dsd_node.limits.hours import Hours\n")
-        site.write(f"Hours.are_now = property(lambda _: not os.path.exists({str(off)!r}))\n")
+        site.write(f"Hours.minutes_until_open = lambda *_: int(os.path.exists({str(off)!r}))\n")
     async with up(home, *OPTIONS, SMALL, f"--also={coder}", "--hours=1-2"):
         await eventually(lambda: state_of(home).second_phase == Phase.SERVING, seconds=120)
         off.touch()

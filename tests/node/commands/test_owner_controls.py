@@ -17,6 +17,7 @@ from dsd_node.commands import owner_controls
 from dsd_node.commands.owner_controls import under_owners_control
 from dsd_node.control import AT_ONCE_FILE, PAUSE_FILE, STOP_FILE
 from dsd_node.directory_lock import DirectoryLock
+from dsd_node.limits.pause_policy import Pause
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
 from dsd_node.pauses import Pauses
@@ -80,7 +81,7 @@ async def test_a_directory_that_others_can_write_to_gives_no_orders_and_gets_no_
 def test_only_a_node_whose_key_has_proved_its_directory_private_can_be_paused(config):
     mark(config, PAUSE_FILE)
     configs = config, replace(config, insecure_loopback=True), replace(config, beside=config.data_dir.parent)
-    assert [Pauses(each, NodeStatus(each)).reason() for each in configs] == [Reason.PAUSED, None, None]
+    assert [Pauses(each, NodeStatus(each)).current() for each in configs] == [Pause(Reason.PAUSED), None, None]
 
 
 async def test_the_log_is_private_and_has_the_last_error_but_no_prompt_or_code(config, caplog):

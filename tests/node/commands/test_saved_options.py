@@ -165,6 +165,7 @@ VALUES = {
     "announce": "home.example.org:4100", "relay-port": "5100", "model": "smollm2", "layers": "0:3", "role": "target",
     "context-length": "512", "sessions": "1", "kv-cache-type": "q8_0", "cpu-moe": True, "swa-full": True, "dtype": "fp32",
     "deterministic": True, "draft-head": "off", "expert-cache": "4", "expert-cache-cpu-share": "0.95", "follow": False,
+    "serve-on-battery": True, "traffic-limit": "50",
 }  # fmt: skip
 ENDINGS = {
     "a stop": ("loaded", None),

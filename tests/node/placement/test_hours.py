@@ -2,12 +2,14 @@
 
 import asyncio
 import random
+from datetime import datetime
 
 import pytest
 
 from dsd_client.client import Client
 from dsd_core.errors import UsageError
 from dsd_core.reporting.missing_machines import describe_departure
+from dsd_node import pauses
 from dsd_node.commands.start import serve
 from dsd_node.limits import hours
 from dsd_node.limits.hours import Hours
@@ -57,7 +59,7 @@ async def survey_until(client, holds):
 @pytest.mark.faults("sessions")
 async def test_a_node_comes_and_goes_with_its_hours(target, nodes, monkeypatch, tmp_path, caplog):
     clock = [12 * 60]
-    monkeypatch.setattr(hours, "minute_of_day", lambda: clock[0])
+    monkeypatch.setattr(pauses, "local_time", lambda: datetime(2026, 1, 1, *divmod(clock[0], 60)))
     async with stopped(nodes):
         (first,) = await nodes.start(config((), model=str(target), layers="0:2", name="desk"))
         nightly = config([first["join"]], layers=f"2:{LAYERS}", name="night", hours=Hours.parse("22-7"), data_dir=tmp_path)

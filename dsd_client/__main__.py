@@ -33,6 +33,7 @@ PROGRAM = "dsd-client"
 COMPARISONS = ("modes", "adaptive", "papers")
 NOT_IN_REPORT = (
     *("prompts", "repeats", "tolerances", "latency_factor", "as_json", "modes", "delays", "nodes"),
+    *("rules", "signal", "own_drafter"),
     *("lookahead", "lanes", "standby", "drift_budget", "stop", "logit_bias"),
 )
 """The parameters of `bench` that `--report` does not take, so that reports can be compared. As settings they are ignored."""
@@ -159,19 +160,23 @@ def bench(what: str, report: bool, **given: Any) -> None:
         given = with_home_swarm(given, before_last_swarm=True)
         command.run(bench_report(GenerationOptions.parse(given), given["out"] or Path(), given["limit"], started))
         return
-    _refuse_emulation_conflicts(has_delays=bool(given["delays"]))
+    _refuse_comparison_conflicts(has_delays=bool(given["delays"]))
     options = GenerationOptions.parse(given)
+    from dsd_client.bench.plugins import showing_tracebacks
     from dsd_client.commands.bench import Bench, bench
 
-    command.run(bench(options, Bench.parse(what, given)))
+    with showing_tracebacks():
+        command.run(bench(options, Bench.parse(what, given)))
 
 
-def _refuse_emulation_conflicts(*, has_delays: bool) -> None:
+def _refuse_comparison_conflicts(*, has_delays: bool) -> None:
     source = click.get_current_context().get_parameter_source
     if has_delays and source("join") is ParameterSource.COMMANDLINE:
         raise UsageError("--delay starts its own swarm, and cannot be combined with --join", "leave one of them out")
     if not has_delays and source("nodes") is ParameterSource.COMMANDLINE:
         raise UsageError("--nodes is for the swarm that --delay starts", "add --delay, which may be 0")
+    if source("drafter") is source("own_drafter") is ParameterSource.COMMANDLINE:
+        raise UsageError("--own-drafter cannot be combined with --drafter", "leave one of them out")
 
 
 def _refuse_report_conflicts(what: str, max_new_tokens: int | None) -> None:

@@ -13,6 +13,7 @@ from dsd_client.bench.questions import Prompt
 from dsd_client.chat.output_parser import text_in
 from dsd_client.client import Client
 from dsd_client.conversation_options import ConversationOptions
+from dsd_client.plugins.checks import plugin_name
 from dsd_client.results import Result
 from dsd_core.errors import PromptTooLong
 from dsd_core.speculation.sampling.sampling import SamplingParams
@@ -116,8 +117,8 @@ class Comparison:
 
 
 def _options_as_json(options: ConversationOptions) -> dict[str, Any]:
-    """Return a mode's options, with a plug-in as its `repr`."""
-    return {name: value if isinstance(value, str | int | float | None) else repr(value) for name, value in options.items()}
+    """Return a mode's options, with a plug-in's name in its place."""
+    return {name: plugin_name(value) if callable(value) else value for name, value in options.items()}
 
 
 def _run_as_json(answer: Answer) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any, cast
@@ -14,6 +14,7 @@ from dsd_client.bench.acceptance_report import AcceptanceReport
 from dsd_client.bench.comparison import Comparison, Plan, compare, fitting, seeded, warm_up
 from dsd_client.bench.modes import BLOCKING, DSI, HEAD_MODES, LINEAR, MODES, OFF, STREAMING, Mode
 from dsd_client.bench.papers_report import PapersReport, Traffic
+from dsd_client.bench.plugins import Plugins
 from dsd_client.bench.questions import Question, prompt_of, read_questions, synthetic_problems
 from dsd_client.bench.report import print_tables, require_report_directory
 from dsd_client.bench.timed_run import PROMPTS
@@ -45,15 +46,25 @@ class Bench:
     delays: Sequence[float] = ()
     """The one-way delays of an emulated swarm of `nodes` stages, in ms. Without any, the user's swarm is measured."""
     nodes: int = 2
+    plugins: Plugins = field(default_factory=Plugins)
 
     @classmethod
     def parse(cls, what: str, given: Mapping[str, Any]) -> "Bench":
         names = ("prompts", "limit", "repeats", "out", "as_json", "tolerances", "nodes")
         as_given = {name: given[name] for name in names}
-        return cls(what=what, modes=given["modes"] or (), delays=given["delays"] or (), **as_given)
+        plugins = Plugins.load(given["rules"], given["signal"], given["own_drafter"])
+        return cls(what=what, modes=given["modes"] or (), delays=given["delays"] or (), plugins=plugins, **as_given)
 
     def rows(self, *, has_draft_head: bool) -> list[Mode]:
-        """Return the modes to compare, the exact ones first."""
+        """Return the modes to compare, the exact ones first and those with plug-ins last."""
+        modes = self._built_in_rows(has_draft_head=has_draft_head)
+        drafting = [mode for mode in modes if mode != OFF and not mode.exact]
+        variants = [variant for mode in drafting for variant in self.plugins.variants(mode)]
+        if (self.plugins.rules or self.plugins.importance) and not variants:
+            raise UsageError("no mode speculates, so no plug-in would run", "add one to --modes")
+        return [*modes, *variants]
+
+    def _built_in_rows(self, *, has_draft_head: bool) -> list[Mode]:
         if self.what == "papers":
             exact = {mode.name: mode for mode in (OFF, BLOCKING, DSI, *self.modes)}
             return [*exact.values(), *(BLOCKING.relaxed(nats) for nats in self.tolerances)]
@@ -73,6 +84,8 @@ async def bench(options: GenerationOptions, setup: Bench) -> None:
     """
     if setup.out is not None:
         require_report_directory(setup.out)
+    if setup.plugins.drafter is not None:
+        options = replace(options, client={**options.client, "drafter": setup.plugins.drafter.value})
     run = _Run(options, setup)
     try:
         with Console(stderr=True).status("starting") as status:
@@ -160,6 +173,7 @@ class _Run:
             "max_new_tokens": plan.max_new_tokens,
             "stop": plan.stop,
             "repeats": plan.repeats,
+            "plugins": setup.plugins.as_json(),
             "emulation": {"nodes": setup.nodes, "delays_ms": setup.delays} if setup.delays else None,
         }
 

@@ -78,6 +78,22 @@ _OPTIONS = [
         help="Tolerances that `bench adaptive` and `bench papers` compare, separated by commas.",
     ),
     click.option(
+        "--rule",
+        "rules",
+        cls=_PerCall,
+        multiple=True,
+        metavar="MODULE:NAME",
+        help="Your own rule of acceptance, with which each mode that speculates is also run; repeatable.",
+    ),
+    click.option(
+        "--importance",
+        "signal",
+        cls=_PerCall,
+        metavar="MODULE:NAME",
+        help="Your own signal of importance, for --rule or else for adaptive acceptance.",
+    ),
+    click.option("--own-drafter", cls=_PerCall, metavar="MODULE:NAME", help="Your own drafter, in place of --drafter."),
+    click.option(
         "--delay",
         "delays",
         cls=_PerCall,

@@ -14,6 +14,7 @@ GROUPS = {
         "--auto-switch --follow"
     ),
     "Emulated swarm": "--delay --nodes",
+    "Plug-ins": "--rule --importance --own-drafter",
     "Images": "--mmproj --image-max-tokens",
     "Hardware": (
         "--device --dtype --deterministic --memory --context-length --sessions --kv-cache-type "

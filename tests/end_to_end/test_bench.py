@@ -1,14 +1,27 @@
 """`dsd-client bench` as a subprocess."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 
 from dsd_client.bench.modes import MODES
+from dsd_core.errors import PluginFailed
 from tests.conftest import TinyModel
 from tests.end_to_end.conftest import Commands
 
+ROOT = Path(__file__).parents[2]
+FAILING_RULE = """
+from dsd_client import DraftedToken
+
+def rule(draft, importance):
+    return 1 / 0
+
+class Counting:
+    def guess(self, contexts, count):
+        return [[DraftedToken(len(contexts.trunk) % 50, 0.9)] for _ in contexts.tails]
+"""
 QUICK = ["--max-new-tokens", "12", "--repeats", "1"]
 
 
@@ -92,6 +105,33 @@ def test_bench_papers_starts_a_delayed_swarm_and_fills_both_papers_tables(comman
     assert figures["off"]["network_ms_per_token"] > 3 * 20, "a token crosses three links"
     assert figures["DSI"]["accepted_per_token"] > 0
     assert report["dsi"]["20 ms, emulated"]["clean"]["interval"]
+
+
+@pytest.mark.faults("commands")
+def test_the_manuals_command_compares_the_examples_rule_with_intervals(commands: Commands, monkeypatch) -> None:
+    """The embedded model stands in for the adapter, and the example's drafter for the draft model."""
+    monkeypatch.chdir(ROOT)
+    [line] = re.findall(r"^\$ dsd bench (.*)$", (ROOT / "docs/RESEARCH.md").read_text(), re.MULTILINE)
+    given = line.replace("--drafter smollm2", "--own-drafter examples.plugins:Bigrams").split()
+    given += ["--model", "dsd-embedded", "--limit", "3", "--repeats", "1", "--lookahead", "2", "--max-new-tokens", "6"]
+    found = commands.run("dsd-launcher", "bench", *given, "--json")
+    assert found.code == 0, found.err
+    cell = json.loads(found.out)["cells"]["50 ms, emulated"]
+    with_rule = [f"{mode}, examples.plugins:top_three" for mode in ("blocking", "streaming")]
+    assert list(cell["figures"]) == ["off", "blocking", "streaming", *with_rule]
+    assert all(ratio["interval"] for ratios in cell["speedups"].values() for ratio in ratios.values())
+    sources = {(run["drafter"], run["acceptance_mode"]) for run in cell["runs"] if run["mode"] in with_rule}
+    assert sources == {("Bigrams", "custom")}
+
+
+@pytest.mark.faults("commands")
+def test_a_rule_that_raises_ends_bench_with_its_traceback(commands: Commands, join: list[str], tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "ideas.py").write_text(FAILING_RULE)
+    given = ["--modes", "blocking", "--lookahead", "2", "--rule", "ideas:rule", "--own-drafter", "ideas:Counting"]
+    found = commands.run("dsd-client", "bench", *join, *given, "--limit", "1", "--max-new-tokens", "64", "--repeats", "1")
+    assert found.code == PluginFailed.exit_code, found.err
+    assert 'ideas.py", line 5, in rule' in found.err
 
 
 @pytest.mark.faults("commands")

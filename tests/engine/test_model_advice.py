@@ -26,7 +26,7 @@ from tests.engine.weights.gguf.small_model import write_model
 
 slow = pytest.mark.faults("gguf")
 INSTALL = "install PyTorch"
-HYBRID = {"model_type": "qwen3_5"}
+HYBRID = {"model_type": "qwen3_next"}
 
 
 @pytest.fixture

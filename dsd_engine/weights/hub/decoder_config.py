@@ -15,6 +15,7 @@ TEXT_DECODERS = {
     "gemma4": "gemma4_text",
     "gemma4_unified": "gemma4_unified_text",
     "mistral3": "mistral",
+    **{family: f"{family}_text" for family in ("qwen3_5", "qwen3_5_moe", "qwen4_exp")},
 }
 """Maps multimodal model types to the family of their text decoder, unless its config names another."""
 SMOLVLM_TYPES = ("idefics3", "smolvlm")

@@ -2,19 +2,23 @@
 
 import re
 from collections.abc import Container, Mapping
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass, field, replace
+from typing import Any, ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.errors import DsdError, InvalidWeights, UnsupportedModel
+from dsd_engine.weights.gguf.conversion.source import CheckpointTensor, Run, Source
 from dsd_engine.weights.gguf.format import Value
 from dsd_engine.weights.gguf.hyperparameters import MAX_NUMBER
 from dsd_engine.weights.gguf.rope_scaling import FACTOR, ORIGINAL_LENGTH, TYPE
-from dsd_engine.weights.hub.decoder_config import SMOLVLM_TYPES, decoder_settings
+from dsd_engine.weights.hub.decoder_config import ROTATED_SHARE, SMOLVLM_TYPES, TEXT_DECODERS, decoder_settings
 from dsd_engine.weights.hub.repair import how_to_repair
 from dsd_engine.weights.hub.tensor_names import HEAD
+
+Tensors = Mapping[str, CheckpointTensor]
+"""A decoder's tensors by their standard names, and those of its MTP layer, which begin with `mtp.`."""
 
 EMBEDDING = "model.embed_tokens.weight"
 GLOBAL_TENSORS = {
@@ -34,8 +38,9 @@ LAYER_TENSORS = {
     "mlp.down_proj.weight": "ffn_down.weight",
 }
 """GGUF's names for the tensors of a layer."""
+QK_NORMS = {f"self_attn.{part}_norm.weight": f"attn_{part}_norm.weight" for part in "qk"}
 FUSED_EXPERTS, EXPERT_HALVES = "ffn_gate_up_exps.weight", ("ffn_gate_exps.weight", "ffn_up_exps.weight")
-"""A tensor in which each expert's gate rows precede its up rows, and the two tensors that llama.cpp reads instead."""
+"""A tensor in which each expert's gate rows precede its up rows, and the two tensors that Granite needs instead."""
 ROUTER = "ffn_gate_inp.weight"
 MAX_FLOAT_SETTING = 1e30
 """Sanity limit for the floating-point settings of a config.json."""
@@ -43,10 +48,7 @@ MAX_VOCAB_SIZE, MAX_HEAD_DIM = 1 << 21, 1 << 16
 """Limits on vocabulary size and head dimension, far above those of real models. Memory is allocated from these settings before
 they can be checked against the weights.
 """
-FIXED_ROPE_SETTINGS = {
-    "partial_rotary_factor": 1, "beta_fast": 32, "beta_slow": 1, "truncate": True, "attention_factor": None,
-    "mscale_all_dim": None,
-}  # fmt: skip
+FIXED_ROPE_SETTINGS = {"beta_fast": 32, "beta_slow": 1, "truncate": True, "attention_factor": None, "mscale_all_dim": None}
 """The only values that llama.cpp has for these architectures."""
 _LAYER = re.compile(r"model\.layers\.(\d{1,6})\.(.+)")
 
@@ -68,16 +70,24 @@ class Architecture:
     """The config's keys of further integer hyperparameters, by their GGUF names."""
     scales: Mapping[str, str] = field(default_factory=dict)
     """The same for multipliers, which default to 1."""
+    name: str = ""
+    """GGUF's name for the architecture, if that is not its `model_type`."""
+    global_tensors: Mapping[str, str] = field(default_factory=dict)
+    """GGUF's names for its further tensors outside the layers."""
+    rotated_share: float = 1.0
+    """The default share of a head's dimensions that RoPE rotates. An architecture that rotates all cannot rotate fewer."""
+    mlp_width: str = "intermediate_size"
+    """The config's key for the inner width of an MLP or an expert."""
 
 
 ARCHITECTURES = {
     "llama": Architecture({}, pairs_neighbours=True),
     "qwen2": Architecture({f"self_attn.{part}_proj.bias": f"attn_{part}.bias" for part in "qkv"}),
-    "qwen3": Architecture({f"self_attn.{part}_norm.weight": f"attn_{part}_norm.weight" for part in "qk"}),
+    "qwen3": Architecture(QK_NORMS),
     "smollm3": Architecture({}, pairs_neighbours=True, ropeless=4, rope_base=2e6),
     "olmo2": Architecture(
         {
-            **{f"self_attn.{part}_norm.weight": f"attn_{part}_norm.weight" for part in "qk"},
+            **QK_NORMS,
             "post_attention_layernorm.weight": "post_attention_norm.weight",
             "post_feedforward_layernorm.weight": "post_ffw_norm.weight",
         },
@@ -99,21 +109,25 @@ ARCHITECTURES = {
         },
     ),
 }
-"""Architectures that can be converted, by `model_type`, which is GGUF's name for them too."""
+"""Architectures that can be converted, by `model_type`. `qwen35.py` and `qwen4exp.py` have further ones."""
+CONVERTED = f"plain {', '.join(ARCHITECTURES)} and Qwen3.5 to 3.8"
 
 
 class Config:
     """A validated config.json of a checkpoint to convert. `place` names the model in error messages."""
 
+    architectures: ClassVar[Mapping[str, Architecture]] = ARCHITECTURES
+
     def __init__(self, settings: Mapping[str, Any], place: str) -> None:
         """Validate the settings. Raises UnsupportedModel if the architecture or one of its options cannot be converted."""
         self._place = place
-        self._require_architecture(str(settings.get("model_type")), [*ARCHITECTURES, *SMOLVLM_TYPES])
+        self._require_architecture(family_of(settings), [*self.architectures, *SMOLVLM_TYPES])
         self._settings = decoder_settings(settings, place)
         self._rope: Mapping[str, Any] = self._settings.get("rope_parameters", {})
-        self.name = str(self._settings["model_type"])
-        self._require_architecture(self.name, ARCHITECTURES)
-        self._architecture = ARCHITECTURES[self.name]
+        model_type = str(self._settings["model_type"])
+        self._require_architecture(model_type, self.architectures)
+        self._architecture = self.architectures[model_type]
+        self.name = self._architecture.name or model_type
         self._require_convertible()
         self.is_tied: bool | None = self._settings.get("tie_word_embeddings")
         """Whether the embedding is also the LM head, or None if the config does not say."""
@@ -123,38 +137,52 @@ class Config:
         self.key_heads = self._number("num_key_value_heads", self.heads)
         self.head_size = self._number("head_dim", self._number("hidden_size") // self.heads, maximum=MAX_HEAD_DIM)
 
-    def hyperparameters(self) -> dict[str, Value]:
-        """Return the model's hyperparameters, keyed by their GGUF metadata names."""
-        values: dict[str, Value] = {
+    def hyperparameters(self, tensors: Tensors) -> dict[str, Value]:
+        """Return the model's hyperparameters, keyed by their GGUF names without the architecture."""
+        return {
             "vocab_size": self.vocab_size,
             "context_length": self._number("max_position_embeddings"),
             "embedding_length": self._number("hidden_size"),
             "block_count": self.num_layers,
-            "feed_forward_length": self._number("intermediate_size"),
+            "feed_forward_length": self._number(self._architecture.mlp_width),
             "attention.head_count": self.heads,
             "attention.head_count_kv": self.key_heads,
             "attention.key_length": self.head_size,
             "attention.value_length": self.head_size,
             "attention.layer_norm_rms_epsilon": self._fraction(self._settings, "rms_norm_eps", self._architecture.norm_epsilon),
-            "rope.dimension_count": self.head_size,
+            "rope.dimension_count": int(self.head_size * self._rotated_share()),
             "rope.freq_base": self._rope_base(),
             **self._rope_scaling(),
             **{name: self._number(key) for name, key in self._architecture.counts.items()},
             **{name: self._fraction(self._settings, key, 1.0) for name, key in self._architecture.scales.items()},
         }
-        return {f"{self.name}.{key}": value for key, value in values.items()}
+
+    def sources(self, tensors: Tensors) -> dict[str, Source]:
+        """Return the source of each GGUF tensor. Raises UnsupportedModel or InvalidWeights."""
+        sources = {}
+        for standard_name, tensor in tensors.items():
+            if standard_name.startswith("mtp."):  # llama.cpp has no MTP layer for these architectures.
+                continue
+            name = self.name_of(standard_name)
+            tensor.require_convertible(standard_name, ranks=(3,) if name.endswith("_exps.weight") else (1, 2))
+            if name.endswith(FUSED_EXPERTS):
+                for half, ending in enumerate(EXPERT_HALVES):
+                    sources[name.replace(FUSED_EXPERTS, ending)] = _half_of_each_expert(tensor, half)
+            else:
+                sources[name] = replace(Source.of(tensor), head_rows=self._permuted_head_rows(name, tensor.stored.shape))
+        return sources
 
     def name_of(self, tensor: str) -> str:
         """Return the GGUF name for a standard name. Raises UnsupportedModel if it is unknown."""
-        if tensor in GLOBAL_TENSORS:
-            return GLOBAL_TENSORS[tensor]
+        if name := GLOBAL_TENSORS.get(tensor) or self._architecture.global_tensors.get(tensor):
+            return name
         match = _LAYER.fullmatch(tensor)
-        name = {**LAYER_TENSORS, **self._architecture.tensors}.get(match[2]) if match else None
+        name = (self._architecture.tensors.get(match[2]) or LAYER_TENSORS.get(match[2])) if match else None
         if match is None or name is None:
             raise self._unsupported(f"a {self.name} model with the tensor {tensor[:100]}")
         return f"blk.{int(match[1])}.{name}"
 
-    def permuted_head_rows(self, name: str, shape: tuple[int, ...]) -> int:
+    def _permuted_head_rows(self, name: str, shape: tuple[int, ...]) -> int:
         """Return the rows per attention head if the GGUF tensor `name` must be permuted for RoPE, otherwise 1.
 
         Raises InvalidWeights if the tensor's row count contradicts the config.
@@ -197,6 +225,8 @@ class Config:
             raise self._unsupported("a model with a non-standard no_rope_layers pattern")
         if self._rope_kind() not in ("default", "llama3", "linear", "yarn"):
             raise self._unsupported(f"the RoPE type {self._rope_kind()[:100]!r}")
+        if self._rotated_share() > 1 or self._rotated_share() < self._architecture.rotated_share == 1:
+            raise self._unsupported(f"the RoPE setting {ROTATED_SHARE}")
         for name, fixed in FIXED_ROPE_SETTINGS.items():
             if self._rope.get(name) not in (None, fixed):
                 raise self._unsupported(f"the RoPE setting {name}")
@@ -221,6 +251,9 @@ class Config:
     def _rope_kind(self) -> str:
         return str(self._rope.get("rope_type", "default"))
 
+    def _rotated_share(self) -> float:
+        return self._fraction(self._rope, ROTATED_SHARE, self._architecture.rotated_share)
+
     def _rope_base(self) -> float:
         return self._fraction(self._rope, "rope_theta", self._architecture.rope_base)
 
@@ -239,10 +272,24 @@ class Config:
 
     def _unsupported(self, what: str) -> DsdError:
         return UnsupportedModel(
-            f"{self._place} cannot be quantised here: {what} is not converted, only plain {', '.join(ARCHITECTURES)}",
+            f"{self._place} cannot be quantised here: {what} is not converted, only {CONVERTED}",
             "name a GGUF file of it",
         )
 
     def _damaged(self, why: str) -> DsdError:
         cause = f"the config.json of {self._place} does not describe the model: {why}"
         return InvalidWeights(cause, how_to_repair(self._place))
+
+
+def family_of(settings: Mapping[str, Any]) -> str:
+    """Return the `model_type` of a checkpoint, or the usual one of its text decoder if it is multimodal."""
+    model_type = str(settings.get("model_type"))
+    return TEXT_DECODERS.get(model_type, model_type)
+
+
+def _half_of_each_expert(tensor: CheckpointTensor, half: int) -> Source:
+    """Return the first or second half of each expert's rows in a fused tensor [experts, 2 * rows, width]."""
+    experts, both, width = tensor.stored.shape
+    rows = both // 2
+    starts = (expert * both + half * rows for expert in range(experts))
+    return Source([Run(tensor, range(start, start + rows)) for start in starts], (experts, rows, width))

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from dsd_core.errors import InvalidWeights, UnsupportedModel
-from dsd_engine.weights.gguf.conversion.file import ConvertedFile, require_convertible, stored_tensors
+from dsd_engine.weights.gguf.conversion.file import ConvertedFile, stored_tensors
 from dsd_engine.weights.gguf.conversion.numbers import F32, type_for
 from dsd_engine.weights.gguf.conversion.source import Source
 from dsd_engine.weights.gguf.embedding_file import MAX_SEQ_LENGTH, TOKEN_TYPES, TOKENIZER_JSON, EmbeddingShape, Pooling
@@ -87,17 +87,18 @@ def convert_encoder(repository: Repository, open_file: Callable[[str], StoredFil
     values |= {"bert.pooling_type": encoder.pooling.value, MAX_SEQ_LENGTH: encoder.max_seq_length}
     values |= {"tokenizer.ggml.model": "none", TOKENIZER_JSON: json.dumps(tokenizer)}
     sources, shapes = dict[str, Source](), dict[str, TensorShape]()
-    for file, stored_name, stored in stored_tensors(repository, open_file):
+    for stored_name, tensor in stored_tensors(repository, open_file).items():
         if (name := _tensor_name(stored_name, has_head=encoder.is_reranker)) is None:
             continue
-        require_convertible(file, stored_name, stored, ranks=(1, 2))
+        tensor.require_convertible(stored_name, ranks=(1, 2))
+        stored = tensor.stored
         if name == POSITIONS and stored.shape[0] > first_position:
             skipped = stored.nbytes // stored.shape[0] * first_position
             shape = (stored.shape[0] - first_position, *stored.shape[1:])
             stored = replace(stored, shape=shape, start=stored.start + skipped, nbytes=stored.nbytes - skipped)
         is_exact = name in (POSITIONS, TOKEN_TYPES) or name.startswith("cls.")  # They are small, or llama.cpp needs F32.
         kind = F32 if is_exact else type_for(quantisation, stored.shape)
-        sources[name], shapes[name] = Source(file, stored, 1), TensorShape(kind, stored.shape[::-1])
+        sources[name], shapes[name] = Source.of(replace(tensor, stored=stored)), TensorShape(kind, stored.shape[::-1])
     return ConvertedFile(place, {key: encode(value) for key, value in values.items()}, shapes, sources)
 
 

@@ -6,20 +6,18 @@ vocabulary and the checksummed span files are derived from it as from any other 
 
 import hashlib
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Mapping
 from functools import cached_property, partial
-from math import prod
 from typing import Any
 
 import numpy as np
 
-from dsd_core.errors import UnsupportedModel
-from dsd_engine.weights.floats import FLOATS
 from dsd_engine.weights.gguf.conversion import vision
-from dsd_engine.weights.gguf.conversion.architectures import EMBEDDING, EXPERT_HALVES, FUSED_EXPERTS, ROUTER, Config
-from dsd_engine.weights.gguf.conversion.numbers import F32, type_for
-from dsd_engine.weights.gguf.conversion.source import Source
+from dsd_engine.weights.gguf.conversion.architectures import EMBEDDING, ROUTER, Config, Tensors, family_of
+from dsd_engine.weights.gguf.conversion.numbers import F32, to_type, type_for
+from dsd_engine.weights.gguf.conversion.qwen4exp import Qwen4ExpConfig
+from dsd_engine.weights.gguf.conversion.qwen35 import Qwen35Config
+from dsd_engine.weights.gguf.conversion.source import CheckpointTensor, Source
 from dsd_engine.weights.gguf.conversion.tied_head import is_copy
 from dsd_engine.weights.gguf.conversion.tokenizer import TokenizerFiles
 from dsd_engine.weights.gguf.format import StoredFile, StoredTensor, TensorShape, encode, lay_out
@@ -27,7 +25,7 @@ from dsd_engine.weights.gguf.local_file import LocalFile
 from dsd_engine.weights.hub import safetensors_header
 from dsd_engine.weights.hub.checkpoint_files import TOKENIZER_CONFIG, has_optional, read_config
 from dsd_engine.weights.hub.repository import Repository, read_json, weight_files
-from dsd_engine.weights.hub.tensor_names import HEAD, decoder_names, standard_names, unwrapped
+from dsd_engine.weights.hub.tensor_names import BASE, HEAD, decoder_names, standard_names, unwrapped
 from dsd_engine.weights.lora.adapter import Adapter, open_adapter
 from dsd_engine.weights.lora.text_files import TextFiles
 
@@ -35,6 +33,8 @@ SPECIAL_TOKENS = "special_tokens_map.json"
 ROPE_FACTORS = "rope_freqs.weight"
 ADAPTER_DIGEST = "adapter_digest"
 """A hyperparameter that llama.cpp ignores. It gives each adapter its own manifest hash, span files and caches."""
+UNQUANTISED = (ROUTER, "conv1d.weight")
+"""The matrices that stay F32. A rounding error in a router selects another expert, and llama.cpp convolves only F32."""
 CONVERTED_ELEMENTS = 1 << 20
 """Tensor elements converted at a time: 4 MiB in float32."""
 
@@ -52,6 +52,7 @@ class ConvertedFile:
         self._names = list(self._layout.tensors)
         self._starts = [tensor.start for tensor in self._layout.tensors.values()]
         self._latest: tuple[tuple[str, int], bytes] = ("", 0), b""
+        self._held: tuple[CheckpointTensor | None, bytes] = None, b""
         self._intact: set[StoredFile] = set()
         self.projector: Callable[[], ConvertedFile] | None = None
         """Converts the checkpoint's vision half, if it has one. Nodes never call it."""
@@ -71,11 +72,11 @@ class ConvertedFile:
 
     @property
     def is_here(self) -> bool:
-        return all(source.file.is_here for source in self._sources.values() if isinstance(source, Source))
+        return all(file.is_here for file in self.checkpoint_files)
 
     @property
     def checkpoint_files(self) -> set[StoredFile]:
-        return {source.file for source in self._sources.values() if isinstance(source, Source)}
+        return {file for source in self._sources.values() if isinstance(source, Source) for file in source.files}
 
     @property
     def identity(self) -> str:
@@ -90,9 +91,9 @@ class ConvertedFile:
     def download_bytes(self, tensor: StoredTensor) -> int:
         """Return the bytes on the hub from which a tensor is converted. Peers get a local checkpoint already converted."""
         source = self._sources[self._find(tensor.start)[0]]
-        if isinstance(source, bytes) or source.file.is_here:
+        if isinstance(source, bytes) or all(file.is_here for file in source.files):
             return tensor.nbytes
-        return source.stored.nbytes * prod(source.shape) // prod(source.stored.shape)
+        return source.stored_bytes
 
     def beginning(self, count: int) -> bytes:
         """Return up to `count` leading bytes of the GGUF header. Tensor data is read with `read`."""
@@ -109,7 +110,8 @@ class ConvertedFile:
         rows = range(first * source.head_rows, (last + 1) * source.head_rows)
         skipped = offset - first * head_bytes
         with np.errstate(all="ignore"):  # the checksum, which reports damaged weights, is verified only before serving
-            return source.convert(rows, tensor.type, source.file.sample)[skipped : skipped + count]
+            weights = source.read(rows, lambda stored, start, count: stored.file.sample(start, count))
+            return to_type(weights, tensor.type)[skipped : skipped + count]
 
     def read(self, start: int, count: int) -> bytes:
         """Convert and return a byte range within one tensor. Raises InvalidWeights if the checkpoint is corrupt."""
@@ -125,9 +127,9 @@ class ConvertedFile:
         return b"".join(parts)[skipped : skipped + count]
 
     def close(self) -> None:
-        for source in self._sources.values():
-            if isinstance(source, Source):
-                source.file.close()
+        self._held = None, b""
+        for file in self.checkpoint_files:
+            file.close()
 
     def _find(self, position: int) -> tuple[str, int]:
         """Return the name of the tensor at a file position, and the byte offset within that tensor."""
@@ -138,10 +140,21 @@ class ConvertedFile:
         """Convert a chunk of rows. The last chunk is cached, because a sequential read usually resumes inside it."""
         key, converted = self._latest
         if key != (name, rows.start):
-            self._require_intact(source.file)
-            converted = source.convert(rows, self._layout.tensors[name].type, source.file.read)
+            for file in source.files:
+                self._require_intact(file)
+            weights = source.read(rows, self._read_held if source.is_shuffled else _read)
+            converted = to_type(weights, self._layout.tensors[name].type)
             self._latest = (name, rows.start), converted
         return converted
+
+    def _read_held(self, tensor: CheckpointTensor, start: int, count: int) -> bytes:
+        """Read from a copy of the whole tensor. On the hub, each jump within a file would cost a request."""
+        held, content = self._held
+        if held is not tensor:
+            content = tensor.file.read(tensor.stored.start, tensor.stored.nbytes)
+            self._held = tensor, content
+        offset = start - tensor.stored.start
+        return content[offset : offset + count]
 
     def _require_intact(self, file: StoredFile) -> None:
         """Verify a local checkpoint file once, before any of its weights are served."""
@@ -150,6 +163,10 @@ class ConvertedFile:
         if isinstance(file, LocalFile):
             file.require_intact()
         self._intact.add(file)
+
+
+def _read(tensor: CheckpointTensor, start: int, count: int) -> bytes:
+    return tensor.file.read(start, count)
 
 
 def convert(repository: Repository, open_file: Callable[[str], StoredFile], quantisation: str) -> ConvertedFile:
@@ -163,28 +180,19 @@ def convert(repository: Repository, open_file: Callable[[str], StoredFile], quan
     base = adapter.base if adapter else repository
     settings = adapter.config if adapter else read_config(repository)
     has_projector = vision.has_projector(settings)
-    config = Config(settings, place)
-    tensors = _merged_tensors(adapter) if adapter else _tensors(repository, open_file)
-    sources: dict[str, Source] = {}
-    for standard_name, source in _decoder_tensors(tensors, base, config, adapter).items():
-        name = config.name_of(standard_name)
-        require_convertible(source.file, standard_name, source.stored, ranks=(3,) if name.endswith("_exps.weight") else (1, 2))
-        if name.endswith(FUSED_EXPERTS):
-            for half, ending in enumerate(EXPERT_HALVES):
-                sources[name.replace(FUSED_EXPERTS, ending)] = replace(source, half=half)
-        else:
-            sources[name] = replace(source, head_rows=config.permuted_head_rows(name, source.shape))
-    # Routers stay exact, since a rounding error there selects another expert.
+    config = _config(settings, place)
+    tensors = _merged_tensors(adapter) if adapter else stored_tensors(repository, open_file)
+    decoder = _decoder_tensors(tensors, base, config, adapter)
+    sources = config.sources(decoder)
     shapes = {
-        name: TensorShape(F32 if name.endswith(ROUTER) else type_for(quantisation, source.shape), source.shape[::-1])
+        name: TensorShape(F32 if name.endswith(UNQUANTISED) else type_for(quantisation, source.shape), source.shape[::-1])
         for name, source in sources.items()
     }
     contents: dict[str, Source | bytes] = dict(sources)
     if (factors := config.rope_factors()) is not None:
         shapes[ROPE_FACTORS], contents[ROPE_FACTORS] = TensorShape(F32, factors.shape), factors.tobytes()
-    values = {"general.architecture": config.name, **config.hyperparameters()}
-    if adapter:
-        values[f"{config.name}.{ADAPTER_DIGEST}"] = adapter.digest
+    own = config.hyperparameters(decoder) | ({ADAPTER_DIGEST: adapter.digest} if adapter else {})
+    values = {"general.architecture": config.name, **{f"{config.name}.{key}": value for key, value in own.items()}}
     text_files = TextFiles(base, repository if adapter else None)
     metadata = {key: encode(value) for key, value in values.items()} | _tokenizer(text_files, config.vocab_size, has_projector)
     converted = ConvertedFile(place, metadata, shapes, contents)
@@ -196,19 +204,20 @@ def convert(repository: Repository, open_file: Callable[[str], StoredFile], quan
     return converted
 
 
-def _tensors(repository: Repository, open_file: Callable[[str], StoredFile]) -> dict[str, Source]:
-    return {name: Source(file, stored) for file, name, stored in stored_tensors(repository, open_file)}
+def _config(settings: Mapping[str, Any], place: str) -> Config:
+    kind = next((kind for kind in (Qwen35Config, Qwen4ExpConfig) if family_of(settings) in kind.architectures), Config)
+    return kind(settings, place)
 
 
-def _merged_tensors(adapter: Adapter) -> dict[str, Source]:
+def _merged_tensors(adapter: Adapter) -> dict[str, CheckpointTensor]:
     """Return the tensors of an adapter's base, with the adapter's changes."""
-    of_base = _tensors(adapter.base, _opener(adapter.base))
+    of_base = stored_tensors(adapter.base, _opener(adapter.base))
     own_file = LocalFile(adapter.file.path, adapter.file.path.stat().st_size, adapter.file.stamp)
     merged = dict(of_base)
     for name, patch in adapter.patches.items():
         file = own_file if patch.is_saved else of_base[unwrapped(patch.source)].file
         merge = partial(patch.update.add_to, adapter.file) if patch.update else None
-        merged[unwrapped(name)] = Source(file, patch.stored, merge=merge)
+        merged[unwrapped(name)] = CheckpointTensor(file, patch.stored, merge)
     return merged
 
 
@@ -220,12 +229,11 @@ def _opener(base: Repository) -> Callable[[str], StoredFile]:
     return HubFiles.find(str(base), base.commit).open
 
 
-def _decoder_tensors(
-    tensors: Mapping[str, Source], base: Repository, config: Config, adapter: Adapter | None
-) -> dict[str, Source]:
-    """Return the decoder's tensors by standard name, in storage order. A head that is the embedding is left out."""
+def _decoder_tensors(tensors: Tensors, base: Repository, config: Config, adapter: Adapter | None) -> Tensors:
+    """Return the tensors of the decoder and its MTP layer, in storage order. A head that is the embedding is left out."""
     names = standard_names(tensors, str(base), is_tied=config.is_tied is not False)
-    names = decoder_names(names, config.num_layers, str(base))
+    of_mtp = {name.removeprefix(BASE): stored for name, stored in names.items() if name.removeprefix(BASE).startswith("mtp.")}
+    names = decoder_names(names, config.num_layers, str(base)) | of_mtp
     ends = names[HEAD], names[EMBEDDING]
     head, embedding = ((tensors[end].file, tensors[end].stored) for end in ends)
     may_be_copy = config.is_tied and not (adapter and any(unwrapped(name) in ends for name in adapter.patches))
@@ -236,7 +244,7 @@ def _decoder_tensors(
 
 def _convert_projector(
     repository: Repository,
-    tensors: Mapping[str, Source],
+    tensors: Tensors,
     quantisation: str,
     settings: Mapping[str, Any],
     adapter: Adapter | None,
@@ -246,30 +254,21 @@ def _convert_projector(
     if adapter:
         values[f"clip.{ADAPTER_DIGEST}"] = adapter.digest
     sources, shapes = dict[str, Source](), dict[str, TensorShape]()
-    for stored_name, source in tensors.items():
+    for stored_name, tensor in tensors.items():
         if (name := vision.projector_tensor(stored_name, place)) is not None:
-            require_convertible(source.file, stored_name, source.stored, ranks=(1, 2, 4))
-            kind = F32 if name in vision.UNQUANTISED else type_for(quantisation, source.shape)
-            sources[name], shapes[name] = source, TensorShape(kind, source.shape[::-1])
+            tensor.require_convertible(stored_name, ranks=(1, 2, 4))
+            kind = F32 if name in vision.UNQUANTISED else type_for(quantisation, tensor.stored.shape)
+            sources[name], shapes[name] = Source.of(tensor), TensorShape(kind, tensor.stored.shape[::-1])
     return ConvertedFile(place, {key: encode(value) for key, value in values.items()}, shapes, sources)
 
 
-def stored_tensors(
-    repository: Repository, open_file: Callable[[str], StoredFile]
-) -> Iterator[tuple[StoredFile, str, safetensors_header.StoredTensor]]:
-    """Yield the checkpoint's tensors with their files and names, in storage order so that reads are sequential."""
+def stored_tensors(repository: Repository, open_file: Callable[[str], StoredFile]) -> dict[str, CheckpointTensor]:
+    """Return the checkpoint's tensors by name, in storage order so that reads are sequential."""
+    tensors = {}
     for file in [open_file(name) for name in weight_files(repository)]:
         for name, stored in sorted(_header(file).items(), key=lambda entry: entry[1].start):
-            yield file, unwrapped(name), stored
-
-
-def require_convertible(file: StoredFile, name: str, stored: safetensors_header.StoredTensor, ranks: tuple[int, ...]) -> None:
-    if stored.dtype not in FLOATS:
-        raise UnsupportedModel(
-            f"{file} stores {name} as {stored.dtype[:100]}, which is not converted", "choose a checkpoint in BF16 or F32"
-        )
-    if len(stored.shape) not in ranks or 0 in stored.shape:
-        raise safetensors_header.damaged(str(file), f"{name} has the shape {list(stored.shape)[:9]}")
+            tensors[unwrapped(name)] = CheckpointTensor(file, stored)
+    return tensors
 
 
 def _header(file: StoredFile) -> Mapping[str, safetensors_header.StoredTensor]:

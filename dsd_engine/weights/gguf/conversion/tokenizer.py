@@ -28,12 +28,15 @@ BY_WORD = "words, bytes"
 """The pre-tokenization steps of GPT-2."""
 BY_DIGIT = "digits, words, bytes"
 _WORDS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|%s| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+, bytes"
+_WORDS_WITH_MARKS = _WORDS.replace(r"?\p{L}+", r"?[\p{L}\p{M}]+").replace(r"[^\s\p{L}", r"[^\s\p{L}\p{M}")
+"""The same, where combining marks belong to the word."""
 PRE_TOKENIZERS: Mapping[tuple[str, bool, str], str] = {
     ("", False, BY_WORD): "gpt-2",
     ("", False, BY_DIGIT): "smollm",
     ("", True, _WORDS % r"\p{N}{1,3}"): "llama-bpe",
     ("", False, _WORDS % r"\p{N}{1,3}"): "dbrx",
     ("NFC", False, _WORDS % r"\p{N}"): "qwen2",
+    ("NFC", False, _WORDS_WITH_MARKS % r"\p{N}"): "qwen35",
 }
 """llama.cpp's pre-tokenizer names, keyed by (normalizer, `ignore_merges`, pre-tokenization steps)."""
 

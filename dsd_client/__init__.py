@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from dsd_client.results import Result as Result
     from dsd_client.results import Stats as Stats
     from dsd_client.results import Token as Token
+    from dsd_client.results import Usage as Usage
     from dsd_client.sdk.chat_turn import ReasoningEffort as ReasoningEffort
     from dsd_client.sdk.client import Client as Client
     from dsd_client.sdk.history import History as History
@@ -99,6 +100,7 @@ _HOMES = {
     "Result": "dsd_client.results",
     "Stats": "dsd_client.results",
     "Token": "dsd_client.results",
+    "Usage": "dsd_client.results",
     "ReasoningEffort": "dsd_client.sdk.chat_turn",
     "Client": "dsd_client.sdk.client",
     "History": "dsd_client.sdk.history",
@@ -183,6 +185,7 @@ __all__ = [
     "ToolDefinition",
     "UnsoundLibrary",
     "UnsupportedModel",
+    "Usage",
     "UsageError",
     "VerifiedDraft",
     "VocabularyMismatch",

@@ -456,6 +456,7 @@ class Client:
         template: Mapping[str, Any] | None = None,
         max_new_tokens: int | None = None,
         stop: Sequence[str] = (),
+        truncates: bool = False,
         deadline: Deadline | None = None,
         **options: Unpack[RequestOptions],
     ) -> AsyncGenerator["ChatChunk", None]:
@@ -465,7 +466,10 @@ class Client:
         require(MAPPING, template=template)
         request = Request.of(max_new_tokens, stop, options, self.target.sampling)
         deadline, text = deadline or Deadline(request.timeout), ""
-        chunks = chat(self, messages, tools, tool_choice, template or {}, request.max_new_tokens, request.stop, request.options)
+        chunks = chat(
+            self, messages, tools, tool_choice, template or {}, request.max_new_tokens, request.stop, request.options,
+            truncates=truncates,
+        )  # fmt: skip
         async with aclosing(chunks):
             try:
                 while chunk := await deadline.wait(lambda: anext(chunks, None)):

@@ -243,6 +243,26 @@ class Result:
 
 
 @dataclass(frozen=True, slots=True)
+class Usage:
+    """The sums of these fields of `Stats` over so many `completions`, such as the rounds of a tool loop."""
+
+    completions: int = 0
+    prompt_tokens: int = 0
+    cached_tokens: int = 0
+    new_tokens: int = 0
+    seconds: float = 0.0
+
+    def plus(self, stats: Stats) -> "Usage":
+        return Usage(
+            self.completions + 1,
+            self.prompt_tokens + stats.prompt_tokens,
+            self.cached_tokens + stats.cached_tokens,
+            self.new_tokens + stats.new_tokens,
+            self.seconds + stats.seconds,
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class PromptToken:
     """A prompt token, its log-probability, and the likeliest tokens at its position. An unscored token has neither."""
 

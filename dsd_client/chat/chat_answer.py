@@ -14,14 +14,17 @@ from dsd_client.chat.answer_reserve import answer_warnings
 from dsd_client.chat.chat_arguments import ChatMessage, Tool, read_messages, read_tools
 from dsd_client.chat.document_parts import has_documents, with_document_texts
 from dsd_client.chat.generator import TextGenerator
+from dsd_client.chat.old_reasoning import TokenLimits
 from dsd_client.chat.output_parser import OutputPart, ReasoningDelta
+from dsd_client.chat.partial_json import partial_value
 from dsd_client.chat.request import prepare_chat
 from dsd_client.chat.tools.functions import PythonTool
 from dsd_client.chat.tools.parser import ToolCallFragment
 from dsd_client.chat.tools.results import result_text
+from dsd_client.chat.truncation import truncated_length
 from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions, Schema, definition_of
 from dsd_client.message_types import Message
-from dsd_client.results import Result, Stats
+from dsd_client.results import Result, Stats, Usage
 from dsd_core.errors import OutOfCapacity, UsageError
 from dsd_core.speculation.events import FinishReason
 from dsd_core.system.caller_errors import as_usage_error
@@ -85,6 +88,26 @@ class ChatAnswer(Generic[Value_co, Result_co]):
     """What was not read of the messages' files, whether the reasoning was closed early, and why the answer is empty."""
     steps: tuple[Message, ...] = ()
     """The model's calls and their results that came before this answer, if `run_tools` was set."""
+    dropped_messages: int = field(default=0, kw_only=True)
+    """The number of old messages that `truncation="auto"` has left out of the prompt."""
+    _earlier_usage: Usage = field(default=Usage(), kw_only=True, repr=False)
+    _has_schema: bool = field(default=False, kw_only=True, repr=False, compare=False)
+
+    @property
+    def partial(self) -> Any:
+        """The structured output so far as plain JSON values, not validated. It is None without a schema, and at first.
+
+        An object has the fields that have begun, and its last string may be unfinished. A number appears once it has ended.
+        """
+        if not self._has_schema:
+            return None
+        is_complete = self.result is not None and self.result.finish_reason is FinishReason.STOP
+        return partial_value(f"{self.text} " if is_complete else self.text)  # The space ends a bare number.
+
+    @property
+    def usage(self) -> Usage:
+        """The total of this turn's finished completions, including every round of `run_tools`."""
+        return self._earlier_usage if self.result is None else self._earlier_usage.plus(self.result.stats)
 
     @property
     def stats(self) -> Stats:
@@ -150,6 +173,8 @@ async def chat(
     max_new_tokens: int | None,
     stop: Sequence[str],
     options: ConversationOptions,
+    *,
+    truncates: bool = False,
 ) -> AsyncGenerator[ChatChunk, None]:
     """Stream a chat completion for `Client.stream_chat`. The last chunk holds the whole completion and its result."""
     schema = options.get("schema")
@@ -160,12 +185,19 @@ async def chat(
     if has_documents(turns):
         turns, warnings = await with_document_texts(turns, client.documents, options.get("caller", ""))
     token_cache = client.token_cache(options.get("caller", ""))
+    limits = None
+    if truncates:
+        context = await client.context_length()
+        limits = TokenLimits(context, truncated_length(context, max_new_tokens), max_new_tokens)
     with as_usage_error("the tools, schema or template cannot be put into a prompt", "use only what JSON can hold"):
-        request = await prepare_chat(client, turns, choice, definition, template, context=context, token_cache=token_cache)
+        request = await prepare_chat(
+            client, turns, choice, definition, template, limits=limits, context=context, token_cache=token_cache
+        )
     is_bounded = request.form.budget is not None and request.form.budget.tokens > 0
     if (choice.told or schema is not None or is_bounded) and options.get("grammar"):
         raise UsageError("grammar cannot be combined with a schema or tools, or with a reasoning budget", "leave out grammar")
-    reader, answer = request.reader(), ChatAnswer(warnings=warnings)
+    reader = request.reader()
+    answer = ChatAnswer(warnings=warnings, dropped_messages=request.dropped_messages, _has_schema=schema is not None)
     free_context = max(1, await client.context_length() - len(request.prompt))
     floor = min(MAX_NEW_TOKENS, free_context) if max_new_tokens is None else max_new_tokens
     budget = max(floor, await client.default_max_tokens(len(request.prompt))) if max_new_tokens is None else floor

@@ -28,6 +28,12 @@ IMAGE_CHARACTERS = 2048
 """The characters of text that take about as many tokens as an image."""
 
 
+def truncated_length(context: int, max_new_tokens: int | None) -> int:
+    """Return the number of tokens to which a prompt is cut. The completion has no limit if that is None or negative."""
+    limit = context if max_new_tokens is None or max_new_tokens < 0 else max_new_tokens
+    return context - min(max(1, limit), context // COMPLETION_DIVISOR)
+
+
 def truncate(history: ChatHistory, max_tokens: int, context: int | None = None, *, fills_context: bool = False) -> ChatHistory:
     """Drop old turns to make the prompt fit `max_tokens`, or all that may be dropped.
 

@@ -15,7 +15,8 @@ from dsd_client.chat.schema_descriptions import outline
 from dsd_client.conversation_options import definition_of
 from dsd_client.deadline import Deadline
 from dsd_client.message_types import Message, Messages, Tool
-from dsd_client.sdk.history import set_system
+from dsd_client.results import Usage
+from dsd_client.sdk.history import drop_old_turns, set_system
 from dsd_client.sdk.tool_runner import run_tool
 from dsd_core.errors import UsageError
 from dsd_core.system.caller_errors import as_usage_error
@@ -37,6 +38,7 @@ class BatchOptions(CompletionOptions, total=False):
     template: Mapping[str, Any] | None
     tools: Sequence[Tool]
     tool_choice: str | Tool | Mapping[str, Any] | None
+    truncation: Literal["auto", "disabled"] | None
     run_tools: bool | int
     on_call: Callable[[Call], object] | None
     max_new_tokens: int | None
@@ -79,11 +81,12 @@ class ChatSettings:
         if tool_rounds and (described := [tool for tool in choice.tools if tool.function.name not in functions]):
             name = described[0].function.name
             raise UsageError(f"run_tools cannot run {name}, which is a dict", "pass its function", "leave out run_tools")
+        truncates = _truncates(given.pop("truncation", None))
         max_new_tokens, stop = given.pop("max_new_tokens", None), given.pop("stop", ())
         request = check_request(max_new_tokens, stop, cast(Any, {**given, "schema": schema}))
         timeout = given.pop("timeout", None)
         given |= {"max_new_tokens": max_new_tokens, "stop": request.stop, "schema": request.options.get("schema")}
-        given |= {"template": template, "tools": tools, "tool_choice": tool_choice}
+        given |= {"template": template, "tools": tools, "tool_choice": tool_choice, "truncates": truncates}
         return cls(system, history, tool_rounds, on_call, timeout, given)
 
     @property
@@ -113,21 +116,25 @@ class ChatTurn:
 
     async def chunks(self) -> AsyncGenerator[ChatChunk, None]:
         """Yield the chunks of all rounds, and an empty one after each round of tools. Only the last has a `result`."""
+        usage = Usage()
         for round_index in range(self._settings.tool_rounds + 1):
             steps = tuple(self._steps)
             async with aclosing(self._complete(list(self._messages), self._options_of(round_index))) as chunks:
                 async for chunk in chunks:
-                    last = replace(chunk, answer=replace(chunk.answer, steps=steps))
+                    last = replace(chunk, answer=replace(chunk.answer, steps=steps, _earlier_usage=usage))
                     if last.answer.result is None:
                         yield last
             answer = last.answer
             if not answer.calls or round_index == self._settings.tool_rounds:
                 self._record([answer.message])
+                if answer.dropped_messages and self._settings.history is not None:
+                    drop_old_turns(self._settings.history, self._messages, answer.dropped_messages)
                 yield last
                 return
-            yield replace(last, answer=replace(answer, result=None))
+            usage = answer.usage
+            yield replace(last, answer=replace(answer, result=None, _earlier_usage=usage))
             await self._run_tools(answer)
-            yield ChatChunk("", "", ChatAnswer(steps=tuple(self._steps), warnings=answer.warnings))
+            yield ChatChunk("", "", ChatAnswer(steps=tuple(self._steps), warnings=answer.warnings, _earlier_usage=usage))
 
     def _options_of(self, round_index: int) -> dict[str, Any]:
         """A forced call holds only for the first round. After the last round of tools, the model has to answer in words."""
@@ -183,6 +190,13 @@ def _template(template: Any, effort: Any) -> dict[str, Any]:
         raise UsageError(f"there is no reasoning_effort {effort!r}", f"use one of {', '.join(efforts)}")
     reasoning = {} if effort is None else reasoning_variables(effort != "none", effort)
     return {**reasoning, **(template or {})}
+
+
+def _truncates(truncation: Any) -> bool:
+    require(TEXT, truncation=truncation)
+    if truncation not in (None, "auto", "disabled"):
+        raise UsageError(f"there is no truncation {truncation!r}", "use auto or disabled")
+    return bool(truncation == "auto")
 
 
 def _tool_rounds(run_tools: Any) -> int:

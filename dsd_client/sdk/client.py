@@ -207,6 +207,8 @@ class Client:
         - `system` is the system prompt, and replaces that of `history`.
         - `history` is a `History`, or any list of earlier messages. It gets this turn appended, unless the request fails or is
           cancelled. Tool calls that have run are appended in any case.
+        - `truncation="auto"` makes a chat fit the context as the gateway does: old reasoning goes first, and then about half of
+          the turns at a time. These are deleted from `history` too, and the answer's `dropped_messages` counts them.
         - `schema` is a JSON Schema, or any type that pydantic can validate. The answer's `value` is the parsed output.
         - `reasoning_effort` is "none", "minimal", "low", "medium", "high", "xhigh" or "max".
         - `template` sets chat template variables, such as `enable_thinking` and `reasoning_budget` (in tokens). They override
@@ -223,7 +225,7 @@ class Client:
         `Client` gives it a thread of its own, where it runs on, but does not delay the program's exit.
 
         The answer has the `text`, `thoughts`, `calls`, `value`, `result` and `stats` of the last round, the earlier rounds in
-        `steps`, `warnings`, and the `message` to append to a conversation.
+        `steps`, the total `usage` of all rounds, `warnings`, and the `message` to append to a conversation.
         """
         return await self._answer(messages, ChatSettings.of(schema, **options))
 
@@ -240,6 +242,7 @@ class Client:
 
         That answer's `result` is None until the last chunk. With `run_tools`, every round is streamed, and each round of tools
         is followed by an empty chunk with the new `answer.steps`. `chunk.calls` holds a `CallDelta` for each piece of a call.
+        With a `schema`, `answer.partial` has the output so far as plain JSON values.
         """
 
         async def chunks() -> AsyncGenerator[ChatChunk, None]:

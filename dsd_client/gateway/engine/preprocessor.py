@@ -15,7 +15,7 @@ from dsd_client.chat.old_reasoning import TokenLimits
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.reasoning_setting import with_default
 from dsd_client.chat.request import PreparedChat, ToolChoice, prepare_chat
-from dsd_client.chat.truncation import COMPLETION_DIVISOR
+from dsd_client.chat.truncation import truncated_length
 from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions
 from dsd_client.gateway.config import GatewayConfig
 from dsd_client.gateway.engine.fim import detect_fim_tokens
@@ -135,7 +135,7 @@ class Preprocessor:
         tokenizer, asked = self._client.target.tokenizer, chat.template_variables
         variables = await asyncio.to_thread(lambda: with_default(tokenizer, asked, self._config.reasoning()))
         limit = request.max_tokens if request.max_tokens is not None and request.max_tokens >= 0 else None
-        limits = TokenLimits(context, _truncated_length(request, context), limit, request.fills_context)
+        limits = TokenLimits(context, truncated_length(context, limit), limit, request.fills_context)
         counted_up_to = context if chat.truncate else self._max_positions
         return await prepare_chat(
             self._client,
@@ -174,7 +174,7 @@ class Preprocessor:
         self, request: InferenceRequest, infill: Infill, caller: str, context: int, allow_oversized: bool = False
     ) -> GenerationRequest:
         _require_batch_size(len(infill.prefixes), request.choices)
-        target, length = self._client.target, _truncated_length(request, context)
+        target, length = self._client.target, truncated_length(context, request.max_tokens)
         most = None if allow_oversized else self._max_positions
         fim = await asyncio.to_thread(detect_fim_tokens, target.tokenizer)
         if fim is None and infill.fallback:
@@ -273,12 +273,6 @@ class Preprocessor:
 
 def _as_infill(generation: GenerationRequest) -> GenerationRequest:
     return replace(generation, structure=replace(generation.structure or OutputStructure(), is_infill=True))
-
-
-def _truncated_length(request: InferenceRequest, context: int) -> int:
-    """Return the number of tokens to which a prompt is cut, in a context of `context` tokens, if the request allows that."""
-    limit = request.max_tokens if request.max_tokens is not None and request.max_tokens >= 0 else context
-    return context - min(max(1, limit), context // COMPLETION_DIVISOR)
 
 
 def _require_batch_size(prompts: int, choices: int) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from dataclasses import replace
 from typing import ClassVar
 
 from dsd_client.chat.chat_answer import Call, ChatAnswer, ChatChunk
@@ -25,6 +26,8 @@ class StandIn:
     """The errors of the next attempts to connect."""
     events: ClassVar[list]
     running = 0
+    dropped_messages = 0
+    """What each answer reports as left out of its prompt."""
     target = None
 
     def __init__(self, join, *arguments, **options):
@@ -65,7 +68,8 @@ class StandIn:
                     calls += (Call(f"call_{len(calls)}", step[0], json.dumps(step[1]), functions.get(step[0])),)
         finally:
             type(self).running -= 1
-        yield ChatChunk("", "", ChatAnswer(text, calls=calls, result=RESULT))
+        result = replace(RESULT, stats=replace(RESULT.stats, prompt_tokens=len(messages), new_tokens=len(text) + len(calls)))
+        yield ChatChunk("", "", ChatAnswer(text, calls=calls, result=result, dropped_messages=self.dropped_messages))
 
     async def complete(self, prompt, max_new_tokens, stop, options, deadline):
         async for chunk in self.stream_chat([{"content": prompt}], deadline=deadline, tools=(), tool_choice=None):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client import Client, History, PeerLost, TimedOut, UsageError
+from dsd_client import Client, History, PeerLost, TimedOut, Usage, UsageError
 from dsd_client.sdk import tool_runner
 from dsd_client.sdk.chat_turn import INTERRUPTED, MAX_TOOL_ROUNDS
 from tests.client.sdk.stand_in import forever
@@ -49,6 +49,8 @@ def test_a_reasoning_effort_sets_the_template_variables_that_the_apis_set(client
         ({"system": 1}, "system is of type int"),
         ({"reasoning_effort": "hihg"}, "no reasoning_effort 'hihg'"),
         ({"history": "a"}, "a History or a list"),
+        ({"truncation": "oldest"}, "no truncation 'oldest'"),
+        ({"truncation": True}, "truncation is of type bool"),
         ({"run_tools": -1}, "run_tools is -1"),
         ({"run_tools": "yes"}, "run_tools is of type str"),
         ({"on_call": 1}, "must be a function"),
@@ -61,6 +63,26 @@ def test_a_wrong_option_is_refused_before_connecting(client, swarm, options, cau
     with pytest.raises(UsageError, match=cause):
         client.chat("hi", **options)
     assert swarm.events == []
+
+
+def test_the_usage_totals_all_rounds_of_a_tool_loop_as_they_finish(client, swarm):
+    swarm.script[:] = [[LAMP, LAMP], [LAMP], ["seven"]] * 2
+    answer = client.chat("lamps?", tools=[stock], run_tools=True)
+    assert answer.usage == Usage(completions=3, prompt_tokens=1 + 4 + 6, new_tokens=2 + 1 + 5)
+    assert answer.stats.new_tokens == 5
+    streamed = [chunk.answer.usage.new_tokens for chunk in client.stream_chat("lamps?", tools=[stock], run_tools=True)]
+    assert streamed == [2, 2, 3, 3, 3, 8]
+    assert client.chat("hi").usage == Usage(completions=1, prompt_tokens=1, new_tokens=2)
+
+
+@pytest.mark.parametrize(("dropped", "kept"), [(0, "S1a2Db33"), (2, "S2Db33"), (3, "S2Db33"), (4, "SD33"), (9, "SD33")])
+def test_truncation_deletes_only_whole_old_turns_from_the_history(client, swarm, dropped, kept):
+    roles = {"1": "user", "a": "assistant", "2": "user", "D": "developer", "b": "assistant"}
+    history = History([{"role": role, "content": text} for text, role in roles.items()], system="S")
+    swarm.dropped_messages = dropped
+    client.chat("3", history=history, truncation="auto")
+    assert swarm.requests[0][1]["truncates"]
+    assert "".join(message["content"] for message in history) == kept
 
 
 def test_a_history_keeps_each_turn_and_one_system_prompt(client, swarm):
@@ -131,7 +153,7 @@ def test_a_streamed_loop_shows_its_steps_and_has_a_result_only_at_the_end(client
     assert "".join(chunk.text for chunk in earlier) == "Wait. Seven."
     assert [len(chunk.answer.steps) for chunk in earlier] == [0, 0, 2, 2, 2]
     assert [chunk.answer.result for chunk in earlier] == [None] * 5
-    assert (stream.answer, stream.answer.text, stream.answer.stats.new_tokens) == (last.answer, "Seven.", 0)
+    assert (stream.answer, stream.answer.text, stream.answer.stats.new_tokens) == (last.answer, "Seven.", 6)
 
 
 def test_an_exception_of_on_call_keeps_the_tool_from_running(client, swarm):

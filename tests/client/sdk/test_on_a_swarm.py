@@ -72,6 +72,45 @@ async def test_the_turns_of_a_history_and_the_rounds_of_its_tools_hit_the_prefix
     assert second.stats.cached_tokens >= first.stats.prompt_tokens + first.stats.new_tokens - 16
 
 
+async def test_a_history_outlasts_the_context_only_with_truncation_and_mostly_hits_the_prefix_cache(client):
+    context, history = await client._open_swarm.context_length(), History(system="Be brief.")
+    sentence = "the quick brown fox "
+    question = sentence * (context // 12 // len(client.target.tokenizer.encode(sentence)))
+    answers = []
+    for turn in range(30):
+        client._open_swarm.script[:] = ["good"]
+        answers.append(await client.chat(f"{turn} {question}", history=history, truncation="auto", max_tokens=16))
+    cuts = [answer for answer in answers if answer.dropped_messages]
+    assert 2 <= len(cuts) <= 8
+    assert len(history) == 1 + 2 * 30 - sum(answer.dropped_messages for answer in cuts)
+    assert [message["role"] for message in history[:2]] == ["system", "user"]
+    assert history[-2]["content"].startswith("29 ")
+    assert all(each.stats.cached_tokens > 0.4 * each.stats.prompt_tokens for each in answers[2:] if not each.dropped_messages)
+    before = list(history)
+    with pytest.raises(PromptTooLong):
+        await client.chat(question * 11, history=history, max_tokens=16)
+    with pytest.raises(PromptTooLong):
+        await client.chat(question * 30, history=history, truncation="auto", max_tokens=16)
+    assert history == before
+
+
+async def test_a_streamed_schema_has_a_partial_value_that_grows_into_the_whole(client):
+    class Triage(BaseModel, extra="forbid"):
+        team: Literal["billing and shipping"]
+        level: Literal[42]
+
+    options = {"template": {"at_once": True}, "max_tokens": 200}
+    answers = [chunk.answer async for chunk in client.stream_chat("hi", schema=Triage, **options)]
+    assert answers[-1].partial == answers[-1].value.model_dump() == {"team": "billing and shipping", "level": 42}
+    teams = {answer.partial.get("team", "") for answer in answers if answer.partial}
+    assert len(teams) > 2
+    assert all("billing and shipping".startswith(team) for team in teams)
+    assert all(answer.value is None for answer in answers[:-1])
+    assert (await client.chat("hi", schema=Literal[42], **options)).partial == 42
+    client._open_swarm.script[:] = ["[1]"]
+    assert (await client.chat("hi")).partial is None
+
+
 @pytest.mark.parametrize(
     ("schema", "value"),
     [

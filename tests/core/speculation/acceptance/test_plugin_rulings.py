@@ -1,5 +1,6 @@
 """A session asks for a plug-in's ruling by an action, and reports what became of each draft."""
 
+import random
 from dataclasses import replace
 
 import pytest
@@ -12,7 +13,9 @@ from dsd_core.speculation.events import Ask, Emit, FinishReason, Judge, Judged, 
 from dsd_core.speculation.schedules.blocking import OneAtATime
 from dsd_core.speculation.session import Session, SessionConfig
 from tests.core.speculation.acceptance.test_acceptance import drafts, scored
+from tests.core.speculation.acceptance.test_guarantee import PUSHED, SAMPLING, Model, SampledWorld
 from tests.core.speculation.test_session import PROMPT, committed, in_flight, on_a_lane, torn
+from tests.core.speculation.test_simulation import ROUND_SECONDS, a_policy, some_weather
 
 VERDICTS = VerdictsArrived(1, (torn(4, 71, 61), torn(5, 62, 99), torn(6, 63, 99)))
 """The first draft, 61, misses by half a nat, and the second is right."""
@@ -99,3 +102,28 @@ def test_a_recording_session_lists_each_draft_with_its_gap_ruling_and_fate():
     assert fates_in(relaxed) == [[(61, 0.5, 0.25, Fate.RELAXED)], [(62, 0.0, None, Fate.ACCEPTED)], []]
     assert fates_in(drafted(None, records_drafts=True).step(VERDICTS, 3.0)) == [[(61, 0.5, None, Fate.REJECTED)]]
     assert fates_in(drafted(None).step(VERDICTS, 3.0)) == [[]]
+
+
+class JudgingWorld(SampledWorld):
+    """A ruling comes at once, or after many round timeouts."""
+
+    def _perform(self, action):
+        if not isinstance(action, Judge):
+            return super()._perform(action)
+        judged = Judged(action.node, self.session.acceptance.judge(action.draft))
+        self._later(self._chance.choice([0.001, 5 * ROUND_SECONDS]), lambda: self._step(judged))
+
+
+@pytest.mark.faults("core")
+@pytest.mark.parametrize("window", [0, 2])
+def test_any_policy_on_a_faulty_network_relaxes_only_what_the_plugin_accepts(window):
+    acceptance, relaxed = Adaptive(0.0, window=window, rule=lambda draft, _: draft.token == PUSHED and draft.gap < 1), []
+    for seed in range(100):
+        chance, model = random.Random(seed), Model(replace(SAMPLING, seed=seed), others=(2,))
+        config = SessionConfig(200, draft_slack=40, round_seconds=ROUND_SECONDS, lanes=chance.choice([1, 2]))
+        session = Session(a_policy(chance), config, acceptance)
+        world = JudgingWorld(session, model, model, weather=some_weather(chance), seed=seed, stages=1, linear=False)
+        for prompt in ([0], [0, 3]):
+            relaxed += [token for token in world.ask(prompt, 24).tokens if token.origin is Origin.RELAXED]
+    assert {token.token for token in relaxed} == {PUSHED}
+    assert max(token.drift for token in relaxed) < 1

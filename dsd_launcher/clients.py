@@ -11,6 +11,7 @@ from dsd_core.errors import NoPeers, Refused
 from dsd_core.local_state.home_files import Phase, State
 from dsd_core.local_state.node_files import NodeState, are_of_one_swarm, join_token_of, running_nodes
 from dsd_core.local_state.totals import describe_saved_totals
+from dsd_core.membership.names import ID_CHARACTERS
 from dsd_launcher.expulsion import expulsion
 from dsd_launcher.home import START_POLL_SECONDS, Home
 from dsd_launcher.instance import Instance
@@ -131,6 +132,7 @@ def _show_machine(state: State, served: str = "") -> None:
     lines = {"this machine": state.describe(), "problem": "" if state.problem in state.detail else state.problem}
     lines[LABEL] = state.second_phase and f"{state.second_phase}: {state.second_detail}"
     lines |= {"page": state.describe_page(), "drafts": drafts, "waiting": state.outage, "served": served}
+    lines["id"] = f"#{state.peer_id[:ID_CHARACTERS]}" if state.peer_id else ""
     for label, text in lines.items():
         if text:
             show(f"{label}: {printable(text)}")

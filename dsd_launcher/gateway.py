@@ -134,6 +134,7 @@ def _as_choice(choice: "ModelChoice") -> "Choice":
 def _as_switch(report: Report) -> "Switch":
     step = Step.CHECKING if report.step == Step.WAITING else report.step
     return {
+        "id": report.id,
         "model": report.model,
         "state": "cancelled" if report.exit_code == CANCELLED_EXIT_CODE else step,
         "detail": report.detail,

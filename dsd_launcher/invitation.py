@@ -26,7 +26,7 @@ def invitation(home: Home, setup: Setup, listen: str | None) -> "Invitation":
     if _is_code_retired(home, setup):
         return {"command": "dsd invite NAME --serve", "command_with_host": None, "needs_invitation": True}
     if seeds.anchor is None:
-        return {"command": _command(list(setup.join)), "command_with_host": None}
+        return {"command": _command(list(setup.join)), "command_with_host": None, "is_public": True}
     if seeds.code is None:
         return {"command": _command(_tokens(home, setup)), "command_with_host": None}
     code = seeds.code.encode()

@@ -88,7 +88,7 @@ def why_no_switch(home: Home) -> str | None:
         return _why_not_running(home)
     if setup.is_founder:
         return f"{home.node_dir} no longer has the key that created this swarm; restore it, or run `dsd up --new`"
-    return NOT_FOUNDER
+    return NOT_FOUNDER if setup.seeds.anchor else "this swarm is public, and only its host chooses the model"
 
 
 def plain_node(home: Home, *, is_default_home: bool) -> Path | None:

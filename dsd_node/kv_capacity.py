@@ -22,7 +22,7 @@ def require_usable_kv_cache(span: Span, budget: KvBudget, max_positions: int, co
     tokens = min(MIN_CONTEXT_TOKENS, max_positions)
     if context_length(span, budget, stranger=True) >= tokens:
         return
-    least, full = (_memory_gib(span, length, config) for length in (tokens, max_positions))
+    least, full = (_memory_gib(span, budget, length, config) for length in (tokens, max_positions))
     remedy = "raise --memory" if _is_capped(span, budget.total, config) else "free some memory"
     raise OutOfCapacity(
         f"layers {span.layers.start}:{span.layers.stop} leave no usable KV cache: they need at least {least} GiB of memory for "
@@ -44,7 +44,7 @@ def warn_of_short_context(
         return
     memory = "free some memory"
     if _is_capped(span, budget.total, config):
-        memory = f"raise --memory ({_memory_gib(span, max_positions, config)} for all)"
+        memory = f"raise --memory ({_memory_gib(span, budget, max_positions, config)} for all)"
     layers = "serve fewer --layers" if config.layers else "raise --context-length to take fewer layers"
     whose, first = "a request", "" if is_private else f" (a client's first: {new})"
     if known >= ample:
@@ -66,10 +66,15 @@ def cache_tokens(span: Span, budget: KvBudget, *, is_private: bool) -> int:
     return min(tokens_within(span, budget.total), int(context_length(span, budget, stranger=False) / share))
 
 
-def _memory_gib(span: Span, tokens: int, config: NodeConfig) -> float:
+def _memory_gib(span: Span, budget: KvBudget, tokens: int, config: NodeConfig) -> float:
     """Return the --memory with which a new client can reserve `tokens` tokens, rounded up to a hundredth."""
     reservable_share = KvBudget(GIB, config.peer_share).max_reservation(stranger=True) / GIB
-    return math.ceil(100 * (span.weight_bytes + span.kv_bytes(tokens + 1) / reservable_share) / GIB) / 100
+    needed_bytes = span.weight_bytes + span.kv_bytes(tokens + 1) / reservable_share
+    if config.memory is not None and _is_capped(span, budget.total, config):
+        # A plan also spends --memory on buffers, so the estimate may be below what the node has already.
+        lacking_bytes = span.kv_bytes(tokens + 1) - budget.max_reservation(stranger=True)
+        needed_bytes = max(needed_bytes, config.memory + lacking_bytes / reservable_share)
+    return math.ceil(100 * needed_bytes / GIB) / 100
 
 
 def _is_capped(span: Span, budget: int, config: NodeConfig) -> bool:

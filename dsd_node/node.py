@@ -114,10 +114,11 @@ class Node:
         self._name = published_name(config.name, is_private=seeds.anchor is not None)
         self._status = status
         self._owner_active_at = -math.inf
+        has_joined_public_swarm = bool(seeds.peers) and seeds.anchor is None and seeds.host != ends.peer_id
         self._pauses = Pauses(
             config,
             status,
-            is_volunteer=bool(seeds.peers) and not (seeds.secret or seeds.founder_proof or config.listen.is_loopback),
+            is_volunteer=has_joined_public_swarm and not config.listen.is_loopback,
             traffic_bytes=metrics.traffic_bytes,
             owner_active_at=self._last_owners_frame,
         )

@@ -24,7 +24,7 @@ from dsd_client.gateway.server import serve as serve_gateway
 from dsd_client.gateway.web.controls import Controls
 from dsd_client.gateway.web.expulsion import announce_expulsion
 from dsd_client.gateway.web.pairing import serve_paired_devices
-from dsd_client.gateway.web.public_status import published_address
+from dsd_client.gateway.web.public_status import entry_addresses, published_address
 from dsd_client.gateway.web.status_page import StatusPage
 from dsd_core.address import Address
 from dsd_core.cli.events import Events
@@ -120,7 +120,8 @@ async def _show_status(
 ) -> None:
     listeners = cleanup.enter_context(listening(address.host, address.port))
     published = published_address(join)
-    await cleanup.enter_async_context(in_background(StatusPage(gateway, published).serve(listeners)))
+    page = StatusPage(gateway, published, entries=entry_addresses(join))
+    await cleanup.enter_async_context(in_background(page.serve(listeners)))
     url = _url(address.host, listeners[0].getsockname()[1])
     events.emit("status_page", url=url)
     log.info("anyone can see the swarm at %s", url)

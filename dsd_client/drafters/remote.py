@@ -96,7 +96,7 @@ class RemoteDrafter:
         )
 
     def note_request(self) -> None:
-        """Let the peer count a request that begins now. Opening the session has counted the first."""
+        """Let the peer count a request that begins now. It counts the first one with its first draft."""
         self._is_follow_up = self._has_prefilled
 
     @property

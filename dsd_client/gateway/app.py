@@ -4,6 +4,7 @@ from functools import partial
 from json import JSONDecodeError
 from typing import Any
 from urllib.parse import quote
+from weakref import WeakSet
 
 from fastapi import APIRouter, Depends, FastAPI, Request, Response
 from fastapi.exceptions import RequestValidationError
@@ -69,7 +70,8 @@ def create_app(gateway: Gateway, paired_key: str | None = None) -> FastAPI:
     apis = (openai_routes, responses_routes, anthropic_routes, ollama_routes, llama_cpp_routes, tokenization_routes)
     for routes in (*apis, embedding_routes, document_routes, partial(_monitoring_routes, is_owner=not paired_key)):
         app.include_router(routes(gateway), dependencies=[*authentication, Depends(backlog), large_bodies])
-    app.include_router(chat_routes(gateway, backlog), dependencies=authentication)
+    app.state.guests = WeakSet()
+    app.include_router(chat_routes(gateway, backlog, app.state.guests), dependencies=authentication)
     app.add_middleware(EmbeddingAdmission, budget=gateway.embedding_memory, keys=keys)
     if not paired_key:
         app.include_router(control_routes(gateway))

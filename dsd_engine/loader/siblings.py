@@ -116,6 +116,12 @@ def find_siblings(target: Model, vocabulary: Mapping[str, int]) -> list[str]:
     return _in_formats(drafter, target) if drafter and is_small else []
 
 
+def has_smaller_sibling(name: str, num_layers: int, hidden_size: int, vocabulary: Mapping[str, int]) -> bool:
+    """Return whether a drafter node would run a smaller model than this target. An equal one drafts no faster than it."""
+    drafter = _sibling_in_family(name, vocabulary)
+    return drafter is not None and _size_ratio(num_layers, hidden_size, drafter) > 1
+
+
 def _in_formats(drafter: Sibling, target: Model) -> list[str]:
     if isinstance(target, GgufModel) or (download_bytes(drafter.safetensors) or 0) > MAX_DRAFTER_BYTES:
         return [drafter.gguf]

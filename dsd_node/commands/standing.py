@@ -65,7 +65,7 @@ def with_drafter_standing(
         return replace(state, use=f"in use; a client has used it in the last {DRAFTING_MINUTES} minutes", is_used=True)
     if target and not own_target:
         return replace(state, use="unused; it drafts for a model that the swarm no longer serves, so start it again")
-    return replace(state, use="unused; it awaits a client with --drafter swarm, since no other sends its text to a drafter")
+    return replace(state, use="unused; it awaits a client with --drafter swarm, which asks for drafts only if they save time")
 
 
 def _with_model(

@@ -12,6 +12,7 @@ from dsd_core.errors import NoPeers, UsageError
 from dsd_core.local_state.home_files import HomeFiles
 from dsd_core.local_state.node_files import NodeState, node_directories, running_nodes
 from dsd_core.local_state.totals import describe_saved_totals, read_totals
+from dsd_core.membership.names import ID_CHARACTERS
 from dsd_node.commands.findings import Finding, Level
 from dsd_node.commands.saved_options import as_flags, read_options
 
@@ -35,6 +36,7 @@ def describe_node(data_dir: Path, state: NodeState) -> str:
     except UsageError as error:
         options = str(error)
     lines = state.lines() | {"served": describe_saved_totals(data_dir), "options": options, "data": str(data_dir)}
+    lines["id"] = f"#{state.peer_id[:ID_CHARACTERS]}"
     return "\n".join(f"{label}: {text}" for label, text in lines.items() if text)
 
 

@@ -104,12 +104,13 @@ class DraftService(drafter_pb2_grpc.DraftServiceServicer):
             raise ProtocolError("the first message of a draft stream must open its session")
         idle_seconds = min(first.open.idle_seconds or MAX_IDLE_SECONDS, MAX_IDLE_SECONDS)
         async with self._session(owner, first.open) as drafter:
-            self._metrics.on_request()
             yield drafter_pb2.StreamDraftsResponse()
+            has_drafted = False  # A client opens a session for every request, but asks for drafts only if they pay.
             trunk = TrunkReceiver(first.open.capacity, self._scheduler.span.vocab_size)
             while request := await _next(request_iterator, idle_seconds):
-                if request.is_follow_up:
+                if request.is_follow_up or not has_drafted:
                     self._metrics.on_request()
+                has_drafted = True
                 yield await self._draft(drafter, trunk, request.contexts)
                 self._quotas.mark_known(owner)
 

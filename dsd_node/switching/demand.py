@@ -1,7 +1,8 @@
 """The shell around `Turns`: the gRPC service through which gateways list the stored models, and ask the founder for one."""
 
 import asyncio
-from collections.abc import Iterable
+import math
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -40,9 +41,12 @@ class SwitchService(switch_pb2_grpc.SwitchServiceServicer):
         self._models: dict[str, OrderedModel] = {}
         """The founder's own description of each model that has been in demand, by its key."""
         self._askers: dict[str, str] = {}
+        self.memory_bytes: Callable[[], float] = lambda: math.inf
+        """Returns the most memory that the node would give to a model, which its owner may have lowered since."""
 
     async def ListStored(self, request: switch_pb2.ListStoredRequest, context: Any) -> switch_pb2.ListStoredResponse:
         spans = await asyncio.to_thread(read_stored_spans, self._data_dir)
+        spans = [span.within(self.memory_bytes()) for span in spans]
         return switch_pb2.ListStoredResponse(
             spans=map(stored_to_wire, spans), switches_on_request=self._is_on(), is_caller_invited=self._is_invited(context)
         )

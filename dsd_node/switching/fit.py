@@ -1,11 +1,13 @@
 """Whether a model whose header is not stored would fit, judged roughly by its size. None means that it may."""
 
+import math
 from collections.abc import Sequence
 
 from dsd_engine.loader.model_list import LocalModel
 from dsd_engine.weights.hub.catalogue import Entry
 from dsd_node.forecast.machines import SwarmMachine
 from dsd_node.forecast.resources import hardware_of
+from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.sizing import SESSION_POSITIONS
 
 CATALOGUE_CACHE_TOKENS = 16_384
@@ -27,6 +29,15 @@ def total_budgets(machines: Sequence[SwarmMachine]) -> list[int]:
     """Return the same with the RAM into which weights may spill."""
     hardwares = (hardware_of(machine.resources) for machine in machines)
     return [hardware.total_bytes or hardware.fast_bytes or 0 for hardware in hardwares]
+
+
+def most_memory(limit_bytes: int | None, plan: ServingPlan) -> float:
+    """Return an upper bound on the bytes of weights that a node with this --memory can hold. A GPU's may spill into RAM."""
+    if limit_bytes is None:
+        return math.inf
+    if plan.runtime.device == "cpu":
+        return limit_bytes
+    return max(limit_bytes, plan.planner.hardware.total_bytes or math.inf)
 
 
 def local_fit(model: LocalModel, machines: Sequence[SwarmMachine]) -> bool | None:

@@ -29,6 +29,7 @@ from dsd_node.sharing.weight_sharing import WeightSharing
 from dsd_node.span_loader import SpanLoader
 from dsd_node.switching.coordinator import Coordinator
 from dsd_node.switching.demand import SwitchService
+from dsd_node.switching.fit import most_memory
 from dsd_node.switching.follower import Follower
 from dsd_node.switching.hosting import follows_host
 from dsd_node.switching.order_book import OrderBook
@@ -132,6 +133,7 @@ class Participation:
             last = read_last_layers(self._config.data_dir, plan.source.shape.files_hash)
             return replace(plan, last_layers=last, banned=current.first.banned, is_public=self._is_public)
 
+        self._service.memory_bytes = lambda: most_memory(current.config.memory, current.plan)
         jobs = [self._book.run(self._config.round_seconds)]
         if self._proof:
             coordinator = Coordinator(

@@ -317,7 +317,8 @@ async def test_the_page_names_a_lost_machine_while_its_probe_hangs(browser, clie
         monkeypatch.setattr(client, "survey", asyncio.Event().wait)
         await until_text(page, "#waiting-title", "A machine is missing")
         [text] = await page.texts("#waiting-text")
-        assert (text.startswith("laptop (layers 40:64) stopped answering at "), "`dsd up`" in text) == (True, True)
+        assert (text.startswith("laptop (layers 40:64) stopped answering at "), "`" in text) == (True, False)
+        assert await page.texts("#waiting-text code") == ["dsd up"]
         await assert_fits(page, "lost")
 
 
@@ -381,6 +382,35 @@ async def test_a_double_click_pauses_once_and_the_page_says_that_another_machine
         await page.evaluate("window.confirm = () => true")
         await page.click("#pause-now")
         await eventually(lambda: wishes == [True, True])
+
+
+async def test_a_paused_machine_says_why_and_claims_no_successor_when_it_is_alone(browser, client, monkeypatch):
+    controls = Controls("paused", "its memory is free")
+    controls.status |= {"is_paused": True}
+    monkeypatch.setattr(client, "survey", AsyncMock(return_value=Survey([], NoPeers("a gap"), {}, 0)))
+    async with served(client, controls=controls) as gateway, browser.page(gateway.page_url) as page:
+        alone = "The swarm cannot serve the model without it. Resume it, or add another machine."
+        await until_text(page, "#waiting-text", alone)
+        for pause, detail in ("hours", "outside this machine's --hours; it serves from 22:00"), ("battery", "on battery"):
+            controls.status = controls.status | {"is_paused": False, "state": "waiting", "pause": pause, "detail": detail}
+            await until_text(page, "#waiting-text", f"{detail}.")
+            assert await page.texts("#waiting-title") == ["This machine is paused"]
+            assert await is_visible(page, "#waiting-resume") == (pause == "battery")
+        controls.invitation = {"command": "dsd up --join example.org", "command_with_host": None, "is_public": True}.copy
+        await page.click("#waiting-add")
+        await until_text(page, "#invitation .hint", "This swarm is public: anyone can join it, and read what you write.")
+
+
+async def test_a_long_label_of_a_link_stays_between_its_cards(browser, client, monkeypatch):
+    report(client, monkeypatch, DESK, LAPTOP)
+    async with served(client) as gateway, ready_page(browser, gateway) as page:
+        await page.resize(1280, 800)
+        gap = """(() => {
+            const hop = document.querySelectorAll('.hop')[1], label = hop.firstChild;
+            label.textContent = 'hidden states (Ethernet, 2.5 Gbit/s, and more)';
+            return hop.nextSibling.getBoundingClientRect().top - label.getBoundingClientRect().bottom;
+        })()"""
+        assert await page.evaluate(gap) >= 4
 
 
 async def test_pairing_names_a_taken_port_instead_of_showing_a_code_and_offers_another(browser, client):
@@ -449,7 +479,7 @@ async def test_a_page_without_the_owners_key_chats_and_says_how_to_get_the_contr
         await ask(page, "Hello")
         assert (await page.texts(".turn .error"), await is_visible(page, "#this-machine")) == ([], False)
         await page.click("#add-machine")
-        await page.until("document.querySelector('#invite .error')?.textContent.includes('run `dsd up` there')")
+        await page.until("document.querySelector('#invite .error')?.textContent.includes('run dsd up there')")
         await assert_fits(page, "invite-refused")
         await page.evaluate(f"location.href = {gateway.page_url!r}")
         await page.until("!document.getElementById('this-machine').hidden && document.getElementById('no-controls').hidden")

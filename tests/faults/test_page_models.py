@@ -119,7 +119,37 @@ async def test_the_picker_switches_the_swarm_and_shows_progress_and_refusals(bro
         founder.last_switch |= {"state": "loading"}
         await page.until("document.getElementById('switching').checkVisibility()")
         founder.last_switch |= {"state": "failed", "detail": "on laptop: raise --memory"}
-        await until_text(page, "#switching .problem", "on laptop: raise --memory (an option of `dsd up` on that machine)")
+        await until_text(page, "#switching .problem", "on laptop: raise --memory (an option of dsd up on that machine)")
+
+
+async def test_a_switch_that_has_failed_unseen_is_shown_until_it_is_dismissed(browser, client):
+    founder = Founder()
+    failed = {"id": "1", "model": "big", "state": "failed", "detail": "no room", "loaded_bytes": 0, "total_bytes": 0}
+    founder.last_switch = failed
+    async with served(client, controls=founder) as gateway, ready_page(browser, gateway) as page:
+        await until_text(page, "#switching .problem", "no room")
+        await assert_fits(page, "failed")
+        await page.click("#switching .dismiss")
+        await page.reload()
+        await open_picker(page)
+        assert await page.texts("#switching .problem, #switch-status .error") == []
+        founder.last_switch = failed | {"id": "2"}
+        await until_text(page, "#switch-status .error", "no room")
+        founder.plan = lambda model, records: {"model": model, "fits": False, "spills": False, "rows": {"fit": ["no"]}}
+        await page.click("#choices li:nth-child(3) button")
+        await until_text(page, "#plan dd", "no")
+        assert (await page.texts("#switch-status .error"), await page.evaluate("use.disabled")) == ([], True)
+
+
+async def test_a_pause_during_a_switch_asks_first(browser, client):
+    founder = Founder()
+    founder.use("big")
+    async with served(client, controls=founder) as gateway, ready_page(browser, gateway) as page:
+        await page.until("document.querySelector('#switching .cancel')")
+        await agree(page, False)
+        await page.click("#pause")
+        [question] = await page.evaluate("questions")
+        assert ("cancels the switch" in question, founder.status["is_paused"]) == (True, False)
 
 
 async def test_enter_only_plans_and_a_switch_asks_first_and_can_be_cancelled(browser, client, monkeypatch):
@@ -320,6 +350,7 @@ async def test_a_message_to_a_stored_model_asks_before_it_switches_the_swarm(bro
             assert await page.texts("#served-list .tag") == ["default", "stored"]
             await page.click("#served-list li:last-child button")
             await until_text(page, "#model", "earlier")
+            await until_text(page, "#ready", "not loaded")
             script = await script_answers(page)
             await agree(page, False)
             await ask(page, "Hello")

@@ -52,8 +52,7 @@ async def test_a_phone_pairs_is_remembered_and_is_locked_out(browser, tmp_path):
             await ask(phone, "Hello")
             assert (await phone.texts(".turn .error"), phone.complaints) == ([], [])
             await phone.click("#open-swarm")
-            await phone.click("#add-machine")
-            await phone.until("document.getElementById('invitation').textContent.startsWith('A paired device cannot add')")
+            assert await phone.evaluate("document.getElementById('add-machine').hidden")
             later = await browser.tab(address, phone.context)
             await later.until(IS_READY)
             for control in ("#open-settings", "#remember-key", "#settings button"):

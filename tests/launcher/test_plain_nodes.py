@@ -122,7 +122,8 @@ def test_pause_resume_logs_and_down_find_the_only_node(start):
 
 def test_status_shows_the_totals_of_a_running_and_of_a_stopped_node(start, asked):
     node = start()
-    assert (SERVED in dsd("status").output, asked) == (True, [[node.address]])
+    shown = dsd("status").output
+    assert (SERVED in shown, f"id: #{PEER[:6]}\n" in shown, asked) == (True, True, [[node.address]])
     assert dsd("status", "--json").output == ""
     node.end()
     stopped = CliRunner().invoke(cli, ["status"])

@@ -35,6 +35,12 @@ def test_the_refusal_names_amounts_of_memory_that_suffice(caplog):
     assert not caplog.messages
 
 
+def test_the_advised_memory_exceeds_the_given_one_when_the_plan_limits_a_request(caplog):
+    span, budget, _, config = given(7)
+    warn_of_short_context(span, KvBudget(budget.total, config.peer_share, span.kv_bytes(1024)), 2048, config)
+    assert float(re.search(r"raise --memory \(([\d.]+) for all", caplog.text)[1]) > 7
+
+
 @pytest.mark.parametrize(("layers", "advice"), [("0:32", "serve fewer --layers"), (None, "raise --context-length")])
 def test_a_short_context_is_reported_in_tokens_with_a_remedy(caplog, layers, advice):
     warn_of_short_context(*given(7, layers))

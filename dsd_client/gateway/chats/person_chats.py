@@ -129,6 +129,11 @@ class PersonChats:
             last = _last_turn(chat, turn_id)
             await self._reopen(chat, replace(last, answer=replace(with_all_origins(last.answer), error=None)), complete)
 
+    def abandon_answers(self) -> None:
+        """End all running answers, and save what has arrived."""
+        for answer in self.answers.values():
+            answer.abandon()
+
     async def stop(self, chat_id: str) -> None:
         """End a chat's answer, if one runs, and wait until it has ended."""
         if answer := self.answers.get(chat_id):
@@ -315,8 +320,7 @@ class PageChats:
     async def close(self) -> None:
         """End all answers, and save what has arrived."""
         for chats in list(self._people.values()):
-            for answer in chats.answers.values():
-                answer.abandon()
+            chats.abandon_answers()
         await asyncio.gather(*self._tasks)
         if self._temporary:
             await asyncio.to_thread(self._temporary.cleanup)

@@ -5,6 +5,7 @@ import time
 from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, Literal
+from weakref import WeakSet
 
 from fastapi import APIRouter, Depends, Request, Response
 from fastapi.responses import JSONResponse
@@ -42,14 +43,18 @@ class Visit:
         return self.completions(options.model_dump(exclude_none=True), options.may_switch)
 
 
-def chat_routes(gateway: Gateway, backlog: RequestBacklog) -> APIRouter:
+def chat_routes(gateway: Gateway, backlog: RequestBacklog, guests: WeakSet[PersonChats]) -> APIRouter:
+    """Return the routes of one port. `guests` collects the chats of everyone but the owner who uses them."""
     routes = APIRouter(prefix="/v1/dsd/chats", include_in_schema=False, dependencies=[Depends(require_page)])
     uploads = bodies.Uploads()
 
     async def identify(request: Request) -> Visit:
         person = await person_of(request, gateway.config.owner_key)
         completions = partial(Completions, gateway, backlog, person.caller(lasting_id(caller_of(request))), sender_of(request))
-        return Visit(gateway.chats.of(person), person == OWNER, completions)
+        chats = gateway.chats.of(person)
+        if person != OWNER:
+            guests.add(chats)
+        return Visit(chats, person == OWNER, completions)
 
     visitor = Depends(identify)
 

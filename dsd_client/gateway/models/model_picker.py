@@ -101,7 +101,7 @@ class ModelPicker:
             raise ModelNotFound(f"{name!r} is stored but not served, and {refusal}")
         if stored.missing_layers:
             missing = f"{stored.missing_layers} of its {stored.description.num_layers} layers"
-            cause = f"{name!r} is only partly stored: the machines that are on lack {missing}"
+            cause = f"{name!r} is only partly stored: the machines that are on lack {missing}, or the memory for them"
             advice = "a request never downloads, so start the machine that has them, or run `dsd use` on the founder"
             raise (ModelNotFound if inventory.is_final else NotReady)(cause, advice)
         return stored

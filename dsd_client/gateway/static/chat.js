@@ -7,6 +7,7 @@ import { byId, notify } from "./dom.js";
 import { closeEdit, editOf, takeStrandedEdits } from "./edits.js";
 import { clearFound, showFound } from "./found_text.js";
 import { diagnose, filledContext, fillsContext, needsDiagnosis, noteContextLength, remedyFor } from "./full_context.js";
+import { isPairedDevice } from "./gateway.js";
 import { followChats, isBeingDeleted, markOpen } from "./history.js";
 import { askForSwitch } from "./models.js";
 import { showRoute } from "./pipeline.js";
@@ -16,6 +17,7 @@ import { changeSystem, forgetSystem, saveSystem, systemOf } from "./system_promp
 import { canContinue, TurnView } from "./turn_view.js";
 
 const GONE = "this conversation has been deleted, or belongs to somebody else";
+const LOCKED_OUT = "the gateway does not respond; if this device was locked out, the answer has ended";
 const RECONNECTING = "the gateway does not respond; the answer is shown again when it does";
 const STRANDED = "the message that you were editing is no longer shown, so your text is now in the field below";
 const ELSEWHERE_MILLISECONDS = 1000; // how often an answer of another process is read, which is how often a terminal saves it
@@ -139,7 +141,7 @@ function showGone() {
 
 function showBroken(error) {
   Object.assign(chat, { revision: null, isBroken: true });
-  progress = { stall: RECONNECTING };
+  progress = { stall: isPairedDevice ? LOCKED_OUT : RECONNECTING };
   if (chat.answer) drawLatest();
   else if (!chat.turns.length) notify(error.message);
 }

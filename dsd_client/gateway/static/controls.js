@@ -1,20 +1,21 @@
 // The owner's controls: this machine's state, Pause and Resume, and "Add a machine". `dsd up` provides their routes.
 
-import { button, byId, command, create } from "./dom.js";
+import { button, byId, command, create, errorBox, showMessage } from "./dom.js";
 import { get, post } from "./gateway.js";
 import { openMembers } from "./members.js";
+import { isSwitching } from "./models.js";
 
 const ROUTE = "v1/dsd/machine";
 const HANDING_OVER = "it serves until";
 const FETCHING = "fetching ";
 const PAUSE_NOW = "Pause without waiting? The model stops for everyone until the other machines have loaded this one's layers.";
+const PAUSE_DURING_SWITCH = "Pause this machine? That cancels the switch to another model, unless the machines are loading it already.";
 const PLAIN_COMMAND = "dsd-node start --listen 0.0.0.0:4100 --join TOKEN";
 
 /** This machine's node as the gateway reports it, or null if it does not. */
 export let machine = null;
 let hasControls = false;
 let isRefused = false; // the controls do not answer to this browser, which lacks the owner's key
-let isPaired = false; // this is a paired device, which has no controls
 let isChanging = false; // the gateway has yet to answer a pause or a resume
 let clicks = 0;
 let listener = () => {};
@@ -28,8 +29,7 @@ byId("drafts").after(cancelDrafter);
 export const onMachineChange = (onChange) => (listener = onChange);
 
 export function offerControls(areOffered, isPairedDevice) {
-  isPaired = isPairedDevice;
-  byId("add-machine").hidden = false;
+  byId("add-machine").hidden = byId("waiting-add").hidden = isPairedDevice;
   if (areOffered === hasControls) return;
   hasControls = areOffered;
   if (hasControls) refreshMachine();
@@ -55,7 +55,7 @@ function show(found) {
   cancelDrafter.hidden = !machine?.drafter?.startsWith(FETCHING);
   if (machine) {
     byId("machine-state").textContent = machine.state;
-    byId("machine-detail").textContent = machine.detail;
+    showMessage("machine-detail", machine.detail);
     byId("pause-warning").hidden = !machine.is_needed || machine.is_paused || machine.state !== "serving";
     byId("pause-now").hidden = !machine.is_paused || !machine.detail.startsWith(HANDING_OVER);
     byId("pause").hidden = machine.state === "using";
@@ -74,14 +74,14 @@ async function changePause(click, action, question) {
     show(await post(`${ROUTE}/${action}`));
     byId("machine-error").textContent = "";
   } catch (error) {
-    byId("machine-error").textContent = error.message;
+    showMessage("machine-error", error.message);
   }
   clicks += 1;
   isChanging = false;
 }
 
 async function stopDrafterDownload() {
-  byId("machine-error").textContent = await post(`${ROUTE}/drafter/cancel`).then(() => "", (error) => error.message);
+  showMessage("machine-error", await post(`${ROUTE}/drafter/cancel`).then(() => "", (error) => error.message));
 }
 
 // -- adding a machine --------------------------------------------------------------------------------------------------------
@@ -89,18 +89,18 @@ async function stopDrafterDownload() {
 /** Return the content of "Add a machine", or null if the founder has to make an invitation instead. */
 async function invitation() {
   const install = create("p", "", "Install DSD on the other machine, and run:");
-  if (isPaired) return [create("p", "", "A paired device cannot add a machine. Do it on the page of the computer that paired this one.")];
   if (!hasControls) {
     return [install, command(PLAIN_COMMAND), create("p", "hint", "TOKEN is the join token that each node prints when it is ready.")];
   }
   try {
-    const { command: onLan, command_with_host: withHost, needs_invitation: isRetired, invited_as: person } = await post(`${ROUTE}/invite`);
+    const { command: onLan, command_with_host: withHost, needs_invitation: isRetired, invited_as: person, is_public: isPublic } = await post(`${ROUTE}/invite`);
     if (isRetired) return machine?.is_founder ? null : [create("p", "", "The shared code is retired. Ask the founder to run:"), command(onLan)];
+    if (isPublic) return [install, command(onLan), create("p", "hint", "This swarm is public: anyone can join it, and read what you write.")];
     if (person) return [install, command(onLan), create("p", "hint", `This invitation is only for the machines of ${person}. The founder invites other people.`)];
     const elsewhere = withHost ? [create("p", "", "If it is on another network, or does not find this machine:"), command(withHost)] : [];
     return [install, command(onLan), ...elsewhere, create("p", "hint", "Anyone who has this code can join, and read what you write.")];
   } catch (error) {
-    return [create("div", "error", create("p", "", error.message))];
+    return [errorBox(error.message)];
   }
 }
 
@@ -119,7 +119,7 @@ function retry() {
 
 document.addEventListener("ownerchange", retry);
 byId("settings").addEventListener("close", retry);
-byId("pause").addEventListener("click", (click) => changePause(click, machine.is_paused ? "resume" : "pause"));
+byId("pause").addEventListener("click", (click) => changePause(click, machine.is_paused ? "resume" : "pause", !machine.is_paused && isSwitching() && PAUSE_DURING_SWITCH));
 byId("pause-now").addEventListener("click", (click) => changePause(click, "pause?at_once=true", PAUSE_NOW));
 byId("waiting-resume").addEventListener("click", (click) => changePause(click, "resume"));
 for (const id of ["add-machine", "waiting-add"]) byId(id).addEventListener("click", openInvitation);

@@ -8,10 +8,20 @@ export const byId = (id) => document.getElementById(id);
 /** Return one of the gateway's messages as a sentence. */
 export const sentence = (message) => message && `${message[0].toUpperCase()}${message.slice(1)}.`;
 
-/** Show such a message above the text field, or with "" none. */
-export function notify(message) {
-  if (byId("notice").textContent !== sentence(message)) byId("notice").textContent = sentence(message); // a screen reader announces every assignment
+/** Return such a message as nodes, with each command in backticks as <code>. Never pass it a user's text. */
+export const withCode = (message) => (message ?? "").split(/`([^`]+)`/).map((part, index) => (index % 2 ? create("code", "", part) : part));
+
+/** Show a message in the element `id` unless it is there already, since a screen reader announces every change. */
+export function showMessage(id, message) {
+  const shown = create("span", "", ...withCode(message));
+  if (byId(id).textContent !== shown.textContent) byId(id).replaceChildren(...shown.childNodes);
 }
+
+/** Create a box with an error's message, followed by `remedies`. */
+export const errorBox = (message, ...remedies) => create("div", "error", create("p", "", ...withCode(message)), ...remedies);
+
+/** Show a message above the text field, or with "" none. */
+export const notify = (message) => showMessage("notice", sentence(message));
 
 /** Create an element. Children that are null, undefined, false or "" are left out. */
 export function create(tag, className, ...children) {

@@ -13,7 +13,10 @@ export function duration(seconds) {
   return `${(1000 * seconds).toFixed(seconds < 0.1 ? 1 : 0)}\u00a0ms`;
 }
 
-const unitOf = (bytes) => (bytes >= 2 ** 30 ? ["GiB", 2 ** 30, 1] : ["MiB", 2 ** 20, 0]);
+/** Each unit's name, bytes and decimals. */
+const UNITS = [["GiB", 2 ** 30, 1], ["MiB", 2 ** 20, 0], ["KiB", 2 ** 10, 0]];
+
+const unitOf = (bytes) => UNITS.find(([, scale]) => bytes >= scale) ?? UNITS.at(-1);
 
 export function size(bytes) {
   const [unit, scale, digits] = unitOf(bytes);

@@ -11,7 +11,10 @@ const FIELD_NAMES = { model: "the model's name", prompt: "the message", system: 
 let silence = "the gateway does not respond; check that DSD is running on its machine";
 let expulsion = null; // the gateway's last words, if its machine was excluded from the swarm
 
+export let isPairedDevice = false;
+
 export function notePairedDevice() {
+  isPairedDevice = true;
   silence = "the gateway does not respond; this device may have been locked out, or DSD is not running on its machine";
 }
 

@@ -2,7 +2,7 @@
 
 import { act, exportChat, listChats, openSession, resetSession, searchChats } from "./chats.js";
 import { takeFocus } from "./composer.js";
-import { byId, create, iconButton, notify, sentence } from "./dom.js";
+import { byId, create, iconButton, notify, sentence, showMessage } from "./dom.js";
 import { ownerKey } from "./owner_key.js";
 
 const RETRY_MILLISECONDS = 2000;
@@ -166,7 +166,7 @@ function openDialog(chat) {
 function inDialog(work) {
   work.then(
     () => byId("chat-dialog").close(),
-    (error) => (byId("chat-problem").textContent = sentence(error.message)),
+    (error) => showMessage("chat-problem", sentence(error.message)),
   );
 }
 

@@ -1,14 +1,17 @@
 // How a machine appears wherever it is drawn: its name, its hardware, its state and its progress.
 
-import { create } from "./dom.js";
+import { create, withCode } from "./dom.js";
 import { count, isLoopback, size, sizeOf } from "./format.js";
 
 const ID_CHARACTERS = 6; // as in dsd_core/membership/names.py
 
+/** Return whether this machine's node pauses: at its owner's wish, outside its hours, on battery or at its traffic limit. */
+export const isPaused = (machine) => Boolean(machine?.is_paused || machine?.pause);
+
 /** Return `peers` with this machine marked. While its node is paused or starting, a failed probe of it is no fault. */
 export function markOwn(peers, machine) {
   if (!machine) return peers;
-  const isDown = machine.is_paused || ["starting", "restarting", "draining", "paused"].includes(machine.state);
+  const isDown = isPaused(machine) || ["starting", "restarting", "draining", "paused"].includes(machine.state);
   // The gateway's seed is this machine's node on loopback, which has no peer id while it does not answer.
   return peers.filter((peer) => peer.peer_id || !isLoopback(peer)).map((peer) => {
     if (!machine.peer_id || peer.peer_id !== machine.peer_id) return peer;
@@ -24,11 +27,11 @@ export function label(peer) {
   return Object.assign(element, { title: peer.peer_id ?? "" });
 }
 
-/** Return a row with a peer's name and state. */
+/** Return a row with a peer's name, its `tag` if it has one, and its state. */
 export function heading(peer) {
   const state = peer.state === "joining" && peer.bytes_to_load ? "loading" : peer.state;
-  const own = peer.isOwn && create("span", "tag", "this machine");
-  return create("div", "title", create("span", "who", label(peer), own), create("span", "state", state));
+  const tag = (peer.isOwn && "this machine") || peer.tag;
+  return create("div", "title", create("span", "who", label(peer), tag && create("span", "tag", tag)), create("span", "state", state));
 }
 
 /** Return a peer's GPU and memory as a list of elements. A node may state neither. */
@@ -62,5 +65,5 @@ export function progress({ loaded_bytes: loaded, bytes_to_load: total }) {
 /** Return why a peer is of no use, or null. A loading peer refuses every call, which is no fault. */
 export function problem(peer) {
   const isFault = peer.problem && (peer.state !== "joining" || peer.problem_code);
-  return isFault ? create("div", "problem", peer.problem) : null;
+  return isFault ? create("div", "problem", ...withCode(peer.problem)) : null;
 }

@@ -1,13 +1,13 @@
 // "Members": the founder invites, lists and revokes people. The routes need the owner's key, from the link of `dsd up`.
 
-import { button, byId, command, create } from "./dom.js";
+import { button, byId, command, create, errorBox, sentence, withCode } from "./dom.js";
 import { get, post } from "./gateway.js";
 import { facts } from "./machines.js";
 import { keepOwnerKey } from "./owner_key.js";
 
 const ROUTE = "v1/dsd/machine/members";
 
-const hints = (notes) => notes.map((note) => create("p", "hint", `Note: ${note}.`));
+const hints = (notes) => notes.map((note) => create("p", "hint", ...withCode(`Note: ${note}.`)));
 const machines = (names) => names.map((name) => create("bdi", "machine-name", name));
 
 /** Open the dialog. With `toServe`, its form is set to add a machine. */
@@ -24,7 +24,7 @@ async function act(action) {
   showOutcome();
   await action().catch((error) => {
     if (error.status === 403) byId("member-fields").hidden = true;
-    showOutcome(create("div", "error", create("p", "", error.message)));
+    showOutcome(errorBox(error.message));
   });
   byId("member-fields").disabled = false;
   if (!byId("members").open || document.activeElement !== document.body) return;
@@ -82,7 +82,7 @@ function confirm(label, whom, ...question) {
 async function revoke(whom) {
   const { message, notes, owner_key: newKey } = await post(`${ROUTE}/revoke`, whom);
   if (newKey) keepOwnerKey(newKey);
-  showOutcome(create("p", "", `${message[0].toUpperCase()}${message.slice(1)}.`), ...hints(notes));
+  showOutcome(create("p", "", ...withCode(sentence(message))), ...hints(notes));
   await refresh();
 }
 

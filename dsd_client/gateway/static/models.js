@@ -1,6 +1,6 @@
 // The model picker: chooses among the served and the stored models and, through the owner's controls, switches the swarm to another.
 
-import { button, byId, create, update } from "./dom.js";
+import { button, byId, create, showMessage, update, withCode } from "./dom.js";
 import { size } from "./format.js";
 import { get, post } from "./gateway.js";
 import { facts, progress } from "./machines.js";
@@ -10,6 +10,8 @@ const ROUTE = "v1/dsd/machine";
 const STEPS = { checking: "Checking", downloading: "Downloading", loading: "Loading" };
 const CANCELLING = "Cancelling…";
 const PLAN_MILLISECONDS = 600000; // a plan may have to fetch the headers of many files over a slow link
+const SLOW_PLAN_MILLISECONDS = 8000; // a hub that answers has sent a header by then
+const SLOW_PLAN = "The model's header has not arrived yet: the hub is slow, or does not answer. You can pick another model meanwhile.";
 const LOOKS_LIKE_A_NAME = /[/\\]/; // a Hugging Face id or a path, which is never just a filter for the list
 
 let chosen = loadSettings().model ?? ""; // "" follows the swarm's default
@@ -20,7 +22,7 @@ let planned = null; // the plan of the model that was picked last, or a note on 
 let listings = 0; // counts the requests for `choices`, of which only the latest may draw
 let lastSwitch = null;
 let cancelNote = ""; // says that the running switch is being cancelled, or why it cannot be
-let isWatched = false; // this page has seen the last switch run, so its outcome is news
+let isWatched = false; // the outcome of the last switch is news: this page has seen it run, or it has failed unseen
 
 /** Return the name of the model that the user prefers to the default, or "". The swarm may no longer serve it. */
 export const preferredModel = () => chosen;
@@ -93,21 +95,26 @@ function fitOf({ name, fits, spills, plan, is_current: isCurrent }) {
 function drawPlan() {
   const isShown = planned?.model === wantedModel();
   const rows = Object.entries((isShown && planned.rows) || {});
-  const terms = rows.flatMap(([label, texts]) => [create("dt", "", label), create("dd", "", ...texts.map((text) => create("div", "", text)))]);
+  const terms = rows.flatMap(([label, texts]) => [create("dt", "", label), create("dd", "", ...texts.map((text) => create("div", "", ...withCode(text))))]);
   update(byId("plan"), terms);
-  byId("plan-note").textContent = isShown && !planned.rows ? planned.note : "";
-  // Some models have no plan and run all the same. Only the machines' own answers decide.
-  byId("use").disabled = !isShown || Boolean(planned.isPending);
+  showMessage("plan-note", isShown && !planned.rows ? planned.note : "");
+  // Some models have no plan and run all the same.
+  byId("use").disabled = !isShown || Boolean(planned.isPending) || planned.fits === false;
 }
 
 /** Ask how the swarm would run a model. The gateway may have to fetch the model's header for that. */
 async function showPlan(model) {
   byId("wanted").value = model;
   byId("switch-refusal").textContent = "";
+  dismissOutcome();
   if (planned?.model === model && (planned.rows || planned.isPending)) return drawChoices();
   const asked = { model, note: "Planning…", isPending: true };
   planned = asked;
   drawChoices();
+  setTimeout(() => {
+    asked.note = SLOW_PLAN;
+    drawPlan();
+  }, SLOW_PLAN_MILLISECONDS);
   const request = post(`${ROUTE}/plan`, { model }, {}, AbortSignal.timeout(PLAN_MILLISECONDS));
   const found = await request.catch((error) => ({ model, note: `No plan: ${error.message}` }));
   if (planned !== asked) return; // the user has picked another model meanwhile
@@ -128,12 +135,20 @@ function drawProgress() {
   const cancel = () => [state in STEPS && cancelNote && create("span", "hint", cancelNote), mayCancel && button("cancel", null, "Cancel", cancelSwitch)];
   const title = state in STEPS ? `${STEPS[state]} ${model}` : swarm?.next_model && `Downloading ${swarm.next_model}`;
   const ending = { done: `The swarm has switched to ${model}.`, cancelled: `The switch to ${model} was cancelled.`, failed: detail && withCommand(detail) }[state];
-  const status = title ? [create("b", "", title), state in STEPS && facts(detail), bar()] : [ending];
+  const status = title ? [create("b", "", title), state in STEPS && facts(detail), bar()] : ending ? withCode(ending).filter(Boolean) : [];
   const summary = status[0] && create("div", state === "failed" && !title ? "error" : "", ...status);
   update(byId("switch-status"), [summary, ...cancel()].filter(Boolean)); // apart, so that progress does not replace a pressed button
   const isFailed = state === "failed" && !byId("models").open;
-  const banner = title ? [create("span", "", title), bar(), ...cancel()] : isFailed ? [create("span", "problem", ending)] : [];
+  const failure = () => [create("b", "", `Not switched to ${model}`), create("span", "problem", ...withCode(ending)), button("dismiss", null, "Close", dismissOutcome)];
+  const banner = title ? [create("span", "", title), bar(), ...cancel()] : isFailed ? failure() : [];
   update(byId("switching"), banner.filter(Boolean));
+}
+
+/** Stop showing how the last switch has ended, also after a reload. */
+function dismissOutcome() {
+  if (isWatched && lastSwitch?.state === "failed") saveSetting("dismissedSwitch", lastSwitch.id);
+  isWatched = isSwitching();
+  drawProgress();
 }
 
 export async function refreshSwitch() {
@@ -142,7 +157,7 @@ export async function refreshSwitch() {
   const found = await get(`${ROUTE}/switch`).catch(() => before);
   if (lastSwitch !== before) return; // the user has ordered another switch meanwhile
   lastSwitch = found;
-  isWatched ||= isSwitching();
+  isWatched ||= isSwitching() || (lastSwitch?.state === "failed" && lastSwitch.id !== loadSettings().dismissedSwitch);
   if (!isSwitching()) cancelNote = "";
   if (cancelNote === CANCELLING && lastSwitch.state === "loading") cancelNote = "It was too late to cancel.";
   drawProgress();
@@ -156,7 +171,7 @@ async function loadChoices() {
   if (own !== listings) return;
   choices = found.choices;
   byId("listing").hidden = true;
-  byId("switch-refusal").textContent = found.refusal ?? "";
+  showMessage("switch-refusal", found.refusal);
   byId("switch-fields").disabled = Boolean(found.refusal);
   drawChoices();
 }
@@ -192,7 +207,7 @@ async function orderSwitch() {
     byId("switch-refusal").textContent = "";
     choose("");
   } catch (error) {
-    byId("switch-refusal").textContent = error.message;
+    showMessage("switch-refusal", error.message);
   }
 }
 
@@ -209,10 +224,7 @@ byId("open-models").addEventListener("click", () => {
   drawProgress();
   if (hasControls) loadChoices();
 });
-byId("models").addEventListener("close", () => {
-  isWatched = isSwitching();
-  drawProgress();
-});
+byId("models").addEventListener("close", dismissOutcome);
 byId("close-models").addEventListener("click", () => byId("models").close());
 byId("served-list").addEventListener("click", ({ target }) => {
   const name = target.closest("button")?.value;

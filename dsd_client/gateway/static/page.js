@@ -22,7 +22,7 @@ let swarm = null; // null while the gateway does not answer
 let hasAskedForKey = false;
 
 function showStatus(state, text, reason = "") {
-  Object.assign(byId("ready"), { className: state, textContent: text, title: reason });
+  Object.assign(byId("ready"), { className: state, textContent: text, title: reason.replaceAll("`", "") });
 }
 
 function draw() {
@@ -50,6 +50,7 @@ async function refreshSwarm() {
   const isDescribed = (modelField().model ?? swarm.model) === swarm.model; // a stored model is not, until it is loaded
   offerReasoning((isDescribed && swarm.reasoning) || null);
   if (!swarm.is_covered) return showStatus("no", "not ready", swarm.outage ?? byId("coverage-text").textContent);
+  if (!isDescribed) return showStatus("soon", "not loaded", "A message switches the swarm to this model");
   if (swarm.model !== swarm.default_model) return showStatus("yes", "ready"); // the probe is of the default model
   if (byId("ready").className !== "yes") await checkReadiness(); // on an idle gateway, each check costs the swarm a token
 }

@@ -1,6 +1,6 @@
 // "Pair a phone": shows the link and the QR code that open this page on another device. `dsd up` provides their routes.
 
-import { button, byId, copyButton, create, sentence } from "./dom.js";
+import { button, byId, copyButton, create, errorBox, sentence } from "./dom.js";
 import { post } from "./gateway.js";
 
 const ROUTE = "v1/dsd/machine";
@@ -43,9 +43,9 @@ async function offerAnew() {
 }
 
 function failure({ message, code }) {
-  if (code !== "address_in_use") return [create("div", "error", create("p", "", message))];
+  if (code !== "address_in_use") return [errorBox(message)];
   const [cause] = message.split("; "); // the button is the remedy
-  return [create("div", "error", create("p", "", sentence(cause))), button("", null, "Pair all devices anew, on a free port", () => show(offerAnew))];
+  return [errorBox(sentence(cause)), button("", null, "Pair all devices anew, on a free port", () => show(offerAnew))];
 }
 
 async function show(content) {

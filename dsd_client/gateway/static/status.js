@@ -1,14 +1,17 @@
 // The status page, which needs no key. It draws status.json, and asks again while it is visible.
 
 import { drawCoverage, drawLoad, spanBar } from "./coverage.js";
-import { byId, command, create, update } from "./dom.js";
+import { byId, command, create, showMessage, update } from "./dom.js";
 import { layers, size } from "./format.js";
 import { facts, hardware, heading, totals } from "./machines.js";
 
 const POLL_MILLISECONDS = 5000;
 
 function drawStatus(status) {
-  Object.assign(byId("ready"), status.is_ready ? { className: "yes", textContent: "ready" } : { className: "no", textContent: "not ready" });
+  const isClosed = status.is_entry_down && Boolean(status.model);
+  const [className, textContent] = !status.is_ready ? ["no", "not ready"] : isClosed ? ["soon", "closed to newcomers"] : ["yes", "ready"];
+  Object.assign(byId("ready"), { className, textContent });
+  byId("entry-down").hidden = !isClosed;
   byId("status-model").firstChild.textContent = status.model ?? "This swarm is offline";
   drawCoverage(status.coverage);
   if (!status.model) byId("coverage-text").textContent = "None of its machines answers. Come back later, or tell whoever runs it.";
@@ -21,16 +24,22 @@ function drawStatus(status) {
   byId("joining").hidden = !status.join_command;
   if (status.join_command) {
     drawInstallation(status);
-    update(byId("join-command"), [command(status.join_command)]);
-    update(byId("drafter-command"), [command(status.drafter_command)]);
+    for (const name of ["join", "drafter", "chat"]) drawCommand(name, status[`${name}_command`]);
     byId("drafter-hint").hidden = !status.drafters.length;
-    update(byId("chat-command"), [command(status.chat_command)]);
   }
-  byId("peers-title").hidden = !status.machine_count;
+  byId("peers-title").hidden = byId("own-row").hidden = !status.machine_count;
   update(byId("peers"), [...status.machines.map(machineItem.bind(null, status.coverage.length)), ...status.drafters.map(drafterItem)]);
-  const unlisted = status.machine_count - status.machines.length;
-  byId("more-peers").textContent = unlisted ? `and ${unlisted} more` : "";
+  const unlisted = Object.entries(status.more_machines).map(([id, span]) => `#${id}\u00a0(${span.join(":")})`);
+  showMessage("more-peers", unlisted.length ? `And ${unlisted.length} more, with their layers: ${unlisted.join(", ")}` : "");
 }
+
+/** Show a command with its explanation, or neither if it would not work now. */
+function drawCommand(name, text) {
+  byId(`${name}-offer`).hidden = !text;
+  update(byId(`${name}-command`), text ? [command(text)] : []);
+}
+
+const titleOf = (node, state = node.state) => heading({ name: node.name ?? "a volunteer", tag: `#${node.id}`, state });
 
 function drawInstallation({ release, repository, install_commands: commands }) {
   byId("release").textContent = release;
@@ -41,13 +50,11 @@ function drawInstallation({ release, repository, install_commands: commands }) {
 }
 
 function machineItem(numLayers, machine) {
-  const title = heading({ ...machine, name: machine.name ?? "a volunteer" });
-  return create("li", machine.state, title, spanBar(machine.layers, numLayers), facts(layers(machine), ...hardware(machine)), facts(totals(machine)));
+  return create("li", machine.state, titleOf(machine), spanBar(machine.layers, numLayers), facts(layers(machine), ...hardware(machine)), facts(totals(machine)));
 }
 
 function drafterItem(drafter) {
-  const title = heading({ ...drafter, name: drafter.name ?? "a volunteer", state: "drafting" });
-  return create("li", "serving drafter", title, facts(create("bdi", "draft-model", drafter.model), ...hardware(drafter)), facts(totals(drafter) || "not used yet"));
+  return create("li", "serving drafter", titleOf(drafter, "drafter"), facts(create("bdi", "draft-model", drafter.model), ...hardware(drafter)), facts(totals(drafter) || "not used yet"));
 }
 
 async function poll() {

@@ -1,14 +1,14 @@
 // Draws the swarm: layer coverage, the gateway's load, and every node and relay.
 
 import { drawCoverage, drawLoad, spanBar } from "./coverage.js";
-import { byId, create, update } from "./dom.js";
+import { byId, create, showMessage, update, withCode } from "./dom.js";
 import { count, draftHead, duration, layers, reachability, sizeOf } from "./format.js";
 import { facts, hardware, heading, problem, progress, totals } from "./machines.js";
 import { showPeers } from "./pipeline.js";
 
 /** Show why the swarm could not be fetched. The old drawing stays, dimmed. */
 export function drawSwarmError(error) {
-  byId("coverage-text").textContent = error.message;
+  showMessage("coverage-text", error.message);
   byId("swarm").classList.add("stale");
 }
 
@@ -20,8 +20,8 @@ export function drawSwarm(swarm, machine) {
   update(byId("peers"), swarm.peers.map(peerItem));
   update(byId("also"), swarm.also.map(otherModelItem));
   const unused = [...swarm.set_aside, ...swarm.departed.map(({ message }) => message)];
-  update(byId("departed"), unused.map((message) => create("li", "hint", create("bdi", "", message))));
-  byId("drafts").textContent = draftsText(swarm.drafts, machine?.drafter);
+  update(byId("departed"), unused.map((message) => create("li", "hint", create("bdi", "", ...withCode(message)))));
+  showMessage("drafts", draftsText(swarm.drafts, machine?.drafter));
   update(byId("relays"), relayItems(swarm.peers));
   byId("volunteers").hidden = !swarm.has_volunteers;
   drawProjector(swarm.projector_download);
@@ -68,7 +68,7 @@ function otherModelItem({ name, machines, is_second: isSecond, context_length: t
   const who = create("span", "who", create("bdi", "machine-name", name), isSecond && create("span", "tag", "second model"));
   const title = create("div", "title", who, create("span", "state", why ? "not ready" : "serving"));
   const details = facts(create("bdi", "", `on ${machines.join(" and ")}`), tokens && `context ${tokens.toLocaleString("en")}`);
-  return create("li", why ? "" : "serving", title, details, why && create("div", "problem", why));
+  return create("li", why ? "" : "serving", title, details, why && create("div", "problem", ...withCode(why)));
 }
 
 /** Return a row with a peer's sessions and the work that it has done, or null if it has had none. */

@@ -3,7 +3,7 @@
 import { loadAttachment } from "./chats.js";
 import { isSendKey } from "./composer.js";
 import { documentCard, warningsOf } from "./documents.js";
-import { button, copyButton, create, iconButton, picture, update } from "./dom.js";
+import { button, copyButton, create, errorBox, iconButton, picture, update, withCode } from "./dom.js";
 import { closeEdit, editOf, setEdit } from "./edits.js";
 import { count, duration } from "./format.js";
 import { renderMarkdown } from "./markdown.js";
@@ -123,7 +123,7 @@ export class TurnView {
     if (this.turn.writer) {
       update(this.status, [create("span", "waiting elsewhere", WRITERS[this.turn.writer])]);
     } else if (stall) {
-      this.status.replaceChildren(Object.assign(create("span", "stall", `Waiting: ${stall}`), { role: "status" }));
+      this.status.replaceChildren(Object.assign(create("span", "stall", ...withCode(`Waiting: ${stall}`)), { role: "status" }));
     } else if (prefill) {
       const bar = Object.assign(create("progress"), { max: prefill.total, value: prefill.done });
       const [step, unit] = prefill.step === "encode" ? ["Encoding images", "tiles"] : ["Prefill", "tokens"];
@@ -166,7 +166,7 @@ export class TurnView {
       statsLine(stats, !problem && !lacksAnswer && (isCut ? CUT_EARLIER : ENDINGS[finish])),
     );
     const remedy = offer && button("truncate", null, `Forget its ${lossOf(offer)} and ask again`, () => this.steering.regenerate(id, offer.firstTurn));
-    const note = problem ? create("div", "error", create("p", "", problem), remedy) : lacksAnswer && create("p", "no-answer", lacksAnswer);
+    const note = problem ? errorBox(problem, remedy) : lacksAnswer && create("p", "no-answer", lacksAnswer);
     const closed = stats.reasoning_closed && create("p", "reasoning-closed", REASONING_CLOSED);
     this.status.replaceChildren(...[closed, note, actions].filter(Boolean));
   }

@@ -1,8 +1,8 @@
 // The panel that stands in for the chat while the swarm cannot serve the model: the cause, and each machine's progress.
 
-import { byId, create, update } from "./dom.js";
+import { byId, create, showMessage, update, withCode } from "./dom.js";
 import { layers, size } from "./format.js";
-import { facts, hardware, heading, problem, progress } from "./machines.js";
+import { facts, hardware, heading, isPaused, problem, progress } from "./machines.js";
 import { follow } from "./scrolling.js";
 
 const TITLES = { peers: "Looking for the swarm", hub: "Waiting for the model hub", upgrade: "A machine needs an upgrade" };
@@ -13,25 +13,27 @@ export function drawWaiting(swarm, machine) {
   byId("waiting").hidden = !swarm || swarm.is_covered;
   if (byId("waiting").hidden) return;
   const [title, text] = cause(swarm, machine);
-  setText("waiting-title", title);
-  setText("waiting-text", text);
+  showMessage("waiting-title", title);
+  showMessage("waiting-text", text);
   update(byId("waiting-machines"), [...ownItem(swarm.peers, machine), ...swarm.peers.map(peerItem)]);
-  byId("waiting-resume").hidden = !machine?.is_paused;
-  byId("waiting-add").classList.toggle("primary", swarm.missing_memory_bytes > 0 && !machine?.is_paused);
+  byId("waiting-resume").hidden = !machine?.is_paused && machine?.pause !== "battery";
+  byId("waiting-add").classList.toggle("primary", swarm.missing_memory_bytes > 0 && !isPaused(machine));
   follow();
 }
 
 /** Return a title and a sentence for what the user should know first. */
 function cause({ waiting, outage, outage_cause: departure, missing_memory_bytes: missing, peers }, machine) {
-  const isReplaced = missing === 0 || peers.some((peer) => !peer.isOwn && (peer.next_layers || peer.state === "joining"));
+  const others = peers.filter((peer) => !peer.isOwn && ["serving", "joining"].includes(peer.state));
+  const isReplaced = others.some((peer) => missing === 0 || peer.next_layers || peer.state === "joining");
   if (machine?.is_paused && isReplaced) return ["This machine is paused", "The other machines are taking over its layers."];
   if (machine?.is_paused) return ["This machine is paused", "The swarm cannot serve the model without it. Resume it, or add another machine."];
+  if (isPaused(machine)) return ["This machine is paused", `${machine.detail}.`];
   if (machine?.state === "starting") return ["This machine is starting", "It looks for the other machines, and chooses its layers."];
   if (machine?.state === "restarting") return ["This machine is restarting", machine.detail];
   // This machine's row names the cause, and the gateway's advice is for nodes that were started by hand.
   if (waiting?.reason === "peers" && machine && machine.state !== "serving") return [TITLES.peers, "The chat starts by itself when the swarm is ready."];
   if (waiting?.reason in TITLES) return [TITLES[waiting.reason], waiting.message];
-  if (outage && missing === 0) return ["A machine has left", `${departure}. The others are taking over its layers.`];
+  if (outage && missing === 0 && peers.some((peer) => ["serving", "joining", "draining"].includes(peer.state))) return ["A machine has left", `${departure}. The others are taking over its layers.`];
   if (outage) return ["A machine is missing", `${outage}.`];
   if (machine?.problem) return ["A machine cannot be reached", `${machine.problem}.`];
   if (missing > 0) return [`${size(missing)} of memory is missing`, "The model does not fit yet. Add a machine that can spare that much."];
@@ -43,11 +45,6 @@ function cause({ waiting, outage, outage_cause: departure, missing_memory_bytes:
   return ["Some layers are not served", waiting?.message ?? "The chat continues when the machines serve every layer again."];
 }
 
-/** Set a text only if it differs, since a screen reader announces every assignment. */
-function setText(id, text) {
-  if (byId(id).textContent !== text) byId(id).textContent = text;
-}
-
 function peerItem(peer) {
   return create("li", peer.state, heading(peer), facts(...hardware(peer), peer.layers && layers(peer)), progress(peer), problem(peer));
 }
@@ -57,5 +54,5 @@ function ownItem(peers, machine) {
   if (!machine || peers.some((peer) => peer.isOwn)) return [];
   if (!machine.peer_id && peers.length && STATES_WITH_RECORD.includes(machine.state)) return []; // it is one of `peers`
   const title = create("div", "title", create("b", "", "This machine"), create("span", "state", machine.state));
-  return [create("li", "own", title, facts(machine.detail))];
+  return [create("li", "own", title, facts(machine.detail && create("span", "", ...withCode(machine.detail))))];
 }

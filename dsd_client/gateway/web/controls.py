@@ -46,13 +46,14 @@ class Invitation(TypedDict):
     """The commands that add a machine: on this LAN, and from anywhere that can reach this machine. Both hold the secret.
 
     With `needs_invitation` the shared code is retired, and `command` is one for the founder's machine. `invited_as` is the name
-    in this machine's own invitation, if `command` holds that.
+    in this machine's own invitation, if `command` holds that. With `is_public`, it holds no secret.
     """
 
     command: str
     command_with_host: str | None
     needs_invitation: NotRequired[bool]
     invited_as: NotRequired[str]
+    is_public: NotRequired[bool]
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,9 +107,10 @@ class Choices(TypedDict):
 class Switch(TypedDict):
     """The progress of a switch: "checking", "downloading", "loading", "done", "failed" or "cancelled".
 
-    The bytes are those of all machines.
+    The bytes are those of all machines. `id` tells one switch from the next.
     """
 
+    id: NotRequired[str]
     model: str
     state: str
     detail: str

@@ -46,7 +46,8 @@ async def serve_paired_devices(gateway: Gateway, saved: Callable[[], Pairing | N
             await asyncio.sleep(POLL_SECONDS)
             continue
         with listener:
-            server = HttpServer(await asyncio.to_thread(create_app, gateway, pairing.key), grace_seconds=2 * GRACE_SECONDS)
+            app = await asyncio.to_thread(create_app, gateway, pairing.key)
+            server = HttpServer(app, grace_seconds=2 * GRACE_SECONDS)
             serving = asyncio.create_task(server.serve([listener]))
             events.emit("paired", port=pairing.port)
             seconds_left = GRACE_SECONDS
@@ -59,4 +60,6 @@ async def serve_paired_devices(gateway: Gateway, saved: Callable[[], Pairing | N
                 await asyncio.wait([serving], timeout=seconds_left + CLOSING_SECONDS)
                 server.disconnect_all()
                 await serving
+            for chats in list(app.state.guests):  # An answer on the page outlives its connection.
+                chats.abandon_answers()
         events.emit("paired", port=None)

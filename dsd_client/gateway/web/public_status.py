@@ -1,4 +1,4 @@
-"""What a swarm shows of itself without a key. It names no prompt, caller, key, peer id or volunteer's address."""
+"""What a swarm shows of itself without a key. It names no prompt, caller, key, whole peer id or volunteer's address."""
 
 from collections.abc import Sequence
 
@@ -10,6 +10,7 @@ from dsd_client.gateway.web.repository import Repository
 from dsd_client.peers.diagnosis import with_join
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
+from dsd_core.membership.names import ID_CHARACTERS
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.network.seeds import Seeds
 from dsd_core.planning.partition.shortfall import MAX_LAYERS, missing_memory
@@ -27,8 +28,12 @@ class PublicLoad(Load):
 
 
 class PublicNode(TypedDict):
-    """A volunteer's hardware, and what it has given over all its runs. `name` and `gpu` are its own text."""
+    """A volunteer's hardware, and what it has given over all its runs. `name` and `gpu` are its own text.
 
+    `id` is the start of its peer id, which `dsd status` prints on that machine.
+    """
+
+    id: str
     name: str | None
     state: str
     gpu: str | None
@@ -63,17 +68,21 @@ class PublicStatus(TypedDict):
 
     No machine serves or loads `missing_layers`, and one more machine would need `missing_memory_bytes` for them. `drafters`
     are listed once the model has been complete. `repository` is None unless anyone may clone it. The three commands are None
-    if the swarm is offline or private, or if the gateway has joined it by loopback, a token or saved peers.
+    if the swarm is offline or private, or if the gateway has joined it by loopback, a token or saved peers. They are None too
+    while the node at that address `is_entry_down`. Chatting also needs a ready model, and drafting a draft model that is
+    smaller. `more_machines` has the layers of the machines beyond the list, by their `id`.
     """
 
     model: str | None
     is_ready: bool
+    is_entry_down: bool
     coverage: list[int]
     missing_layers: list[tuple[int, int]]
     missing_memory_bytes: int | None
     load: PublicLoad
     machine_count: int
     machines: list[PublicMachine]
+    more_machines: dict[str, tuple[int, int]]
     drafters: list[PublicDrafter]
     release: str
     repository: str | None
@@ -93,12 +102,22 @@ def published_address(join: Sequence[str]) -> Address | None:
     return next((address for address in typed if not address.is_loopback), None)
 
 
+def entry_addresses(join: Sequence[str]) -> list[Address]:
+    """Return where the gateway can reach the node at `published_address`: there, or behind some routers only by loopback."""
+    published = published_address(join)
+    on_loopback = [address for address, peer in Seeds.parse(join).peers if peer is None and address.is_loopback]
+    return [*on_loopback, published] if published else []
+
+
 def public_status(
     listing: SwarmListing,
     load: Load,
     address: Address | None,
     repository: Repository | None = None,
     drafters: Sequence[PeerRecord] = (),
+    *,
+    is_entry_down: bool = False,
+    has_draft_model: bool = False,
 ) -> PublicStatus:
     """Describe the default model of `listing`. If it lacks layers, this may take a tenth of a second."""
     absent = {each.record.peer for each in listing.departed}
@@ -113,24 +132,27 @@ def public_status(
     gaps = gaps_between((each.holding.span for each in holders), num_layers)
     total = sum(each.capacity.total_positions for each in serving)
     free = sum(min(each.capacity.free_positions, each.capacity.total_positions) for each in serving)
-    address = address if holders else None  # Without a machine, nothing answers there, or has a model to adopt.
+    address = address if holders and not is_entry_down else None  # Without a machine, there is no model to adopt.
+    is_ready = bool(model and SwarmListing(tuple(holders)).is_ready(model))
     return {
         "model": advertised_name(model.names[0]) if model else None,
-        "is_ready": bool(model and SwarmListing(tuple(holders)).is_ready(model)),
+        "is_ready": is_ready,
+        "is_entry_down": is_entry_down,
         "coverage": [sum(layer in each.holding.span for each in serving) for layer in range(num_layers)],
         "missing_layers": [(gap.start, gap.stop) for gap in gaps],
         "missing_memory_bytes": missing_memory(holders, model) if model and gaps else 0,
         "load": {**load, "kv_cache_usage": round(1 - free / total, 3) if total else 0.0},
         "machine_count": len(holders),
         "machines": [_machine(each) for each in holders[:MAX_LISTED_MACHINES]],
+        "more_machines": {each.peer[:ID_CHARACTERS]: _layers(each) for each in holders[MAX_LISTED_MACHINES:]},
         "drafters": [_drafter(each) for each in sorted(drafters, key=lambda each: each.peer)] if holders else [],
         "release": RELEASE,  # The listed machines speak this gateway's protocol.
         "repository": repository.url if repository else None,
         "install_commands": _install_commands(repository),
         # A node adopts the swarm's model, so no peer's text has to go into a command.
         "join_command": with_join("dsd-node start", address),
-        "drafter_command": with_join("dsd-node start --role drafter", address),
-        "chat_command": with_join("dsd-client chat", address),
+        "drafter_command": with_join("dsd-node start --role drafter", address if has_draft_model else None),
+        "chat_command": with_join("dsd-client chat", address if is_ready else None),
     }
 
 
@@ -149,7 +171,11 @@ def _install_commands(repository: Repository | None) -> InstallCommands:
 
 
 def _machine(record: PeerRecord) -> PublicMachine:
-    return {**_node(record), "layers": (record.holding.span.start, record.holding.span.stop)}
+    return {**_node(record), "layers": _layers(record)}
+
+
+def _layers(record: PeerRecord) -> tuple[int, int]:
+    return record.holding.span.start, record.holding.span.stop
 
 
 def _drafter(record: PeerRecord) -> PublicDrafter:
@@ -159,6 +185,7 @@ def _drafter(record: PeerRecord) -> PublicDrafter:
 def _node(record: PeerRecord) -> PublicNode:
     machine = record.machine
     return {
+        "id": record.peer[:ID_CHARACTERS],
         "name": None if record.swarm else machine.name or None,  # In a private swarm it is the host name by default.
         "state": "loading" if record.state is State.JOINING else record.state.value,
         "gpu": machine.gpu or None,

@@ -16,6 +16,7 @@ from contextlib import AsyncExitStack, suppress
 from importlib.resources import files
 from typing import cast
 
+from dsd_client.client import Client
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.edge import SECURITY_HEADERS
 from dsd_client.gateway.monitoring.swarm_view import load_of
@@ -24,9 +25,13 @@ from dsd_client.gateway.web.repository import Repository, public_repository
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
+from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.relaying.origins import Origin
+from dsd_core.network.tls.certificates import peer_id_at
 from dsd_core.system.tasks import in_background
+from dsd_engine.loader.siblings import has_smaller_sibling
+from dsd_engine.weights import toy_model
 
 STYLES = ("page.css", "machines.css", "swarm.css", "status.css")
 MODULES = ("dom.js", "format.js", "machines.js", "coverage.js", "status.js")
@@ -34,6 +39,8 @@ MODULES = ("dom.js", "format.js", "machines.js", "coverage.js", "status.js")
 REFRESH_SECONDS = 2.0
 DRAFTERS_SECONDS = 10.0
 """Unlike the peer list, which the gateway follows anyway, the drafters take a call to a node."""
+ENTRY_SECONDS = 5.0
+"""The pause between two handshakes with the node that newcomers join. Visitors poll as often."""
 REPOSITORY_RETRY_SECONDS = 300.0
 """A gateway may start before its machine is online."""
 MAX_VISITORS = 4096
@@ -54,7 +61,11 @@ class StatusPage:
         gateway: Gateway,
         join_address: Address | None,
         find_repository: Callable[[], Repository | None] = public_repository,
+        entries: Sequence[Address] = (),
     ) -> None:
+        """The node at `join_address` counts as running while it answers at one of `entries`, or if there is none."""
+        self._entries = entries
+        self._is_entry_down = self._has_draft_model = False
         self._gateway = gateway
         self._join_address = join_address
         self._find_repository = find_repository
@@ -74,11 +85,14 @@ class StatusPage:
                 cleanup.callback(server.close)
             if self._join_address:  # Otherwise the page invites nobody, so the repository's host need not hear of this machine.
                 await cleanup.enter_async_context(in_background(self._learn_repository()))
+            if self._entries:
+                await cleanup.enter_async_context(in_background(self._follow_entry()))
             await cleanup.enter_async_context(in_background(self._follow_drafters()))
             while True:
                 listing = await self._listing()
                 facts = load_of(self._gateway), self._join_address, self._repository, self._drafters
-                self._publish(await asyncio.to_thread(public_status, listing, *facts))
+                offers = {"is_entry_down": self._is_entry_down, "has_draft_model": self._has_draft_model}
+                self._publish(await asyncio.to_thread(public_status, listing, *facts, **offers))
                 await asyncio.sleep(REFRESH_SECONDS)
 
     def respond(self, request: bytes) -> bytes:
@@ -94,14 +108,21 @@ class StatusPage:
                 return
             await asyncio.sleep(REPOSITORY_RETRY_SECONDS)
 
+    async def _follow_entry(self) -> None:
+        """Do what a newcomer does first. The gateway itself may know the swarm through other nodes."""
+        while True:
+            self._is_entry_down = not await _answers_at_any(self._entries)
+            await asyncio.sleep(ENTRY_SECONDS)
+
     async def _follow_drafters(self) -> None:
         """Ask for the drafters through the default model's client. Until the model is first complete, there is none."""
         while True:
-            served, drafters = self._gateway.router.pool.default, []
+            served, drafters, has_draft_model = self._gateway.router.pool.default, [], False
             if served:
                 with suppress(DsdError), served.in_use():
                     drafters = await served.client.drafter_nodes()
-            self._drafters = drafters
+                    has_draft_model = await _has_draft_model(served.client)
+            self._drafters, self._has_draft_model = drafters, has_draft_model
             await asyncio.sleep(DRAFTERS_SECONDS if served else REFRESH_SECONDS)
 
     async def _listing(self) -> SwarmListing:
@@ -122,6 +143,23 @@ class StatusPage:
     def _end_visits(self) -> None:
         for visit in list(self._visits.hosts):
             visit.abort()
+
+
+async def _answers_at_any(addresses: Sequence[Address]) -> bool:
+    for address in addresses:
+        with suppress(DsdError):
+            await peer_id_at(address)
+            return True
+    return False
+
+
+async def _has_draft_model(client: Client) -> bool:
+    """Return whether a node with `--role drafter` would find a model that is worth running for this client's."""
+    target, shape = client.target, client.target.shape
+    if target.name.partition(":")[0] == toy_model.TARGET_NAME or recommended_drafter((await client.listing()).records, shape):
+        return True
+    vocabulary = await asyncio.to_thread(target.tokenizer.get_vocab)
+    return has_smaller_sibling(target.name, shape.num_layers, shape.hidden_size, vocabulary)
 
 
 class _Visits:

@@ -1,7 +1,7 @@
 """The models that a swarm can switch to without a download, from the layers that each of its nodes has kept."""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import is_same_model
@@ -27,6 +27,11 @@ class StoredSpan:
     quantisation: str
     loaded_at: int
     """A Unix time."""
+
+    def within(self, memory_bytes: float) -> "StoredSpan":
+        """Return the span without its layers if their share of the weights alone exceeds `memory_bytes`."""
+        weight_bytes = self.model_bytes * len(self.layers) / self.num_layers
+        return self if weight_bytes <= memory_bytes else replace(self, layers=range(0))
 
 
 @dataclass(frozen=True, slots=True)

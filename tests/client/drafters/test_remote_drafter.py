@@ -90,6 +90,19 @@ async def test_the_remote_kv_cache_grows_with_the_text(
 
 
 @pytest.mark.faults("sessions")
+async def test_a_session_that_asks_for_no_drafts_is_no_served_request(start_drafter, two_stages, target, drafter, monkeypatch):
+    monkeypatch.setattr(module.SwarmDrafter, "propose", lambda self, *given, **named: self._fallback.propose(*given, **named))
+    node = await start_drafter(drafter)
+    async with (
+        Client([*two_stages.addresses, node.address], str(target), "swarm") as client,
+        client.conversation(positions=100, **BLOCKING) as conversation,
+    ):
+        assert [chunk async for chunk in conversation.ask([5, 6, 7], max_new_tokens=4)]
+        await eventually(lambda: node.sessions == 1)
+    assert node.service._metrics.served_requests == 0
+
+
+@pytest.mark.faults("sessions")
 async def test_every_stage_and_the_drafter_count_each_request_of_a_conversation(
     start_drafter: Start, two_stages: InProcessSwarm, target: TinyModel, drafter: TinyModel
 ) -> None:

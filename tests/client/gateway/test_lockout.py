@@ -18,7 +18,7 @@ from tests.conftest import eventually
 
 
 @pytest.mark.faults("sessions")
-async def test_a_device_that_is_locked_out_in_mid_answer_is_cut_off_without_a_traceback(tmp_path, monkeypatch, caplog):
+async def test_a_device_that_is_locked_out_in_mid_answer_loses_it_without_a_traceback(tmp_path, monkeypatch, caplog):
     listener, events = listen("127.0.0.1", 0), Mock()
     port = listener.getsockname()[1]
     monkeypatch.setattr(pairing, "listen", lambda *_: listener)
@@ -34,5 +34,6 @@ async def test_a_device_that_is_locked_out_in_mid_answer_is_cut_off_without_a_tr
             with pytest.raises(httpx.TransportError):
                 await watching
             await eventually(lambda: events.emit.call_args.kwargs == {"port": None})
+            await eventually(lambda: not gateway.chats._tasks)  # Its answer has ended, although the script has not.
         await gateway.chats.close()
     assert [record.message for record in caplog.records if record.levelno >= logging.WARNING] == []

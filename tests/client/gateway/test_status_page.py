@@ -6,6 +6,7 @@ import random
 import sys
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import httpx
@@ -13,11 +14,12 @@ import pytest
 
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.web import status_page
-from dsd_client.gateway.web.public_status import MAX_LISTED_MACHINES, public_status, published_address
+from dsd_client.gateway.web.public_status import MAX_LISTED_MACHINES, entry_addresses, public_status, published_address
 from dsd_client.gateway.web.repository import Repository
 from dsd_client.gateway.web.status_page import StatusPage
 from dsd_client.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
+from dsd_core.errors import NoPeers
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import Capacity, MachineInfo, PlacementInfo, State
 from dsd_core.network.http_server import listen
@@ -55,18 +57,20 @@ def show(gateway, *records):
     gateway.wait(SwarmWait(Reason.LAYERS, "the node at 198.51.100.7:4100 has left", records=records))
 
 
-def show_with_drafters(gateway, records, drafters):
-    """Give the gateway a default model whose client reports these nodes."""
+def show_with_drafters(gateway, records, drafters, hidden_size=2048):
+    """Give the gateway a default model of SmolLM2's family, whose client reports these nodes."""
     client = Mock(listing=AsyncMock(return_value=SwarmListing(records)), drafter_nodes=AsyncMock(return_value=drafters))
+    shape = Mock(num_layers=30, hidden_size=hidden_size)
+    client.target = SimpleNamespace(name="smol", shape=shape, tokenizer=Mock(get_vocab=lambda: {"<repo_name>": 3}))
     gateway.router.pool.default = Mock(client=client, in_use=nullcontext)
 
 
 @asynccontextmanager
-async def page_of(*records, find_repository=lambda: None, address=SERVER):
+async def page_of(*records, find_repository=lambda: None, address=SERVER, entries=()):
     """Yield a gateway that waits for a swarm of these nodes, and the URL of its status page."""
     gateway = Gateway(None, GatewayConfig(api_key="secret-key"))
     show(gateway, *records)
-    page = StatusPage(gateway, address, find_repository)
+    page = StatusPage(gateway, address, find_repository, entries)
     with listen("127.0.0.1", 0) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         async with in_background(page.serve([listener])):
@@ -83,6 +87,7 @@ async def test_the_json_has_the_model_the_gaps_the_load_and_the_command_but_noth
     assert (status["coverage"], status["load"]) == ([1] * 40 + [0] * 24, IDLE | {"kv_cache_usage": 0.25})
     assert [(each["name"], each["state"]) for each in status["machines"]] == [("attic", "serving"), (None, "loading")]
     assert status["join_command"] == "dsd-node start --join server.example.org:4100"
+    assert (status["chat_command"], [each["id"] for each in status["machines"]]) == (None, [each.peer[:6] for each in records])
     assert status["machines"][0].items() >= TOTALS.items()
     assert status["missing_memory_bytes"] == 4 * GIB
     assert [text for text in ("198.51", "secret-key", "/home", *(each.peer for each in records)) if text in response.text] == []
@@ -103,12 +108,40 @@ async def test_drafters_are_listed_without_their_paths_and_cover_no_layer(monkey
     monkeypatch.setattr(status_page, "REFRESH_SECONDS", 0.01)
     records = (machine("attic", 0, 64),)
     async with page_of(*records) as (gateway, url), httpx.AsyncClient() as http, time_limit(10):
-        show_with_drafters(gateway, records, [machine("shed", 0, 64, "/home/ann/small.gguf")])
+        show_with_drafters(gateway, records, [drafter := machine("shed", 0, 64, "/home/ann/small.gguf")])
         while not (status := (await http.get(f"{url}/status.json")).json())["drafters"]:
             pass
-    hardware = {"gpu": None, "memory_bytes": 8 * GIB}
+    hardware = {"id": drafter.peer[:6], "gpu": None, "memory_bytes": 8 * GIB}
     assert status["drafters"] == [{"name": "shed", "state": "serving", "model": "small.gguf", **hardware, **TOTALS}]
     assert (status["coverage"], status["drafter_command"]) == ([1] * 64, f"dsd-node start --role drafter --join {SERVER}")
+
+
+async def test_no_drafter_is_invited_for_a_model_that_would_be_its_own_draft_model(monkeypatch):
+    monkeypatch.setattr(status_page, "REFRESH_SECONDS", 0.01)
+    records = (machine("attic", 0, 64),)
+    async with page_of(*records) as (gateway, url), httpx.AsyncClient() as http, time_limit(10):
+        show_with_drafters(gateway, records, [machine("shed", 0, 64)], hidden_size=576)
+        while not (status := (await http.get(f"{url}/status.json")).json())["drafters"]:
+            pass
+    assert (status["drafter_command"], status["chat_command"]) == (None, f"dsd-client chat --join {SERVER}")
+
+
+async def test_no_command_is_offered_while_the_node_that_it_names_is_down(monkeypatch):
+    monkeypatch.setattr(status_page, "REFRESH_SECONDS", 0.01)
+    monkeypatch.setattr(status_page, "ENTRY_SECONDS", 0.01)
+    monkeypatch.setattr(status_page, "peer_id_at", handshake := AsyncMock(side_effect=NoPeers("nothing answers")))
+    async with page_of(machine("", 0, 64), entries=[SERVER]) as (_, url), httpx.AsyncClient() as http, time_limit(10):
+        while not (status := (await http.get(f"{url}/status.json")).json())["is_entry_down"]:
+            pass
+        assert [status[f"{name}_command"] for name in ("join", "drafter", "chat")] == [None] * 3
+        handshake.side_effect = None
+        while not (await http.get(f"{url}/status.json")).json()["join_command"]:
+            pass
+
+
+def test_the_entry_is_sought_at_the_published_address_and_on_loopback_but_at_no_volunteer():
+    assert entry_addresses([TOKEN, "server.example.org", "127.0.0.1"]) == [Address("127.0.0.1", 4100), SERVER]
+    assert entry_addresses(["127.0.0.1"]) == []
 
 
 async def test_a_page_that_invites_nobody_does_not_ask_the_repositorys_host():
@@ -217,6 +250,7 @@ def test_a_departed_machine_or_one_that_misstates_the_model_covers_nothing():
     assert (status["is_ready"], status["coverage"]) == (False, [2] * 40 + [0] * 24)
 
 
-def test_a_large_swarm_is_counted_but_not_listed():
+def test_a_large_swarm_lists_its_further_machines_only_by_id():
     status = public_status(SwarmListing(tuple(machine("", 0, 64) for _ in range(100))), IDLE, SERVER)
     assert (status["machine_count"], len(status["machines"]), status["coverage"][0]) == (100, MAX_LISTED_MACHINES, 100)
+    assert len({*status["more_machines"], *(each["id"] for each in status["machines"])}) == 100

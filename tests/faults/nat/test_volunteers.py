@@ -122,7 +122,8 @@ def test_a_chat_goes_on_while_one_volunteer_pauses_and_another_leaves_and_return
     printed_by(guide.type("user$ dsd-client status"))
     assert "Paris" in printed_by(guide.type("user$ dsd-client chat", "--temperature", "0"))
 
-    words = *shlex.split(page["chat_command"])[1:], "--drafter", "swarm", "--temperature", "0", "--max-new-tokens", "10"
+    chat_command = guide.shown()["chat_command"]
+    words = *shlex.split(chat_command)[1:], "--drafter", "swarm", "--temperature", "0", "--max-new-tokens", "10"
     with closing(Chat(programs.start(hosts["user"], "dsd_client", *words, user="user"))) as chat:
         chat.goes_on()
         assert printed_by(guide.type("volunteer$ dsd pause", on="visitor")).startswith("paused: its memory is free")

@@ -13,6 +13,7 @@ from dsd_core.network.status import errors_of
 from dsd_core.network.transport import Secure
 from dsd_core.planning.switch.turns import MIN_TURN_ROUNDS
 from dsd_core.system.tasks import in_background
+from dsd_core.wire.stored_spans import stored_from_wire
 from dsd_core.wire.v1.switch_pb2 import ListStoredRequest, ReportDemandRequest
 from dsd_node.commands.invitations import Invitations
 from dsd_node.switching.order_book import read_order
@@ -89,3 +90,19 @@ async def test_the_error_after_a_switch_names_the_new_model(world, load_seconds)
         await asyncio.sleep(20)
         with pytest.raises(DsdError, match="the swarm now serves 'sim/other', "):
             await client.generate([1, 2], max_new_tokens=4)
+
+
+@pytest.mark.faults("simulation")
+@simulated
+async def test_stored_layers_that_exceed_a_lowered_memory_limit_are_not_offered(world):
+    founder, little = world.add("founder"), FakeModel("sim/little", layer_bytes=16 << 20)
+    founder.start(OTHER)
+    await world.until_served()
+    world.switch(little)
+    await world.until_served(little)
+    await founder.stop()
+    founder.start(little, memory=1 << 30)
+    await world.until_served(little)
+    async with await world.channel_to(founder) as channel:
+        stored = await switch_stub(channel).ListStored(ListStoredRequest())
+    assert {span.model.name: len(span.layers) for span in stored_from_wire(stored.spans)} == {little.name: 8, OTHER.name: 0}

@@ -95,6 +95,7 @@ def test_bench_papers_starts_a_delayed_swarm_and_fills_both_papers_tables(comman
     given += ["--modes", "idle-drafting,taking-turns,pipelined-trees", "--out", str(tmp_path / "out")]
     found = commands.run("dsd-client", "bench", "papers", *given)
     assert found.code == 0, found.err
+    assert "warning" not in found.err
     assert all(title in found.out for title in ("DSI (arXiv 2405.14105)", "DSD (arXiv 2511.11733)", "Communication per token"))
     report = json.loads((tmp_path / "out" / "papers.json").read_text())
     figures = report["cells"]["20 ms, emulated"]["figures"]

@@ -26,6 +26,8 @@ from dsd_core.errors import DsdError, UsageError
 from dsd_engine.weights import toy_model
 
 BASELINE_RULES: tuple[AcceptanceMode, ...] = ("late", "fixed")
+FORCED_LINEAR = replace(LINEAR, options=DSI.options)
+"""The mode in which rules are compared. Where drafts do not pay, the planner would send none for a rule to judge."""
 NODE_START_SECONDS = 3600.0
 """The time limit for starting the emulated swarm, whose nodes may first download a large model."""
 
@@ -69,7 +71,7 @@ class Bench:
             exact = {mode.name: mode for mode in (OFF, BLOCKING, DSI, *self.modes)}
             return [*exact.values(), *(BLOCKING.relaxed(nats) for nats in self.tolerances)]
         if self.what == "adaptive":
-            modes = self.modes or (OFF, LINEAR, STREAMING)
+            modes = self.modes or (OFF, FORCED_LINEAR, STREAMING)
             drafting = [mode for mode in modes if mode != OFF]
             relaxed = [mode.relaxed(nats) for mode in drafting for nats in self.tolerances]
             rivals = [mode.relaxed(nats, rule) for mode in drafting[:1] for rule in BASELINE_RULES for nats in self.tolerances]

@@ -75,7 +75,8 @@ def test_every_ratio_has_an_interval_or_says_that_there_were_too_few_runs(swarm,
     swarm.run("adaptive", "--repeats", repeats, "--tolerances", "3")
     rows = [line for line in capsys.readouterr().out.splitlines() if "3 nats" in line]
     assert len(rows) == 2 * 4
-    assert all(said in row and unsaid not in row and "rounds" in row for row in rows)
+    assert all(said in row and unsaid not in row for row in rows)
+    assert all(("pipelined trees" if "linear" in row else "rounds") in row for row in rows)
 
 
 def test_each_run_is_saved_with_its_text_grade_seed_and_settings(swarm, capsys):

@@ -110,6 +110,8 @@ class LocalSwarm:
         arguments += ["--data-dir", f"{self._keys.name}/{index}", *self._options[index]]
         # Benchmarks repeat prompts and must prefill each time, so prefix caching is off unless `options` enables it.
         env = self._thread_limit | {"DSD_KEEP": "0", "DSD_NO_PORT_MAPPING": "1"}
+        # The nodes must not join the user's swarm. A space is an empty list, whereas "" would let config.toml name one.
+        env["DSD_JOIN"] = " "
         process = await start_child(self._program, "start", *arguments, stdout=asyncio.subprocess.PIPE, stderr=log, env=env)
         try:
             return await _ready(process, log, self._start_seconds)

@@ -21,7 +21,8 @@ _NO_HEADER = Header({}, {}, {}, 0)
 
 def shard_weights(shards: Sequence[StoredFile]) -> Weights:
     """Index the tensors of safetensors files. Raises InvalidWeights if one is malformed."""
-    places, header_bytes = {}, {}
+    places: dict[str, Place] = {}
+    header_bytes = {}
     for file in shards:
         tensors = read_remote_header(file.beginning, file.size, str(file))
         places |= {name: _place(file, each.start, each.nbytes) for name, each in tensors.items() if each.nbytes}

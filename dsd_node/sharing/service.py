@@ -56,7 +56,7 @@ class WeightService(weights_pb2_grpc.WeightServiceServicer):
         """Return b"" if the file has changed or is gone. Its new content is none of the caller's business."""
         try:
             async with self._reads:
-                return await asyncio.to_thread(item.file.read, item.start + offset, count)
+                return await asyncio.to_thread(item.read, offset, count)
         except InvalidWeights as error:
             if self._offers.withdraw(item):
                 log.warning("a file is no longer offered to peers: %s", error)

@@ -33,6 +33,13 @@ class FileRange:
     def __len__(self) -> int:
         return self.length
 
+    def read(self, offset: int, count: int) -> bytes:
+        """Read a part from any thread. Raises InvalidWeights if the file has changed.
+
+        Peers ask for small parts of several chunks in turn. A converted file's `read` would convert megabytes for each.
+        """
+        return self.file.sample(self.start + offset, count)
+
 
 @dataclass(frozen=True, slots=True)
 class Offer:

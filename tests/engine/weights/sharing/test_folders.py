@@ -17,9 +17,12 @@ from dsd_engine.loader.find import find_model
 from dsd_engine.loader.shared_folders import received_folders
 from dsd_engine.loader.shared_models import root_of, served_as
 from dsd_engine.weights.disk import stored_models, sweeping
+from dsd_engine.weights.gguf.local_file import LocalFile
+from dsd_engine.weights.hub.repository import INDEX
 from dsd_engine.weights.hub.safetensors_header import read_header
 from dsd_engine.weights.sharing.hash_list import ADAPTER, CHECKPOINT, Extent, ListedFile, decode_list, encode_list
 from dsd_engine.weights.sharing.peer_files import cache_path
+from dsd_engine.weights.sharing.projector import shared_projector
 from tests.conftest import LAYERS, build_model
 from tests.engine.weights.gguf import hub as mock_hub
 from tests.engine.weights.logits import span_logits
@@ -106,6 +109,32 @@ async def test_a_client_gets_the_tokenizer_and_the_template_but_no_layers(swarm,
 
 
 @long
+async def test_a_small_request_converts_only_the_rows_that_it_asks_for(swarm, tuned, monkeypatch):
+    founder, counts, read = await swarm.found(f"{tuned}:Q8_0", NAME), [], LocalFile.read
+    largest = max(founder.sharing.offered_ranges().values(), key=len)
+    whole = largest.file.read(largest.start, largest.length)
+    monkeypatch.setattr(LocalFile, "read", lambda file, start, count: counts.append(count) or read(file, start, count))
+    assert largest.read(5000, 1000) == whole[5000:6000]
+    assert 1000 < sum(counts) < 8000
+
+
+@long
+async def test_a_client_gets_the_projector_of_a_vision_checkpoint(swarm, tuned):
+    text_config = json.loads((tuned / "config.json").read_text())
+    (tuned / "config.json").write_text(json.dumps({"model_type": "idefics3", "text_config": text_config, "vision_config": {}}))
+    preprocessor = {"size": {"longest_edge": 448}, "image_mean": [0.5] * 3, "image_std": [0.5] * 3}
+    (tuned / "preprocessor_config.json").write_text(json.dumps(preprocessor))
+    norm, index = np.arange(8, dtype=np.float32), json.loads((tuned / INDEX).read_text())
+    save_file({"model.vision_model.post_layernorm.weight": norm}, tuned / "vision.safetensors")
+    index["weight_map"]["model.vision_model.post_layernorm.weight"] = "vision.safetensors"
+    (tuned / INDEX).write_text(json.dumps(index))
+    await swarm.found(f"{tuned}:Q8_0", NAME)
+    client = await swarm.join()
+    projector = await client.run(shared_projector, client.model.weights)
+    assert await client.run(b"".join, projector.pieces("v.post_ln.weight")) == norm.tobytes()
+
+
+@long
 async def test_only_a_models_own_files_are_listed(swarm, tuned):
     await swarm.found(tuned, NAME)
     [folder] = received_folders((await swarm.join()).model)
@@ -177,7 +206,7 @@ async def test_an_own_copy_that_differs_where_no_sample_lies_is_refused(swarm, t
     founder = await swarm.found(f"{tuned}{suffix}", NAME)
     node = await swarm.add()
     assert (await node.run(node.sharing.find, f"{copy}{suffix}", swarm.records())).shape == founder.model.shape
-    shard = copy / json.loads((copy / "model.safetensors.index.json").read_text())["weight_map"][tensor]
+    shard = copy / json.loads((copy / INDEX).read_text())["weight_map"][tensor]
     flip_byte(shard, read_header(shard)[tensor].start + 1)
     with pytest.raises(InvalidWeights, match=r"differs from the founder's copy in the tensor .*1.*up"):
         await node.run(node.sharing.find, f"{copy}{suffix}", swarm.records())

@@ -13,6 +13,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from importlib.resources import files
 from typing import cast
 
@@ -91,8 +92,8 @@ class StatusPage:
             while True:
                 listing = await self._listing()
                 facts = load_of(self._gateway), self._join_address, self._repository, self._drafters
-                offers = {"is_entry_down": self._is_entry_down, "has_draft_model": self._has_draft_model}
-                self._publish(await asyncio.to_thread(public_status, listing, *facts, **offers))
+                describe = partial(public_status, is_entry_down=self._is_entry_down, has_draft_model=self._has_draft_model)
+                self._publish(await asyncio.to_thread(describe, listing, *facts))
                 await asyncio.sleep(REFRESH_SECONDS)
 
     def respond(self, request: bytes) -> bytes:

@@ -16,7 +16,7 @@ from collections.abc import Sequence, Set
 from functools import lru_cache
 
 from dsd_core.planning.memory.objective import CONTEXT_SLACK, HEAD_GAIN
-from dsd_core.planning.partition.context_choice import ContextChoice, context_choice, given_context
+from dsd_core.planning.partition.context_choice import ContextChoice, context_choice
 from dsd_core.planning.partition.flow import Connections
 from dsd_core.planning.partition.hops import transfer_noise
 from dsd_core.planning.partition.members import ESTIMATE_ERROR, SpanHolder
@@ -111,8 +111,6 @@ class SplitChoice:
 
     def _leaving_a_replica(self, members: Sequence[SpanHolder], split: Split, *, balances: bool) -> Split | None:
         """Return a split with fewer stages and nearly the context of `split`, if a machine that it frees can be a replica."""
-        if given_context(members):
-            return None
         bounds = Bounds(split.context / REPLICA_CONTEXT_GAIN)
         present = self._search.fastest([each.pinned(each.span) for each in members], bounds)
         fastest = self._search.fastest(members, bounds)

@@ -43,7 +43,7 @@ class Seeds:
     invitation: Invitation | None = None
     """The invitation that was given. It comes without `secret`, except for one of version 1 to serve."""
     host: PeerId | None = None
-    """The founder of a public swarm, if a token names it."""
+    """The founder of a public swarm, if a token names it. Of nodes that were started apart, the first one's counts."""
     introducers: frozenset[PeerId] = field(default=frozenset(), compare=False)
     """The peers whose word on the host counts if none is named, besides those at bare addresses."""
 
@@ -76,8 +76,7 @@ class Seeds:
             raise UsageError("these are different invitations", "pass only the latest one that you were given")
         if invitations and len({swarm for swarm, _ in swarms}) == 1:  # An invitation lacks the secret.
             swarms = {max(swarms, key=lambda each: each[1] is not None)}
-        founders = {token.host for token in tokens if token.host}
-        if len(swarms) > 1 or len(founders) > 1:
+        if len(swarms) > 1:
             raise UsageError(f"the join {'codes and ' if code else ''}tokens are of different swarms", "pass those of one")
         swarm, secret = swarms.pop() if swarms else (None, None)
         known = [seed for token in tokens for seed in token.seeds]
@@ -88,7 +87,7 @@ class Seeds:
             secret,
             code=code,
             invitation=next(iter(invitations), None),
-            host=next(iter(founders), None),
+            host=next((token.host for token in tokens if token.host), None),
             introducers=frozenset(token.seeds[0][1] for token in tokens if token.seeds),  # A node names itself first.
         )
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from dsd_engine.weights.gguf import span_files
+from dsd_engine.weights.gguf.conversion.file import ConvertedFile
 from dsd_engine.weights.gguf.local_file import LocalFile
 from dsd_engine.weights.sharing import hashing
 from testbed.emulation.virtual_gpu.hollow_file import MARKED_TENSOR
@@ -32,7 +33,7 @@ def skip_zeros(log: Path) -> None:
         builder._report_progress(nbytes)
         return hashlib.sha256(str(nbytes).encode()).hexdigest()
 
-    def hash_hole(file: LocalFile, start: int, count: int) -> bytes:
+    def hash_hole(file: LocalFile | ConvertedFile, start: int, count: int) -> bytes:
         return hash_chunk(file, start, count) if count < MIN_SKIPPED_CHUNK_BYTES else hash_of_zeros(count)
 
     span_files._SpanBuilder._fill = note_or_fill  # type: ignore[method-assign, assignment]

@@ -50,9 +50,8 @@ def test_a_token_names_the_host_and_the_swarm_stays_public():
     assert (seeds.host, seeds.anchor, seeds.token(seeds.peers)) == (HOST.peer_id, None, TOKEN)
 
 
-def test_tokens_of_two_hosts_are_refused():
-    with pytest.raises(UsageError, match="different swarms"):
-        Seeds.parse([TOKEN.encode(), replace(TOKEN, host=STRANGER.peer_id).encode()])
+def test_nodes_that_were_started_apart_can_be_used_together_under_the_first_ones_host():
+    assert Seeds.parse([TOKEN.encode(), replace(TOKEN, host=STRANGER.peer_id).encode()]).host == HOST.peer_id
 
 
 def test_only_a_named_peer_is_believed_about_the_host_and_only_once(caplog):

@@ -74,7 +74,9 @@ class PeerWeights:
 
     def founders_root(self, model: ModelIdentity, seconds: float) -> str:
         """Return the root of a model like `vouched_for`, but only from a real founder that is another machine, or else ""."""
-        return self.vouched_for(model, seconds).root if result_of(self.fetcher.submit(self.has_other_founder)) else ""
+        if self._seeds.anchor is None or not result_of(self.fetcher.submit(self.has_other_founder)):
+            return ""
+        return self.vouched_for(model, seconds).root
 
     def of_second_node(self, model: ModelIdentity) -> SharingInfo:
         """Return what a second node says about its own model. Only a client may rely on that, since it loads no weights."""

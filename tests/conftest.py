@@ -117,14 +117,17 @@ def forget_leased_library() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def restore_log_levels() -> Iterator[None]:
-    """A command that runs in this process sets the log levels, which would decide what the later tests capture."""
+def restore_logging() -> Iterator[None]:
+    """A command that runs in this process sets the log levels, and logs to a stream that closes with its test."""
     names = "", "dsd_core", "dsd_engine", "dsd_node", "dsd_client", "huggingface_hub.utils._http"
     loggers = [logging.getLogger(name) for name in names]
     levels = [logger.level for logger in loggers]
     yield
     for logger, level in zip(loggers, levels, strict=True):
         logger.setLevel(level)
+    for handler in logging.root.handlers[:]:
+        if type(handler) is logging.StreamHandler:
+            logging.root.removeHandler(handler)
 
 
 @pytest.fixture(autouse=True)

@@ -22,6 +22,7 @@ READERS = {
     "dsd_engine/llama_cpp/runtime.py": "a crashed llama.cpp leaves only its last words",
     "dsd_engine/pytorch/device_errors.py": "most of PyTorch's devices report a lack of memory as a plain RuntimeError",
     "dsd_engine/chat/template.py": "Jinja raises a plain TypeError",
+    "dsd_node/switching/follower.py": "hides the home directory in what it tells strangers; it decides nothing",
     "dsd_launcher/service/launchd.py": "launchctl sends only text",
 }
 TEXT = r"(?:str\([\w.]*(?:error|failure|refusal|exclusion|gap|full|lost)\)|\w+\.(?:cause\b|remedy\b|details\(\)|args\[0\]))"

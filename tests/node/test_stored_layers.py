@@ -138,6 +138,7 @@ async def test_a_request_that_queues_wakes_an_unloaded_node(started, caplog, mon
 async def test_a_node_stays_loaded_while_a_request_waits_for_its_kv_cache():
     config = SimpleNamespace(round_seconds=0.001, idle_unload_seconds=0.01)
     idle = SimpleNamespace(_config=config, _current=SimpleNamespace(config=config, as_move=lambda cause: cause))
+    idle._status = SimpleNamespace(problem=None)
     service = StageService.__new__(StageService)
     service.sessions, service._awaited_until = SimpleNamespace(admitted=0, has_arrivals=True, is_idle=lambda: True), 0.0
     loaded = SimpleNamespace(service=service, scheduler=SimpleNamespace(frames_submitted=0))

@@ -204,8 +204,7 @@ def _slowed(offer, stage, slow):
     return type(offer)(offer.span, seconds=5.0 * (stage.peer == slow.peer))
 
 
-async def test_the_chat_command_answers_what_fits_and_never_advises_resending(new_swarm, coder, tmp_path, monkeypatch):
-    monkeypatch.setattr("dsd_core.cli.logs.configure", lambda **_: None)  # It would outlast the test.
+async def test_the_chat_command_answers_what_fits_and_never_advises_resending(new_swarm, coder, tmp_path):
     node = await start(new_swarm, coder, SMALL)
     arguments = ["chat", "--join", node.address, "--model", str(coder), "--drafter", "none", "--data-dir", str(tmp_path)]
     done = await asyncio.to_thread(CliRunner().invoke, cli, arguments, input=f"{LONG}\nhello\n/stats\n{LONG}\n")

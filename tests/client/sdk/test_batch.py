@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import threading
 import tracemalloc
+from dataclasses import replace
 
 import pytest
 
@@ -31,7 +32,7 @@ def test_outputs_keep_the_order_of_the_inputs_and_a_failure_is_a_value(client, s
     swarm.script = [[lambda: asyncio.sleep(0.02), "slow"], [lost]]
     slow, failed, wrong, last = client.chat_many(["a", "b", 7, [{"role": "user", "content": "d"}]], system="Be brief.")
     assert (slow.text, failed, type(wrong), last.text) == ("slow", lost, UsageError, "d")
-    assert list(client.generate_many(["a"])) == [RESULT]
+    assert list(client.generate_many(["a"])) == [replace(RESULT, stats=replace(RESULT.stats, prompt_tokens=1, new_tokens=1))]
     assert list(client.chat_many([])) == []
 
 

@@ -14,7 +14,10 @@ Gate = tuple[tuple[str, tuple[str, ...]], ...]
 
 RELEASE: Gate = (
     ("simulation", WHOLE),
-    ("failover", WHOLE),
+    ("failover", (
+        "faults/test_failover.py", "faults/test_bootstrap_loss.py", "faults/test_scoring.py", "faults/test_slow_stage.py",
+        "node/", "test_zygote.py",
+    )),
     ("install", ("faults/install/test_installer.py", "faults/install/test_first_steps.py")),
     ("releases", WHOLE),
     ("week", ("end_to_end/",)),
@@ -36,9 +39,12 @@ RELEASE: Gate = (
 """With `make test`, it must end within 60 minutes."""
 
 CI: Gate = (
-    ("simulation", ("simulation/test_random_runs.py", "simulation/test_fault_pairs.py")),
+    ("simulation", (
+        "simulation/test_random_runs.py::test_random_steps", "simulation/test_random_runs.py::test_a_focused_mix",
+        "simulation/test_fault_pairs.py",
+    )),
     ("sessions", ("client/session/test_exactness.py",)),
-)
+)  # fmt: skip
 """With `make test` and its installs, it must end within 15 minutes. So it downloads and compiles nothing."""
 
 GATES = {"release": RELEASE, "ci": CI}

@@ -44,6 +44,6 @@ def test_an_absence_delays_a_turn_at_most_twice_as_much_as_the_better_choice_wou
 
 
 def test_volunteers_who_come_and_go_answer_every_turn():
-    crowd = simulate(partial(serve_with_volunteers, volunteers=8, stay_seconds=900.0, seconds=300.0, agents=2))
+    crowd = simulate(partial(serve_with_volunteers, volunteers=8, stay_seconds=450.0, seconds=300.0, agents=2))
     assert crowd.lost_stages > 0
     assert [turn.errors for turn in crowd.turns if turn.errors] == []

@@ -247,6 +247,11 @@ class Client:
         return await asyncio.to_thread(lambda: missing_drafter(self._drafter_candidates(recommended)))
 
     @property
+    def is_public(self) -> bool:
+        """Whether anyone may add a node to the swarm. This needs no connection."""
+        return self._choice.is_public
+
+    @property
     def has_draft_model(self) -> bool:
         return draft_model_in(self._drafter) is not None
 

@@ -10,6 +10,7 @@ from dsd_client.__main__ import cli as client_cli
 from dsd_core.errors import NoPeers, Refused
 from dsd_core.local_state.home_files import Phase, State
 from dsd_core.local_state.node_files import NodeState, are_of_one_swarm, join_token_of, running_nodes
+from dsd_core.local_state.resting_node import DIRECTORY_VARIABLE
 from dsd_core.local_state.totals import describe_saved_totals
 from dsd_core.membership.names import ID_CHARACTERS
 from dsd_launcher.expulsion import expulsion
@@ -17,7 +18,6 @@ from dsd_launcher.home import START_POLL_SECONDS, Home
 from dsd_launcher.instance import Instance
 from dsd_launcher.instance_choice import ambiguous, note_choice
 from dsd_launcher.output import printable, show
-from dsd_launcher.owner import wake_for_request
 from dsd_launcher.plain_node import PlainNode
 from dsd_launcher.programs import client_drafter
 from dsd_launcher.second_model import LABEL
@@ -42,15 +42,12 @@ def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:
     uses_home = flags.isdisjoint(("-h", "--help", "--join")) and not starts_own_swarm
     if uses_home and (node := _volunteers_node(home)):
         os.environ["DSD_JOIN"] = join_token_of(*node)
-        if name == "chat":
-            wake_for_request(PlainNode(node[0]))
+        os.environ[DIRECTORY_VARIABLE] = str(node[0])
     elif uses_home:
         setup = home.require_setup()
         if setup.model is None:
             _wait_for_first_news(home)
         state = home.read_state() if home.is_running() else None
-        if state and name == "chat":
-            wake_for_request(home)
         if state and state.phase == Phase.WAITING and not state.pause and setup.model is None and state.model is None:
             if name == "status" and "--json" not in flags:
                 show("not ready: this machine has not found its swarm's model")
@@ -60,6 +57,7 @@ def run_client(home: Home, name: str, arguments: Sequence[str]) -> None:
             raise Refused(objection)
         os.environ["DSD_JOIN"] = " ".join(join)
         os.environ["DSD_DATA_DIR"] = str(home.client_dir)
+        os.environ[DIRECTORY_VARIABLE] = str(home.directory)
         if "trust" in setup.options:
             os.environ["DSD_TRUST"] = setup.options["trust"]
         if name == "chat" and "acceptance" in setup.options:

@@ -1,5 +1,6 @@
 """The gateway's process: `python -m dsd_launcher.gateway DIR serve ...` is `dsd-client serve` with the controls of DIR."""
 
+import os
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -10,6 +11,7 @@ from dsd_client import __main__ as client
 from dsd_client.chat.reasoning_setting import parse_setting
 from dsd_core.errors import UsageError
 from dsd_core.local_state.home_files import Phase
+from dsd_core.local_state.resting_node import DIRECTORY_VARIABLE
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.access.founder import founders_key
 from dsd_launcher.expulsion import expulsion
@@ -144,5 +146,7 @@ def _as_switch(report: Report) -> "Switch":
 
 
 if __name__ == "__main__":
-    client.cli.context_settings["obj"] = HomeControls(Home(Path(sys.argv.pop(1))))
+    directory = sys.argv.pop(1)
+    os.environ[DIRECTORY_VARIABLE] = directory
+    client.cli.context_settings["obj"] = HomeControls(Home(Path(directory)))
     client.main()

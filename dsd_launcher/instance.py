@@ -10,9 +10,9 @@ from pathlib import Path
 
 from dsd_core.cli import log_file
 from dsd_core.local_state.home_files import State
+from dsd_core.local_state.resting_node import OwnNode
 from dsd_core.network import private_file
 from dsd_core.system.data_dirs import SERVICE_ENVIRONMENT_FILE
-from dsd_core.waiting import Reason
 from dsd_node import control
 from dsd_node.pause_request import request_pause, requested_pause
 
@@ -42,10 +42,6 @@ class Instance(ABC):
     def read_state(self) -> State:
         """Return the last published state, which is stale unless `is_running`."""
 
-    def is_model_down(self) -> bool:
-        state = self.read_state()
-        return state.model is None or bool(state.outage)
-
     def require_obedient(self) -> None:  # noqa: B027 - every `dsd up` is
         """Raise UsageError if what runs here would ignore the owner's wishes."""
 
@@ -68,10 +64,7 @@ class Instance(ABC):
 
     def wake(self) -> bool:
         """Let a node that has paused on battery serve for its owner, and return whether there is one."""
-        is_on_battery = self.read_state().pause == Reason.BATTERY
-        if is_on_battery:
-            private_file.replace(self.directory / control.WAKE_FILE, b"")
-        return is_on_battery
+        return OwnNode(self.directory).wake()
 
     def has_wish(self, wish: Wish) -> bool:
         if wish is Wish.PAUSE:

@@ -78,13 +78,6 @@ def resume(instance: Instance) -> None:
         show("resumed; `dsd status` shows when it serves")
 
 
-def wake_for_request(instance: Instance) -> None:
-    """If the model is down while the node has paused on battery, let it serve for its owner, and wait until it does."""
-    if instance.is_model_down() and instance.wake():
-        click.echo("this machine has paused on battery, and loads its layers for you", err=True)
-        _wait(instance, lambda: instance.read_state().phase == Phase.SERVING)
-
-
 def down(instance: Instance) -> bool:
     """Drain and stop the instance, and return whether it was running."""
     if not instance.is_running():

@@ -35,9 +35,6 @@ class PlainNode(Instance):
             cause = f"what runs in {self.directory} is a relay, a node of an earlier release, or one that has yet to listen"
             raise UsageError(cause, "stop it with Ctrl-C or its service manager")
 
-    def is_model_down(self) -> bool:
-        return not any(node.is_ready for node in running_nodes(self.directory).values())
-
     def read_state(self) -> State:
         node = running_nodes(self.directory).get(self.directory)
         if node is None:

@@ -19,8 +19,6 @@ REQUEST_FILE, REPORT_FILE = "control-request.json", "control.json"
 VERSION = 1
 PAUSE_FILE, AT_ONCE_FILE = "pause", "at-once"
 """The marker files of `dsd pause`. Unlike a request, they hold in every phase and across restarts."""
-WAKE_FILE = "wake"
-"""An empty file whose time is that of the owner's last request that needed this node, while it was paused on battery."""
 STOP_FILE = "stop"
 """That of `dsd down`."""
 PAUSE_HAND_OVER_SECONDS = 900.0

@@ -14,6 +14,7 @@ from dataclasses import replace
 from datetime import datetime
 
 from dsd_core.errors import StorageFull, UsageError
+from dsd_core.local_state.resting_node import OwnNode
 from dsd_core.planning.partition.leaving import HAND_OVER_SECONDS
 from dsd_core.sizes import MIB
 from dsd_core.system import battery
@@ -21,7 +22,7 @@ from dsd_core.system.tasks import in_background
 from dsd_core.waiting import Reason
 from dsd_engine.model.host_memory import trim_heap
 from dsd_engine.model.load_attempt import LoadAbandoned
-from dsd_node.control import AT_ONCE_FILE, PAUSE_HAND_OVER_SECONDS, WAKE_FILE
+from dsd_node.control import AT_ONCE_FILE, PAUSE_HAND_OVER_SECONDS
 from dsd_node.limits.pause_policy import Conditions, Pause, pause_for
 from dsd_node.limits.traffic import MonthlyTraffic, read_traffic, write_traffic
 from dsd_node.node_config import NodeConfig
@@ -129,10 +130,7 @@ class Pauses:
                 cancel_switch(self._config.data_dir)
 
     def _seconds_since_wake(self) -> float:
-        if self._directory:
-            with suppress(OSError):
-                return abs(time.time() - (self._directory / WAKE_FILE).stat().st_mtime)
-        return math.inf
+        return OwnNode(self._directory).seconds_since_wake() if self._directory else math.inf
 
     async def _follow_battery(self) -> None:
         while True:

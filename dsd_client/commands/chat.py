@@ -441,6 +441,7 @@ class _Chat:
 
     def _answer(self, prompt: Sequence[int]) -> None:
         """Answer the last message. If the context is too short for that, offer to answer without the oldest turns."""
+        self._client.connect()  # It wakes this machine's node, which may have paused on battery since the last turn.
         if lean := drop_old_reasoning(self.history, self._client.context_length, self.options.limit):
             prompt = lean
             self._note(DROPPED_NOTICE)

@@ -9,6 +9,7 @@ from typing import Any
 
 from dsd_client.client import Client
 from dsd_client.commands.options import GenerationOptions
+from dsd_client.own_node import is_served_for, wake_own_node
 from dsd_client.results import Chunk, Stats
 from dsd_client.session.output_stream import AnswerStream
 from dsd_client.terminal import colors
@@ -25,7 +26,10 @@ async def generate(
     """Stream a completion to stdout as its tokens are committed, and print statistics to stderr."""
     wanted = read_schema(schema) if schema else None
     progress = PrefillLine()
-    async with Client(**options.client) as client, client.question(
+    client = Client(**options.client)
+    if client.is_public:
+        await wake_own_node(lambda: is_served_for(Client(**{**options.client, "drafter": "none"})))
+    async with client, client.question(
         prompt,
         max_new_tokens=options.max_new_tokens,
         stop=options.stop,

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -23,7 +23,6 @@ from dsd_client.gateway.engine.preprocessor import Preprocessor
 from dsd_client.gateway.engine.request_size import add_request_bytes
 from dsd_client.gateway.models.model_picker import ModelPicker
 from dsd_client.gateway.models.model_router import ModelRouter
-from dsd_client.gateway.models.own_node import wake_own_node
 from dsd_client.gateway.models.served_model import ServedModel, served_name
 from dsd_client.gateway.monitoring.metrics import Metrics
 from dsd_client.gateway.openai_responses.store import ResponseStore
@@ -31,6 +30,7 @@ from dsd_client.gateway.protocol.errors import Failure, failure, failure_of
 from dsd_client.gateway.protocol.events import ChunkEvent, Finished, ResponseWriter
 from dsd_client.gateway.protocol.inference import Chat, InferenceRequest
 from dsd_client.images.prompt import release_files
+from dsd_client.own_node import is_served_for, wake_own_node
 from dsd_core.errors import DsdError, ErrorText, PeerLost
 from dsd_core.reporting.swarm_wait import SwarmWait
 
@@ -115,14 +115,20 @@ class Gateway:
 
     async def prepare(self, request: InferenceRequest, caller: str = "") -> GenerationRequest:
         """Validate and tokenise a request. Raises DsdError if it is invalid, naming the field as the request's API does."""
-        if self.config.controls and self.config.is_public:
-            await wake_own_node(self.router, self.config.controls)
+        if self.config.is_public:
+            await wake_own_node(self._is_default_served)
         request = await self.with_document_texts(request, caller)
         if unserved := await self.picker.unserved(request.model):  # An invalid request must not cost others their model.
             with unserved.in_use():
                 await self.preprocessor(unserved).prepare(request, caller)
         async with self.using(request.model) as model:
             return await self.preprocessor(model).prepare(request, caller)
+
+    async def _is_default_served(self) -> bool:
+        if self.waiting:
+            return False
+        with self.router.default.in_use():
+            return await is_served_for(nullcontext(self.client))
 
     async def tokenize(self, request: InferenceRequest, caller: str = "") -> Sequence[int]:
         """Return the token ids of a chat's prompt, even if it exceeds the context length. Raises like `prepare`."""

@@ -48,6 +48,10 @@ class SwarmChoice:
     def has_trust_list(self) -> bool:
         return self._trusted is not None
 
+    @property
+    def is_public(self) -> bool:
+        return not self._insecure_loopback and self._seeds.anchor is None
+
     def connect(self) -> Swarm:
         secret, invitation = self._seeds.secret, self._seeds.invitation
         ends = transport(self.data_dir, insecure_loopback=self._insecure_loopback, secret=secret, invitation=invitation)

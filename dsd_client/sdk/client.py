@@ -40,6 +40,7 @@ from dsd_client.deadline import Deadline
 from dsd_client.drafters.local import DrafterSource
 from dsd_client.embeddings.results import RankedDocument
 from dsd_client.message_types import Message, Messages
+from dsd_client.own_node import is_served_for, wake_own_node
 from dsd_client.peers.peer_view import PeerView
 from dsd_client.results import Chunk, PromptScores, Result
 from dsd_client.sdk.batch import END, map_in_order
@@ -529,10 +530,22 @@ class Client:
         self._require_not_closed()
         with self._wording():
             try:
+                if self._swarm.current is None or self._swarm.current.is_public:
+                    await deadline.wait(partial(wake_own_node, self._can_do_without_own_node))
+                    self._require_not_closed()
                 return await deadline.wait(self._swarm.get)
             except DsdError as error:
                 self._connection_error = error
                 raise
+
+    async def _can_do_without_own_node(self) -> bool:
+        """A node pauses on battery only in a public swarm, so it is of no use to a private one."""
+        return not self._create().is_public or await is_served_for(self._borrowed())
+
+    @asynccontextmanager
+    async def _borrowed(self) -> AsyncIterator[SwarmClient]:
+        self._require_not_closed()
+        yield await self._swarm.get()
 
     async def _begin(self, start: Callable[[SwarmClient], Awaitable[Value]], deadline: Deadline) -> Value:
         """Connect if that is needed, and return the result of `start`. If the swarm has replaced the model, connect anew."""

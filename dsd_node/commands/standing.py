@@ -23,9 +23,7 @@ def with_standing(
     """Return `state` with what the swarm lacks, and whether it needs the node `own`. This may take a tenth of a second."""
     model = next((each for each in held_models(records) if own and is_same_model(each, own.holding)), None)
     if own is None or own.role is not Role.TARGET or model is None:
-        models = held_models(records) if own and own.is_paused else []
-        is_ready = any(wait_for(each, tuple(records), departed) is None for each in models)
-        return replace(state, model="", is_ready=is_ready, use="", is_used=False, is_needed=False)
+        return replace(state, model="", is_ready=False, use="", is_used=False, is_needed=False)
     state = _with_model(state, model, own.holding.model, records, departed)
     if not state.is_ready:
         return state

@@ -8,6 +8,7 @@ import pytest
 
 from dsd_core.errors import ProcessFailed
 from dsd_core.local_state.home_files import State
+from dsd_core.local_state.resting_node import WAKE_FILE
 from dsd_core.system.tasks import first_of
 from dsd_launcher import supervisor
 from dsd_launcher.child import Exit, Program
@@ -133,7 +134,7 @@ async def test_a_pause_on_battery_is_published_with_its_cause_and_a_resume_wakes
         children.emit({"event": "waiting", "reason": "battery", "message": "on battery"})
         await phase(home, "waiting")
         assert (home.read_state().describe(), home.wake()) == ("waiting: on battery", True)
-        assert (home.directory / control.WAKE_FILE).exists()
+        assert (home.directory / WAKE_FILE).exists()
 
 
 async def test_a_node_that_waits_for_its_restart_pauses_at_once(home, children, monkeypatch):

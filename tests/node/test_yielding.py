@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from dsd_core.errors import DsdError
+from dsd_core.local_state.resting_node import WAKE_FILE
 from dsd_engine.weights.downloaded_bytes import DOWNLOADED
-from dsd_node.control import WAKE_FILE
 from dsd_node.limits.pause_policy import OWNER_LINGER_SECONDS, UNPLUGGED_GRACE_SECONDS
 from dsd_node.limits.traffic import read_traffic
 from dsd_node.pause_request import request_pause

@@ -5,6 +5,7 @@ the source reads a variable that is missing here.
 """
 
 import os
+import re
 from collections.abc import Mapping
 
 from dsd_engine.weights.hub.names import absolute_name
@@ -38,6 +39,8 @@ PATH_LISTS = frozenset({
 NAMES_OR_PATHS = frozenset({"DSD_MODEL", "DSD_DRAFTER", "DSD_DRAFT_HEAD", "DSD_CHAT_TEMPLATE", "DSD_MMPROJ"})
 """Each is a path only if that exists, and otherwise a name on the hub or one of KEYWORDS."""
 KEYWORDS = ("auto", "off", "none")
+FOREIGN_SECRET = re.compile(r"(?!DSD_|HF_|HUGGING|OTEL_).*_(KEY|TOKEN|SECRET|PASSWORD)")
+"""Other programs' credentials share prefixes with the libraries, as NVIDIA_API_KEY does."""
 
 
 def service_variables(environment: Mapping[str, str]) -> dict[str, str]:
@@ -47,7 +50,8 @@ def service_variables(environment: Mapping[str, str]) -> dict[str, str]:
 
 def is_carried(name: str) -> bool:
     """Return whether the service gets a variable. The proxies' names count in either case."""
-    return name.startswith(PREFIXES) or name.upper() in NAMES or name in PATHS or name in PATH_LISTS
+    has_prefix = name.startswith(PREFIXES) and not FOREIGN_SECRET.fullmatch(name)
+    return has_prefix or name.upper() in NAMES or name in PATHS or name in PATH_LISTS
 
 
 def _absolute(name: str, value: str) -> str:
@@ -55,6 +59,8 @@ def _absolute(name: str, value: str) -> str:
         return _absolute_path(value)
     if name in PATH_LISTS:
         return os.pathsep.join(map(_absolute_path, value.split(os.pathsep)))
+    if name == "LD_PRELOAD":  # The linker searches for a name without a slash.
+        return re.sub(r"[^\s:]*/[^\s:]*", lambda library: _absolute_path(library[0]), value)
     if name in NAMES_OR_PATHS and value not in KEYWORDS:
         return absolute_name(value) or value
     return value

@@ -107,8 +107,16 @@ def test_every_option_that_takes_a_path_is_made_absolute(command):
 def test_the_choice_of_a_gpu_is_kept_and_other_programs_secrets_are_not():
     chosen = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL")
     chosen += ("HSA_OVERRIDE_GFX_VERSION", "GGML_VK_VISIBLE_DEVICES", "MESA_VK_DEVICE_SELECT", "DRI_PRIME", "ZE_AFFINITY_MASK")
-    kept = dict.fromkeys((*chosen, "ONEAPI_DEVICE_SELECTOR", "https_proxy"), "1")
-    assert service_variables(kept | {"AWS_SECRET_ACCESS_KEY": "secret", "SSH_AUTH_SOCK": "agent"}) == kept
+    kept = dict.fromkeys((*chosen, "ONEAPI_DEVICE_SELECTOR", "https_proxy", "HF_TOKEN", "DSD_API_KEY"), "1")
+    foreign = dict.fromkeys(("AWS_SECRET_ACCESS_KEY", "SSH_AUTH_SOCK", "NVIDIA_API_KEY", "LLAMA_CLOUD_API_KEY"), "secret")
+    assert service_variables(kept | foreign) == kept
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows preloads no libraries")
+def test_a_preloaded_library_becomes_absolute_unless_the_linker_searches_for_it(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    saved = service_variables({"LD_PRELOAD": "lib/a.so b.so:/usr/lib/c.so"})
+    assert saved == {"LD_PRELOAD": f"{tmp_path}/lib/a.so b.so:/usr/lib/c.so"}
 
 
 def test_relative_paths_become_absolute_and_other_values_stay(tmp_path, monkeypatch):

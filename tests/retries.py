@@ -27,6 +27,12 @@ def pytest_collection_finish(session):
                 item.add_marker(pytest.mark.flaky(reruns=1, condition=condition, rerun_except=AssertionError))
 
 
+@pytest.hookimpl(tryfirst=True, optionalhook=True)
+def pytest_handlecrashitem():
+    """Keep pytest-rerunfailures from repeating a test that has crashed its worker. A use after free crashes only at times."""
+    return True
+
+
 def pytest_terminal_summary(terminalreporter):
     retried = {report.nodeid for report in terminalreporter.getreports("rerun")}
     failed = {report.nodeid for outcome in ("failed", "error") for report in terminalreporter.getreports(outcome)}

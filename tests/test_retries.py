@@ -118,3 +118,11 @@ def test_only_a_timeout_gets_a_second_try_and_a_pass_is_then_listed_as_flaky(tmp
     failed = set(re.findall(r"^FAILED \S+::test_(\w+)", done.stdout, re.MULTILINE))
     assert failed == {"always_slow", "wrong_token", "lost_data", "leak", "poll", "marked"}
     assert " 2 rerun" in done.stdout
+
+
+@pytest.mark.faults("core")
+def test_a_crash_gets_no_second_try(tmp_path):
+    source = SAMPLE.partition("def test_")[0] + "def test_crashes_once(): is_first_try('crash') and os._exit(1)"
+    done = run_make("side-by-side-simulation", source, tmp_path, "DISTRIBUTION=worksteal")
+    assert done.returncode != 0
+    assert "crashed while running" in done.stdout

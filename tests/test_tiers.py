@@ -115,6 +115,14 @@ def test_a_test_that_hangs_fails_at_its_time_limit_and_the_next_one_runs(tmp_pat
     assert "1 failed, 1 passed" in done.stdout
 
 
+@pytest.mark.faults("core")
+def test_a_group_fails_if_none_of_the_named_tests_is_in_it(tmp_path):
+    source = "import pytest\n@pytest.mark.faults('web')\ndef test_page(): pass"
+    done = run_make("faults-simulation", source, tmp_path, "ONLY=tests/test_sample.py")
+    assert done.returncode != 0
+    assert "none of these tests is in the group simulation; run `make faults-web`" in done.stderr
+
+
 def test_contributing_names_every_group():
     table = (ROOT / "CONTRIBUTING.md").read_text().partition("## Which long tests to run")[2]
     assert [group for group in GROUPS if f"`{group}`" not in table] == []

@@ -119,12 +119,14 @@ def pytest_ignore_collect(collection_path, config):
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(config, items):
+def pytest_collection_modifyitems(session, config, items):
     for item in items:
         add_markers(item)
     tier = config.getoption("tier")
     if tier == "test":
         require_visible_markers(items)
+    if tier in GROUPS and not hasattr(config, "workerinput"):  # A worker of xdist would crash on the error.
+        require_tests_of(tier, items, session)
     if tier is not None:
         deselect(config, items, {item for item in items if tier not in tiers_of(item)})
     if tier in LONG_TIERS and not scale.IS_NIGHT:
@@ -184,6 +186,14 @@ def require_visible_markers(items):
     for item in items:
         if group_of(item) not in (None, *groups(item.path)):
             raise pytest.UsageError(f'{item.nodeid} has a hidden marker; spell it out in its file, as mark.faults("core")')
+
+
+def require_tests_of(group, items, session):
+    """Raise pytest.UsageError if `ONLY=` names no test of a group. Either of make's parts may be empty, so it would pass."""
+    groups = set(map(group_of, items))
+    if group not in groups and not session.testsfailed:
+        targets = " or ".join(sorted(f"`make faults-{each}`" if each else "`make test`" for each in groups))
+        raise pytest.UsageError(f"none of these tests is in the group {group}" + f"; run {targets}" * bool(groups))
 
 
 def group_of(item):

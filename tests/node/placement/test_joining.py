@@ -168,3 +168,18 @@ async def test_saved_layers_give_way_once_the_nodes_own_model_has_fewer(world, c
     await world.until(lambda: desk.served or desk.error)
     assert (desk.error, desk.layers) == (None, range(2))
     assert "cannot have this node's saved --layers" in caplog.text
+
+
+@simulated
+async def test_a_members_saved_layers_give_way_once_its_swarm_has_switched_to_fewer(world, caplog) -> None:
+    desk, attic = world.add("desk"), world.add("attic")
+    desk.start(FakeModel("sim/old", num_layers=8))
+    attic.start(layers="4:8")
+    await world.until(lambda: attic.served)
+    await attic.stop()
+    world.switch(FakeModel("sim/new", num_layers=2))
+    await world.until(lambda: desk.layers == range(2) and desk.served)
+    attic.start()
+    await world.until(lambda: attic.served or attic.error)
+    assert attic.error is None
+    assert "sim/new cannot have this node's saved --layers" in caplog.text

@@ -75,7 +75,7 @@ def test_another_host_replaces_that_of_a_public_swarm_which_has_no_id():
     assert updated(PUBLIC, None, ["other.example.org"], {}, new=False).join == ("other.example.org",)
 
 
-@pytest.mark.parametrize("word", ["attic", CODE[:5]], ids=["a name", "part of a code"])
+@pytest.mark.parametrize("word", ["attic", "7K2M9"], ids=["a name", "part of a code"])
 def test_a_single_word_is_not_taken_for_a_public_swarm_or_quoted(word):
     with pytest.raises(UsageError, match="CODE@HOST") as raised:
         updated(None, None, [word], {}, new=False)

@@ -44,7 +44,7 @@ class Metrics:
     def __init__(self) -> None:
         self._registry = registry = CollectorRegistry()
         self._pending = _Pending()
-        self.served_requests = self.computed_rows = self._sent_bytes = self._received_bytes = 0
+        self.served_requests = self.computed_rows = self._sent_bytes = self._received_bytes = self._gossip_bytes = 0
         registry.register(self)  # first, so that a scrape applies the pending events before it reads the metrics
         ProcessCollector(registry=registry)
         self._frames = Counter("dsd_node_frames", "Frames scheduled, including stale ones.", registry=registry)
@@ -84,7 +84,7 @@ class Metrics:
 
     def traffic_bytes(self) -> int:
         """Return the bytes of messages and weights that the process has sent, received, relayed or downloaded."""
-        return self._sent_bytes + self._received_bytes + DOWNLOADED.total
+        return self._sent_bytes + self._received_bytes + self._gossip_bytes + DOWNLOADED.total
 
     def describe(self) -> list[Metric]:
         return []
@@ -158,6 +158,9 @@ class Metrics:
 
     def on_relay_refusal(self, reason: str) -> None:
         self._not_relayed.labels(reason).inc()
+
+    def on_gossip(self, nbytes: int) -> None:
+        self._gossip_bytes += nbytes
 
     def on_received(self, nbytes: int) -> None:
         self._pending.received_bytes += nbytes

@@ -181,7 +181,7 @@ class Node:
         async with AsyncExitStack() as cleanup:
             await self._listen(lock, cleanup)
             await cleanup.enter_async_context(in_background(self._admission.watch_bans()))
-            await cleanup.enter_async_context(self._pauses.following())
+            await cleanup.enter_async_context(self._pauses.following(self._presence))
             while True:
                 if pause := self._pauses.current():
                     self._status.report_pausing(pause)
@@ -231,12 +231,10 @@ class Node:
             await end_second_node(self._config, self._status)
             reported = None
             while pause := self._pauses.current():
-                self._presence.withhold_traffic(is_withheld=self._pauses.conditions().is_traffic_used_up)
                 if pause != reported:
                     self._status.report_paused(reported := pause)
                 await asyncio.sleep(self._pauses.poll_seconds)
                 self._config = await asyncio.to_thread(take_settings, self._config)
-        self._presence.withhold_traffic(is_withheld=False)
         self._status.phase, self._late.is_paused = NodePhase.STARTING, False
         self._status.report_resumed()
 

@@ -28,6 +28,8 @@ from dsd_node.limits.traffic import MonthlyTraffic, read_traffic, write_traffic
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
 from dsd_node.pause_request import requested_pause
+from dsd_node.presence import Presence
+from dsd_node.second_node import directory_beside
 from dsd_node.switching.requests import cancel as cancel_switch
 
 POLL_ROUNDS = 0.5
@@ -57,12 +59,14 @@ class Pauses:
         self._traffic_bytes = traffic_bytes
         self._owner_active_at = owner_active_at
         self._traffic: MonthlyTraffic | None = None
+        self._second_traffic: MonthlyTraffic | None = None
+        """What the node of a second model has last saved. The limit is for both together."""
         self._counted_bytes = traffic_bytes()
         self._unplugged_at: float | None = None
         self.poll_seconds = POLL_ROUNDS * config.round_seconds
 
     @asynccontextmanager
-    async def following(self) -> AsyncIterator[None]:
+    async def following(self, presence: Presence) -> AsyncIterator[None]:
         """Follow the battery and the traffic during the block. Raises UsageError if the saved traffic cannot be read."""
         async with AsyncExitStack() as cleanup:
             if self._yields_on_battery:
@@ -73,8 +77,10 @@ class Pauses:
                 data_dir, now = self._config.data_dir, local_time()
                 saved = await asyncio.to_thread(read_traffic, data_dir) if data_dir else None
                 self._traffic = saved or MonthlyTraffic(now.year, now.month)
+                self._second_traffic = await asyncio.to_thread(self._read_second_traffic)
                 cleanup.callback(lambda: self._save(self._count_traffic()))
                 await cleanup.enter_async_context(in_background(self._keep_traffic_saved()))
+                await cleanup.enter_async_context(in_background(self._withhold_at_limit(presence)))
             yield
 
     def current(self) -> Pause | None:
@@ -84,8 +90,8 @@ class Pauses:
     def conditions(self) -> Conditions:
         conditions = Conditions(requested_pause(self._directory) if self._directory else None, self._config.hours)
         if self._traffic:
-            limit_bytes = self._config.traffic_limit_bytes
-            conditions = replace(conditions, traffic=self._count_traffic(), traffic_limit_bytes=limit_bytes)
+            traffic = self._count_traffic().together_with(self._second_traffic)
+            conditions = replace(conditions, traffic=traffic, traffic_limit_bytes=self._config.traffic_limit_bytes)
         if self._unplugged_at is not None:
             now = asyncio.get_running_loop().time()
             idle_seconds = min(now - self._owner_active_at(), self._seconds_since_wake())
@@ -151,10 +157,22 @@ class Pauses:
         saved_bytes = self._count_traffic().nbytes
         while True:
             await asyncio.sleep(TRAFFIC_SAVE_SECONDS)
+            self._second_traffic = await asyncio.to_thread(self._read_second_traffic)
             traffic = self._count_traffic()
             if abs(traffic.nbytes - saved_bytes) >= MAX_UNSAVED_BYTES:
                 await asyncio.to_thread(self._save, traffic)
                 saved_bytes = traffic.nbytes
+
+    async def _withhold_at_limit(self, presence: Presence) -> None:
+        """Do not wait for the hand-over, in whose 15 minutes a relay or a source of weights could send gigabytes."""
+        while True:
+            presence.withhold_traffic(is_withheld=self.conditions().is_traffic_used_up)
+            await asyncio.sleep(self.poll_seconds)
+
+    def _read_second_traffic(self) -> MonthlyTraffic | None:
+        with suppress(UsageError):  # The second node itself refuses a damaged file.
+            return read_traffic(directory_beside(self._config.data_dir)) if self._config.data_dir else None
+        return None
 
     def _save(self, traffic: MonthlyTraffic) -> None:
         if self._config.data_dir:

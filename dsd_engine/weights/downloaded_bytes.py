@@ -1,4 +1,4 @@
-"""Counts the bytes of weights that this process has downloaded, for a node's traffic limit."""
+"""Counts the bytes of models' files that this process has downloaded, for a node's traffic limit."""
 
 import threading
 

@@ -62,7 +62,6 @@ def _as_second_node(config: NodeConfig) -> NodeConfig:
         prefix_cache_disk_bytes=0,
         hours=None,
         serve_on_battery=True,
-        traffic_limit_bytes=0,
         announce=None,
         metrics=None,
         relay=RelayConfig(nodes=0),

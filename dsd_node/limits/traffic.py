@@ -28,6 +28,12 @@ class MonthlyTraffic:
             return MonthlyTraffic(now.year, now.month, nbytes)
         return MonthlyTraffic(self.year, self.month, self.nbytes + nbytes)
 
+    def together_with(self, other: "MonthlyTraffic | None") -> "MonthlyTraffic":
+        """Add another node's traffic, if that is of the same month."""
+        if other is None or (other.year, other.month) != (self.year, self.month):
+            return self
+        return MonthlyTraffic(self.year, self.month, self.nbytes + other.nbytes)
+
     @property
     def resets_at(self) -> datetime:
         return datetime(self.year + self.month // 12, self.month % 12 + 1, 1)

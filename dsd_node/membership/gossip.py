@@ -110,6 +110,8 @@ class Gossiper:
         """Returns what this node shares of a model. The record is published again within a round of a change."""
         self.on_key_conflict: Callable[[str, Address], None] = lambda message, _: log.error("%s", message)
         """Gets a message and the address whenever another node has published a record under this node's key."""
+        self.on_exchanged: Callable[[int], None] = lambda nbytes: None
+        """Gets the bytes of each exchange that this node has started. Its server counts the others."""
         self.has_met = asyncio.Event()
         """Set after the first successful gossip exchange that this node started."""
 
@@ -433,10 +435,11 @@ class Gossiper:
         return await self._call_on(shared, peer, gossip, max(0.0, deadline - _now()))
 
     async def _call_on(self, shared: SharedChannel, peer: PeerId, gossip: Gossip, seconds: float) -> Gossip:
+        request = request_to_wire(gossip)
         try:
             with shared as channel, errors_of(f"the peer at {shared.address}"):
                 asked_at = _now()
-                answer = await peer_stub(channel).Exchange(request_to_wire(gossip), timeout=seconds)
+                answer = await peer_stub(channel).Exchange(request, timeout=seconds)
         except Refused as refusal:
             if self.access.anchor and not refusal.is_impostor:  # This node may be the revoked one.
                 self._start(self._exchange_revocations(shared))
@@ -445,6 +448,7 @@ class Gossiper:
                 log.log(logging.WARNING if self._founders_refusals == QUIET_REFUSALS + 1 else logging.DEBUG, AWAITS_MEMBERS)
             raise
         self._round_trips.add(handle_of(peer), _now() - asked_at)
+        self.on_exchanged(request.ByteSize() + answer.ByteSize())
         self.access.hear_of_host(peer, answer.host)
         is_comparable = self.access.anchor is not None and answer.HasField("revocations_sequence")
         if is_comparable and answer.revocations_sequence != self.access.revocations.sequence:

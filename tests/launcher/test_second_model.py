@@ -66,13 +66,15 @@ def test_the_second_node_takes_none_of_the_first_nodes_settings(home, monkeypatc
     settings = {"LAYERS": "3:9", "IDLE_UNLOAD": "1", "HOURS": "1-2", "ANNOUNCE": "example.org:1", "METRICS": "127.0.0.1:1"}
     settings |= {"RELAY": "8", "CONTEXT_LENGTH": "99999", "YARN": "4", "DRAFT_HEAD": "a/b", "MEMORY": "64"}
     monkeypatch.setattr(os, "environ", dict(os.environ) | {f"DSD_{name}": value for name, value in settings.items()})
-    program = second_program(home, replace(SETUP, options={"name": "desk"}), PORTS, Reserve("org/small", 2, "cpu", 1 << 30))
+    setup = replace(SETUP, options={"name": "desk", "traffic-limit": "2"})
+    program = second_program(home, setup, PORTS, Reserve("org/small", 2, "cpu", 1 << 30))
     assert CliRunner().invoke(node_cli, program.arguments).exit_code == 0
     (config,) = configs
     assert (config.model, config.layers, config.memory, config.name) == ("org/small", "0:2", 1 << 30, "desk")
     assert (config.sizing, config.draft_head, config.listen.port > 41001) == (Sizing(2048, 4, MemoryOptions()), "off", True)
     assert (config.relay.nodes, config.port_mapping, config.lan) == (0, False, False), "only the first relays or maps ports"
     assert config.idle_unload_seconds is config.hours is config.announce is config.metrics is None
+    assert config.traffic_limit_bytes == 2 << 30, "it counts its traffic, which the first node adds to its own"
 
 
 @pytest.fixture

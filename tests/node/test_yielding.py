@@ -8,9 +8,14 @@ from dsd_core.errors import DsdError
 from dsd_core.local_state.resting_node import WAKE_FILE
 from dsd_engine.weights.downloaded_bytes import DOWNLOADED
 from dsd_node.limits.pause_policy import OWNER_LINGER_SECONDS, UNPLUGGED_GRACE_SECONDS
-from dsd_node.limits.traffic import read_traffic
+from dsd_node.limits.traffic import MonthlyTraffic, read_traffic, write_traffic
+from dsd_node.metrics import Metrics
 from dsd_node.pause_request import request_pause
+from dsd_node.pauses import local_time
+from dsd_node.relay.server import Relay
 from dsd_node.rpc.stage import StageService
+from dsd_node.second_node import directory_beside
+from dsd_node.sharing.weight_sharing import WeightSharing
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import GIB, MIB, SMALL, FakeModel
 from testbed.simulation.world import simulated
@@ -30,6 +35,17 @@ async def host_and_laptop(world, *, private=False, **settings):
     laptop.start(layers="4:8", **settings)
     await world.until_served()
     return host, laptop
+
+
+async def split_in_two(world, **settings):
+    """Return two machines that split a model, although either could take over the other's layers."""
+    machines = [world.add(name, Computer(download_bytes_per_second=2 * MIB)) for name in ("desk", "attic")]
+    machines[0].start(FakeModel("sim/tiny", layer_bytes=MIB, end_bytes=MIB, token_bytes=96 << 10))  # Its KV cache needs both.
+    machines[1].start(**settings)
+    await world.until(lambda: all(each.served for each in machines), 200)
+    await asyncio.sleep(60)
+    assert all(len(each.layers) < 8 for each in machines)
+    return machines
 
 
 @simulated
@@ -102,15 +118,45 @@ async def test_the_traffic_limit_outlasts_a_restart_and_ends_with_the_month(worl
     await world.until(lambda: laptop.served, 100)
 
 
+@simulated
+async def test_relaying_and_sharing_stop_at_the_traffic_limit_although_the_hand_over_goes_on(world):
+    withheld = {}
+    for kind in (Relay, WeightSharing):
+        world.patches.setattr(kind, "withhold", lambda self, *, is_withheld: withheld.update({type(self): is_withheld}))
+    desk, laptop = await split_in_two(world, traffic_limit_bytes=GIB)
+    assert withheld == {Relay: False, WeightSharing: False}
+    desk.computer = Computer(download_bytes_per_second=1000)
+    desk.stored.clear()
+    DOWNLOADED.add(GIB)
+    await asyncio.sleep(5)
+    assert (laptop.is_pausing, laptop.state, withheld) == (True, "ready", {Relay: True, WeightSharing: True})
+    world.skip(32 * 24 * HOUR)
+    await world.until(lambda: not any(withheld.values()), 5)
+
+
+@pytest.mark.parametrize(("months_ago", "state"), [(0, "paused"), (12, "ready")])
+@simulated
+async def test_this_months_traffic_of_a_second_model_counts_too(world, months_ago, state):
+    _, laptop = await host_and_laptop(world, traffic_limit_bytes=GIB)
+    now = local_time()
+    write_traffic(directory_beside(laptop.data_dir), MonthlyTraffic(now.year - months_ago // 12, now.month, GIB))
+    await asyncio.sleep(20)
+    assert laptop.state == state
+
+
+@simulated
+async def test_the_gossip_that_a_node_starts_counts_as_traffic(world):
+    for others in ("on_sent", "on_received"):
+        world.patches.setattr(Metrics, others, lambda *_: None)
+    _, laptop = await host_and_laptop(world, traffic_limit_bytes=GIB)
+    await laptop.stop()
+    assert read_traffic(laptop.data_dir).nbytes > 0
+
+
 @pytest.mark.parametrize("leaving", [0, 1], ids=["the founder", "a member"])
 @simulated
 async def test_a_pause_during_the_download_of_a_switch_hands_its_layers_over(world, leaving):
-    machines = [world.add(name, Computer(download_bytes_per_second=2 * MIB)) for name in ("desk", "attic")]
-    machines[0].start(FakeModel("sim/tiny", layer_bytes=MIB, end_bytes=MIB, token_bytes=96 << 10))  # Its KV cache needs both.
-    machines[1].start()
-    await world.until(lambda: all(each.served for each in machines), 200)
-    await asyncio.sleep(60)
-    assert all(len(each.layers) < 8 for each in machines)
+    machines = await split_in_two(world)
     world.switch(FakeModel("sim/other"))
     await asyncio.sleep(5)
     machines[leaving].pause()

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dsd_core.errors import InvalidWeights, ModelNotFound
+from dsd_engine.weights.downloaded_bytes import DOWNLOADED
 from dsd_engine.weights.hub.cache import download_directory
 from dsd_engine.weights.hub.checksums import blob_checksum
 from dsd_engine.weights.hub.download import download
@@ -58,7 +59,9 @@ class HubRepository:
         if file.endswith(WEIGHT_SUFFIXES):
             return self._fetch_with_bar(file)
         with hub_errors(self.repository_id, file):
-            return download(self.repository_id, file, self.commit)
+            path = download(self.repository_id, file, self.commit)
+            DOWNLOADED.add(path.stat().st_size)
+        return path
 
     def _fetch_with_bar(self, file: str) -> Path:
         """Download a weight file with the hub's own progress bar, which HF_HUB_DISABLE_PROGRESS_BARS hides."""

@@ -46,8 +46,8 @@ def stranger(secret=None):
 class Running:
     """A relay as `dsd-node relay` runs it, and ways to connect to it that end with the test."""
 
-    def __init__(self, stack, address, peer, metrics):
-        self.stack, self.address, self.peer, self.metrics = stack, address, peer, metrics
+    def __init__(self, stack, address, peer, metrics, withhold):
+        self.stack, self.address, self.peer, self.metrics, self.withhold = stack, address, peer, metrics, withhold
         self.path = RelayAddress(address.host, address.port)
 
     def metric(self, name, **labels):
@@ -88,12 +88,24 @@ async def running(secret=None, swarm=b"", **limits):
     async with AsyncExitStack() as stack:
         stack.push_async_callback(server.stop, None)
         await stack.enter_async_context(relay.in_front_of(internal, ANY_PORT))
-        yield Running(stack, Address(ANY_PORT.host, relay.port), transport.peer_id, metrics)
+        yield Running(stack, Address(ANY_PORT.host, relay.port), transport.peer_id, metrics, relay.withhold)
 
 
 async def assert_closed(reader):
     with suppress(ConnectionError):
         assert await asyncio.wait_for(reader.read(), 15) == b""
+
+
+async def test_a_relay_at_its_traffic_limit_drops_its_nodes_and_refuses_new_ones_until_that_ends():
+    async with running() as relay, time_limit(10):
+        tickets = await relay.register(stranger())
+        relay.withhold(is_withheld=True)
+        assert await anext(tickets, None) is None
+        with pytest.raises(Refused, match="does not relay"):
+            await relay.register(stranger())
+        relay.withhold(is_withheld=False)
+        node, _ = await relay.node()
+        assert await (await relay.echo(node))(b"again") == b"again"
 
 
 async def test_calls_pass_unchanged_and_the_relay_sees_only_ciphertext(monkeypatch):

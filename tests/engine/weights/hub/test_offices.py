@@ -12,6 +12,7 @@ from huggingface_hub import close_session, constants, file_download
 from dsd_core.errors import DsdError, ModelNotFound, ModelUnavailable
 from dsd_core.system.proxies import proxy_for
 from dsd_engine.loader.find import find_model
+from dsd_engine.weights.downloaded_bytes import DOWNLOADED
 from dsd_engine.weights.hub.remote import HubRepository
 from dsd_launcher.upgrade.steps import UpgradeFailed, run_step
 from dsd_node.llama_setup.download import fetch_assets
@@ -59,6 +60,12 @@ def start():
 
 def fetch():
     return HubRepository.find(REPOSITORY).fetch("config.json").read_text()
+
+
+def test_a_whole_file_counts_as_traffic_once(hub):
+    before = DOWNLOADED.total
+    assert fetch() == fetch() == "{}"
+    assert DOWNLOADED.total - before == len("{}")
 
 
 def refusal(kind, action=start):

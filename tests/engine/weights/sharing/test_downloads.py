@@ -16,6 +16,7 @@ from dsd_core.network.rpc.stubs import weight_stub
 from dsd_core.planning.needs import SwarmModel
 from dsd_core.wire.v1 import weights_pb2
 from dsd_engine.loader import shared_models
+from dsd_engine.weights.downloaded_bytes import DOWNLOADED
 from dsd_engine.weights.gguf.local_file import LocalFile
 from dsd_engine.weights.gguf.weights import Weights
 from dsd_engine.weights.sharing import hashing
@@ -51,6 +52,19 @@ async def test_a_joiner_passes_its_layers_on_while_the_founder_is_off(swarm, mod
     assert await second.span(range(2)) == expected
     with pytest.raises(NoPeers, match="no peer offers the weights"):
         await second.span(range(2, 4))
+
+
+async def test_a_machine_at_its_traffic_limit_sends_no_weights_and_a_download_counts_as_traffic(swarm, model_file):
+    founder = await swarm.found(model_file)
+    joiner = await swarm.join()
+    sent, downloaded = founder.tap.sent, DOWNLOADED.total
+    founder.sharing.withhold(is_withheld=True)
+    with pytest.raises(NoPeers):
+        await joiner.span(SPAN)
+    assert founder.tap.sent == sent
+    founder.sharing.withhold(is_withheld=False)
+    assert await joiner.span(SPAN) == await founder.span(SPAN)
+    assert DOWNLOADED.total - downloaded == founder.tap.sent - sent
 
 
 async def test_a_joiner_restarts_without_any_peer(swarm, model_file):

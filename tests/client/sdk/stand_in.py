@@ -19,6 +19,7 @@ class StandIn:
     result is awaited.
     """
 
+    is_public = False
     script: ClassVar[list]
     requests: ClassVar[list]
     """The messages and options of each completion."""

@@ -76,15 +76,16 @@ class Comparison:
         self.figures = {mode.name: figure_of(mode, answers[mode.name], texts) for mode in modes}
 
     def ratio(self, statistic: Callable[..., float], *modes: str) -> Ratio | None:
-        """Return `statistic` of the `Totals` of each of `modes`, with its interval over the runs, which are paired.
+        """Return `statistic` of the `Totals` of each of `modes`, with its interval over the prompts.
 
+        The repeats of a prompt count as one sample: they have the same text, on which a speedup depends most.
         Return None if a mode was not run, or has no TPOT because each of its completions came in a single commit.
         """
         if not self.answers.keys() >= set(modes):
             return None
-        runs = [[answer for repeat in self.answers[mode] for answer in repeat] for mode in modes]
-        timed = [paired for paired in zip(*runs, strict=True) if any(answer.tokens for answer in paired)]
-        rows = [[value for answer in paired for value in answer.totals] for paired in timed]
+        by_prompt = [map(Totals.of, zip(*self.answers[mode], strict=True)) for mode in modes]
+        timed = [paired for paired in zip(*by_prompt, strict=True) if any(totals.timed_tokens for totals in paired)]
+        rows = [[value for totals in paired for value in totals] for paired in timed]
         width = len(Totals._fields)
 
         def of_sums(*sums: float) -> float:

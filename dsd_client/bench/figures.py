@@ -20,6 +20,11 @@ class Totals(NamedTuple):
     accepted: float
     rejections: float
 
+    @classmethod
+    def of(cls, answers: Sequence["Answer"]) -> "Totals":
+        rows = [(one.seconds, one.tokens, one.stats.new_tokens, one.stats.accepted, one.stats.rejections) for one in answers]
+        return cls(*map(sum, zip(*rows, strict=True)))
+
     @property
     def tpot(self) -> float:
         """The time per output token, in seconds."""
@@ -38,10 +43,6 @@ class Answer:
     is_empty: bool = False
     is_correct: bool | None = None
     """None if the question has no grader."""
-
-    @property
-    def totals(self) -> Totals:
-        return Totals(self.seconds, self.tokens, self.stats.new_tokens, self.stats.accepted, self.stats.rejections)
 
 
 def is_empty(result: Result) -> bool:

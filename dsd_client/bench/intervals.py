@@ -12,7 +12,7 @@ Z_95, ONE_SIDED_Z_95 = NormalDist().inv_cdf(0.975), 1.645
 T_95, T_95_EXCESS = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36), 2.7
 """Student's quantiles for 1 to 7 degrees of freedom. For n of them beyond that, Z_95 + T_95_EXCESS / n is within 0.5 %."""
 MIN_RUNS = 3
-"""The fewest runs that get an interval. Two that agree by chance would give a narrow one."""
+"""The fewest independent runs that get an interval. Two that agree by chance would give a narrow one."""
 
 
 class Ratio(NamedTuple):

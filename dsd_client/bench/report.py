@@ -14,7 +14,7 @@ from rich.text import Text
 
 from dsd_client.bench.comparison import Comparison
 from dsd_client.bench.figures import Figure
-from dsd_client.bench.intervals import Ratio
+from dsd_client.bench.intervals import MIN_RUNS, Ratio
 from dsd_client.bench.modes import BLOCKING, OFF
 from dsd_core.errors import UsageError
 from dsd_core.system.install_command import install_command
@@ -22,7 +22,7 @@ from dsd_core.system.install_command import install_command
 INCHES_PER_BAR = 0.32
 MIN_TABLE_WIDTH = 180
 """The width that tables may take, in characters. Truncating them to a narrow terminal would make them unreadable."""
-RATIOS = "Ratios are of the time per token, with 95 % intervals over the paired runs."
+RATIOS = f"Ratios are of the time per token, with 95 % intervals over the prompts. Those need runs of {MIN_RUNS} prompts."
 
 
 @dataclass(slots=True)

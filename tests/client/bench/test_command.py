@@ -70,9 +70,9 @@ def test_empty_answers_fail_the_benchmark_and_show_no_speed(swarm, what, capsys)
     assert len(rows) >= 4
 
 
-@pytest.mark.parametrize(("repeats", "said", "unsaid"), [("1", "too few runs", " to "), ("3", " to ", "too few runs")])
-def test_every_ratio_has_an_interval_or_says_that_there_were_too_few_runs(swarm, capsys, repeats, said, unsaid):
-    swarm.run("adaptive", "--repeats", repeats, "--tolerances", "3")
+@pytest.mark.parametrize(("prompts", "said", "unsaid"), [(2, "too few runs", " to "), (3, " to ", "too few runs")])
+def test_every_ratio_has_an_interval_or_says_that_there_were_too_few_runs(swarm, capsys, prompts, said, unsaid):
+    swarm.run("adaptive", "--repeats", "3", "--tolerances", "3", lines=["Where?", "Why?", "Who?"][:prompts])
     rows = [line for line in capsys.readouterr().out.splitlines() if "3 nats" in line]
     assert len(rows) == 2 * 4
     assert all(said in row and unsaid not in row for row in rows)

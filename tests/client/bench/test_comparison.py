@@ -1,7 +1,9 @@
 """Comparing speculation modes: the order of the runs, the figures and the report."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -117,6 +119,21 @@ async def test_the_lookahead_is_tuned_on_half_of_the_prompts_and_measured_on_the
     assert found.figures[BLOCKING.name].lookahead == 4
     assert {prompt for prompt, _ in runs[: 2 * len(found.sweep)]} == {"a", "c"}
     assert {prompt for prompt, _ in runs[2 * len(found.sweep) :]} == {"b", "d"}
+
+
+def test_repeats_do_not_make_the_luck_of_three_prompts_a_gain() -> None:
+    """Speculation gains on some texts and loses on others, and nothing on average. A repeat has the same text."""
+    rng, trials = Random(0), 100
+    plain = answer(1.0, (1, 2))
+
+    def claims_a_difference() -> bool:
+        texts = [rng.gauss(1, 0.2) for _ in range(3)]
+        repeats = [[replace(plain, seconds=seconds + rng.gauss(0, 0.02)) for seconds in texts] for _ in range(3)]
+        ratio = Comparison(answers={"off": [[plain] * 3] * 3, "blocking": repeats}).speedup("blocking", "off")
+        assert ratio is not None
+        return not ratio.low <= 1 <= ratio.high
+
+    assert sum(claims_a_difference() for _ in range(trials)) <= 0.1 * trials
 
 
 # -- reports -----------------------------------------------------------------------------------------------------------

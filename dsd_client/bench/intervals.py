@@ -13,6 +13,8 @@ T_95, T_95_EXCESS = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36), 2.7
 """Student's quantiles for 1 to 7 degrees of freedom. For n of them beyond that, Z_95 + T_95_EXCESS / n is within 0.5 %."""
 MIN_RUNS = 3
 """The fewest independent runs that get an interval. Two that agree by chance would give a narrow one."""
+LOSS_PRECISION = 1e-6
+"""Where the search for the bound of a loss ends. Reports show 0.1 %."""
 
 
 class Ratio(NamedTuple):
@@ -91,9 +93,21 @@ class PairedLoss:
 
     @property
     def upper_bound(self) -> float:
-        """The one-sided 95 % upper bound of the loss, by the normal approximation on the discordant pairs.
+        """The one-sided 95 % upper bound of the loss, by Tango's score test (1998) with a continuity correction.
 
-        If nothing was lost, the bound is at least 3 / `count` (the rule of three).
+        The normal approximation fails for the few changed answers that are usual here.
         """
-        spread = math.sqrt(max(self.lost + self.gained - (self.lost - self.gained) ** 2 / self.count, 0.0)) / self.count
-        return min(max(self.share + ONE_SIDED_Z_95 * spread, 0.0 if self.lost else 3 / self.count), 1.0)
+        plausible, refuted = self.share, 1.0
+        while refuted - plausible > LOSS_PRECISION:
+            middle = (plausible + refuted) / 2
+            plausible, refuted = (plausible, middle) if self._refutes(middle) else (middle, refuted)
+        return refuted
+
+    def _refutes(self, loss: float) -> bool:
+        """Test whether the net number of lost answers is too low for a true `loss`."""
+        net = self.lost - self.gained
+        linear = (2 * self.count - net) * loss - self.lost - self.gained
+        discriminant = max(0.0, linear**2 + 8 * self.count * self.gained * loss * (1 - loss))
+        likeliest_gain = (math.sqrt(discriminant) - linear) / (4 * self.count)
+        variance = max(0.0, self.count * (2 * likeliest_gain + loss * (1 - loss)))
+        return self.count * loss - net - 0.5 > ONE_SIDED_Z_95 * math.sqrt(variance)

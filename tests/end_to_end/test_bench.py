@@ -67,7 +67,7 @@ def test_bench_adaptive_reports_speed_and_quality_against_the_exact_modes(
     assert all(figures[mode]["same_text"] for mode in ("off", "linear", "streaming", relaxed[0], relaxed[2]))
     assert quality[relaxed[0]]["unchanged"] == 1
     assert quality[relaxed[1]] | {"times_faster": 1, "unchanged": 1} == {
-        "times_faster": 1, "unchanged": 1, "right": 0, "loss": 0, "loss_bound": 1
+        "times_faster": 1, "unchanged": 1, "right": 0, "loss": 0, "loss_bound": pytest.approx(0.95, abs=0.03)
     }  # fmt: skip
     assert {path.name for path in (tmp_path / "out").iterdir()} == {"adaptive.json", "adaptive.png"}
 

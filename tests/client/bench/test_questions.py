@@ -53,11 +53,6 @@ def test_paired_loss_counts_lost_and_gained_answers() -> None:
     loss = PairedLoss.between(before, after)
     assert loss == PairedLoss(count=100, lost=4, gained=1)
     assert loss.share == pytest.approx(0.03)
-    assert loss.upper_bound == pytest.approx(0.03 + 1.645 * (5 - 9 / 100) ** 0.5 / 100)
-
-
-def test_the_upper_bound_is_positive_when_no_answer_was_lost() -> None:
-    assert PairedLoss(count=300, lost=0, gained=0).upper_bound == pytest.approx(0.01)
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,8 @@ SPECULATIONS: tuple[Speculation, ...] = get_args(Speculation)
 SCHEDULES: tuple[ScheduleName, ...] = get_args(ScheduleName)
 SPECULATION_OF: Mapping[str, Speculation] = {"plain": "off", "rounds": "blocking"}
 """The modes that follow only one schedule. The other schedules are forced within "streaming"."""
+FORCED_LOOKAHEAD = 4
+"""The default draft length of forced rounds. An adaptive one falls to 0 where drafts do not pay, which is plain decoding."""
 HEAD_DRAFTS: tuple[HeadDrafts, ...] = get_args(HeadDrafts)
 
 Parsed = TypeVar("Parsed")
@@ -104,7 +106,10 @@ class PlainOptions(TypedDict, total=False):
     schedule: Annotated[ScheduleName, Option("auto")]
     """The schedule to force, as `Stats.schedule` names it, which overrides `speculation`. "auto" follows the fastest."""
     lookahead: Annotated[int | None, Option(None, (1, 64))]
-    """The draft length in "blocking" mode, or the maximum tokens per frame in "streaming" mode. None adapts it."""
+    """The draft length in "blocking" mode, or the maximum tokens per frame in "streaming" mode.
+
+    None adapts it, except that the forced schedule "rounds" then has four drafts.
+    """
     candidates: Annotated[int, Option(CANDIDATES, (1, 8))]
     """The number of draft candidates per position in "streaming" mode. 1 disables branching."""
     head_drafts: Annotated[HeadDrafts, Option("auto")]
@@ -179,6 +184,8 @@ def complete(options: ConversationOptions) -> ConversationOptions:
         raise UsageError(f"there is no schedule {given['schedule']!r}", f"use one of {', '.join(map(repr, SCHEDULES))}")
     if given["schedule"] != "auto":
         given["speculation"] = SPECULATION_OF.get(given["schedule"], "streaming")
+    if given["schedule"] == "rounds" and given["lookahead"] is None:
+        given["lookahead"] = FORCED_LOOKAHEAD
     if given["head_drafts"] not in HEAD_DRAFTS:
         raise UsageError(f"head_drafts is {given['head_drafts']!r}", "use auto, only or off")
     for name, option in OPTIONS.items():

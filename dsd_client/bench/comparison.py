@@ -12,7 +12,7 @@ from dsd_client.bench.modes import BLOCKING, MODES, OFF, Mode
 from dsd_client.bench.questions import Prompt
 from dsd_client.chat.output_parser import text_in
 from dsd_client.client import Client
-from dsd_client.conversation_options import ConversationOptions
+from dsd_client.conversation_options import FORCED_LOOKAHEAD, ConversationOptions
 from dsd_client.plugins.checks import plugin_name
 from dsd_client.results import Result
 from dsd_core.errors import PromptTooLong
@@ -149,7 +149,7 @@ async def compare(
         comparison.sweep = await _sweep(client, blocking, replace(plan, prompts=prompts[0::2]), say)
         lookahead = min(comparison.sweep, key=comparison.sweep.__getitem__)
         prompts = prompts[1::2]
-    modes = [_with_lookahead(mode, lookahead) for mode in plan.modes]
+    modes = [_with_lookahead(mode, lookahead or FORCED_LOOKAHEAD) for mode in plan.modes]
     answers: Answers = {mode.name: [] for mode in modes}
     try:
         await _run_interleaved(client, modes, replace(plan, prompts=prompts), say, answers)
@@ -210,7 +210,7 @@ async def _sweep(client: Client, blocking: Mode, plan: Plan, say: Callable[[str]
     return times
 
 
-def _with_lookahead(mode: Mode, lookahead: int | None) -> Mode:
+def _with_lookahead(mode: Mode, lookahead: int) -> Mode:
     return replace(mode, options={**mode.options, "lookahead": lookahead}) if mode.is_blocking else mode
 
 

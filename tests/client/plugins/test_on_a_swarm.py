@@ -45,6 +45,17 @@ async def test_a_drafter_changes_no_token(swarms, target, kind, speculation):
     assert result.drafts == []
 
 
+async def test_forced_rounds_send_drafts_that_never_pay(swarms, target):
+    class Wrong:
+        def guess(self, contexts, count):
+            return [[DraftedToken(3, 0.0)] for _ in contexts.tails]
+
+    async with Client(swarms[2].addresses, str(target), Wrong()) as client:
+        result = await client.generate(PROMPT, schedule="rounds", sampling=SAMPLING, max_tokens=24)
+    assert result.stats.schedule == "rounds"
+    assert result.stats.wasted > 2 * result.stats.frames
+
+
 async def test_the_record_agrees_with_the_tokens_and_with_what_the_plugins_saw(swarms, target, drafter):
     seen = {}
 

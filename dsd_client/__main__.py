@@ -144,7 +144,7 @@ def bench(what: str, report: bool, **given: Any) -> None:
 
     \b
     modes      Compare off, blocking, linear (streaming without branches) and streaming. Without --lookahead,
-               the best K for blocking is tuned on half of the prompts, and the other half is measured.
+               the best K for blocking is tuned on up to half of the prompts, and the others are measured.
     adaptive   Compare exact, adaptive, late and fixed acceptance at each tolerance. Reports speed, drift in
                nats, and accuracy.
     papers     Fill the tables of the DSI and DSD papers, from off, DSI's schedule, and blocking with exact

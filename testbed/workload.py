@@ -19,7 +19,7 @@ WIDTH = 120
 class Workload:
     """The size of a run: `prompts` prompts of `tokens` new tokens, `repeats` times.
 
-    Without `lookahead`, the draft length of blocking mode is tuned on half of the prompts.
+    Without `lookahead`, the draft length of blocking mode is tuned on up to half of the prompts.
     """
 
     prompts: int

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from dsd_client.bench.figures import Answer, Figure, Totals, figure_of, is_empty, ms_per_token
-from dsd_client.bench.intervals import Ratio, ratio_of_sums
+from dsd_client.bench.intervals import MIN_RUNS, Ratio, ratio_of_sums
 from dsd_client.bench.modes import BLOCKING, MODES, OFF, Mode
 from dsd_client.bench.questions import Prompt
 from dsd_client.chat.output_parser import text_in
@@ -24,25 +24,29 @@ LOOKAHEADS = (1, 2, 3, 4, 5, 6, 8, 10, 12, 16, 20, 24)
 """The draft lengths k, in tokens per round, that the sweep for blocking speculation tries."""
 WORSE = 1.02
 """The multiple of the best TPOT above which a draft length counts as worse. Two worse ones in a row end the sweep."""
+MAX_TUNING_PROMPTS = 8
+"""The most prompts that the sweep takes. Each runs up to a dozen times, and is not graded."""
 SAVED_STATS = (
     *("seed", "schedule", "schedule_reason", "drafter", "acceptance_mode", "latency_factor", "seconds_to_first_token"),
     *("prompt_tokens", "new_tokens", "accepted", "rejections", "frames", "relaxed", "drift_nats"),
 )
 """The fields of `Stats` that are saved with each run. None of them names a peer."""
 
+Prompts = Sequence[str | Sequence[int]]
+
 
 @dataclass(frozen=True, slots=True)
 class Plan:
     """The workload of a comparison: prompts, modes, output lengths and repeats."""
 
-    prompts: Sequence[str | Sequence[int]]
+    prompts: Prompts
     modes: Sequence[Mode] = MODES
     max_new_tokens: int = 128
     plain_tokens: int | None = None
     """The output length with speculation off, which is slowest and varies least. None means `max_new_tokens`."""
     repeats: int = 3
     lookahead: int | None = None
-    """The draft length of blocking speculation. None tunes it on half of the prompts and compares on the other half."""
+    """The draft length of blocking speculation. None tunes it on up to half of the prompts, and compares on the others."""
     stop: Sequence[str] = ()
     sampling: SamplingParams | None = None
     """The sampling parameters, by default the model's. All requests share one seed, so that their outputs are comparable."""
@@ -62,12 +66,12 @@ class Comparison:
     figures: dict[str, Figure] = field(default_factory=dict)
     sweep: dict[int, float] = field(default_factory=dict)
     """The TPOT of blocking speculation in ms for each draft length k, measured on the tuning prompts."""
-    prompts: Sequence[str | Sequence[int]] = ()
+    prompts: Prompts = ()
     """The prompts on which the modes were compared."""
     modes: Sequence[Mode] = ()
     answers: Answers = field(default_factory=dict)
 
-    def fill(self, modes: Sequence[Mode], prompts: Sequence[str | Sequence[int]], answers: Answers) -> None:
+    def fill(self, modes: Sequence[Mode], prompts: Prompts, answers: Answers) -> None:
         """Compute the figures from completions that all `modes` have finished."""
         texts = [answer.token_ids for answer in answers[modes[0].name][0]]
         self.prompts = prompts[: len(texts)]
@@ -146,9 +150,9 @@ async def compare(
     prompts, lookahead = plan.prompts, plan.lookahead
     blocking = next((mode for mode in plan.modes if mode.is_blocking), None)
     if blocking and lookahead is None and len(prompts) > 1:
-        comparison.sweep = await _sweep(client, blocking, replace(plan, prompts=prompts[0::2]), say)
+        tuning, prompts = _split_for_tuning(prompts)
+        comparison.sweep = await _sweep(client, blocking, replace(plan, prompts=tuning), say)
         lookahead = min(comparison.sweep, key=comparison.sweep.__getitem__)
-        prompts = prompts[1::2]
     modes = [_with_lookahead(mode, lookahead or FORCED_LOOKAHEAD) for mode in plan.modes]
     answers: Answers = {mode.name: [] for mode in modes}
     try:
@@ -194,6 +198,12 @@ def _keep_complete(answers: Answers) -> bool:
 
 def seeded(sampling: SamplingParams) -> SamplingParams:
     return sampling if sampling.seed is not None else replace(sampling, seed=secrets.randbits(64))
+
+
+def _split_for_tuning(prompts: Prompts) -> tuple[Prompts, Prompts]:
+    """Return up to half of the prompts to tune on, and the others, which are enough for an interval if possible."""
+    count = max(1, min(MAX_TUNING_PROMPTS, len(prompts) // 2, len(prompts) - MIN_RUNS))
+    return prompts[: 2 * count : 2], [*prompts[1 : 2 * count : 2], *prompts[2 * count :]]
 
 
 async def _sweep(client: Client, blocking: Mode, plan: Plan, say: Callable[[str], None]) -> dict[int, float]:

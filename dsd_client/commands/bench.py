@@ -167,7 +167,7 @@ class _Run:
     def _describe(self, client: Client, plan: Plan) -> None:
         setup = self._setup
         place = f", {setup.nodes} stages on this machine" if setup.delays else ""
-        self.report.title = f"{client.target.name}{place}, prompts: {len(plan.prompts)}"
+        self.report.title = f"{client.target.name}{place}"
         self.report.details["settings"] = {
             "dsd": version("dsd"),
             "model": client.target.name,
@@ -182,6 +182,8 @@ class _Run:
     def publish(self) -> None:
         if not self.report.cells:
             return
+        first = next(iter(self.report.cells.values()))
+        self.report.title += f", prompts: {len(first.prompts)}"
         if self._setup.as_json:
             print(json.dumps(self.report.as_json()))
         else:

@@ -42,9 +42,9 @@ def swarm(monkeypatch, tmp_path):
 
         yield chunks(), SimpleNamespace(result=result)
 
-    def run(*arguments, lines=("Where?",)):
+    def run(*arguments, lines=("Where?",), lookahead=("--lookahead", "2")):
         (path := tmp_path / "prompts.jsonl").write_text("\n".join(map(json.dumps, lines)))
-        given = ["--data-dir", str(tmp_path), "--prompts", str(path), "--lookahead", "2", "--max-new-tokens", "16"]
+        given = ["--data-dir", str(tmp_path), "--prompts", str(path), *lookahead, "--max-new-tokens", "16"]
         cli.main(["bench", *arguments, *given], standalone_mode=False)
 
     client.question = question
@@ -104,3 +104,11 @@ def test_an_emulated_swarm_needs_a_delay_and_a_model_and_joins_no_other(swarm, a
 
 def test_no_setting_makes_bench_start_a_swarm():
     assert "delay" not in settable(cli.commands["bench"])
+
+
+@pytest.mark.parametrize(("prompts", "compared"), [(1, 1), (6, 3)])
+def test_the_title_counts_the_compared_prompts_and_blocking_always_has_a_length(swarm, capsys, prompts, compared):
+    swarm.run("--modes", "blocking", "--repeats", "1", "--json", lines=["Where?"] * prompts, lookahead=())
+    report = json.loads(capsys.readouterr().out)
+    assert report["title"].endswith(f"prompts: {compared}")
+    assert report["cells"][""]["figures"]["blocking"]["lookahead"]

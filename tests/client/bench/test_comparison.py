@@ -4,6 +4,7 @@ import json
 from dataclasses import replace
 from pathlib import Path
 from random import Random
+from string import ascii_letters
 from typing import Any
 
 import pytest
@@ -101,8 +102,9 @@ async def test_sampled_output_is_the_same_in_every_mode(clients: Clients) -> Non
     assert all(figure.same_text for figure in found.figures.values())
 
 
-async def test_the_lookahead_is_tuned_on_half_of_the_prompts_and_measured_on_the_rest(
-    clients: Clients, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("prompts", "tuning"), [("ab", "a"), ("abcd", "a"), ("abcdefgh", "aceg"), (ascii_letters, "acegikmo")])
+async def test_the_lookahead_is_tuned_on_a_few_prompts_and_measured_on_the_rest(
+    prompts: str, tuning: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """k = 4 is fastest; after 5 and 6, which are slower, the sweep ends."""
     runs: list[tuple[Any, int | None]] = []
@@ -113,12 +115,12 @@ async def test_the_lookahead_is_tuned_on_half_of_the_prompts_and_measured_on_the
         return answer(1 + abs((k or 0) - 4), (1, 2))
 
     monkeypatch.setattr(comparison, "_answer", measured)
-    plan = Plan(["a", "b", "c", "d"], [OFF, BLOCKING], repeats=1)
-    found = await compare(await clients(), plan)
+    plan = Plan(list(prompts), [OFF, BLOCKING], repeats=1, sampling=SamplingParams())
+    found = await compare(None, plan)  # type: ignore[arg-type]
     assert list(found.sweep) == [k for k in LOOKAHEADS if k <= 6]
     assert found.figures[BLOCKING.name].lookahead == 4
-    assert {prompt for prompt, _ in runs[: 2 * len(found.sweep)]} == {"a", "c"}
-    assert {prompt for prompt, _ in runs[2 * len(found.sweep) :]} == {"b", "d"}
+    assert {prompt for prompt, _ in runs[: len(tuning) * len(found.sweep)]} == set(tuning)
+    assert {prompt for prompt, _ in runs[len(tuning) * len(found.sweep) :]} == set(prompts) - set(tuning)
 
 
 def test_repeats_do_not_make_the_luck_of_three_prompts_a_gain() -> None:

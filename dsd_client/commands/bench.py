@@ -19,9 +19,11 @@ from dsd_client.bench.questions import Question, prompt_of, read_questions, synt
 from dsd_client.bench.report import print_tables, require_report_directory
 from dsd_client.bench.timed_run import PROMPTS
 from dsd_client.client import Client
+from dsd_client.commands.bench_options import MAX_NODES
 from dsd_client.commands.options import GenerationOptions
-from dsd_client.conversation_options import AcceptanceMode, ConversationOptions
+from dsd_client.conversation_options import AcceptanceMode, ConversationOptions, complete
 from dsd_client.emulation.linked_swarm import linked_swarm
+from dsd_client.session.relaxation import AcceptanceOptions
 from dsd_core.errors import DsdError, UsageError
 from dsd_engine.weights import toy_model
 
@@ -108,11 +110,18 @@ class _Run:
     def __init__(self, options: GenerationOptions, setup: Bench) -> None:
         self._options = options
         self._setup = setup
+        self._require_valid_modes()
         self._questions = read_questions(setup.prompts, setup.limit) if setup.prompts else None
         self._plan: Plan | None = None
         """All cells share it, and so its seed."""
         kind = PapersReport if setup.what == "papers" else AcceptanceReport
         self.report = kind("bench" if setup.what == "modes" else setup.what, "")
+
+    def _require_valid_modes(self) -> None:
+        """Raise UsageError now, instead of after the start of a swarm and the runs of other modes."""
+        shared = cast(ConversationOptions, self._options.conversation)
+        for mode in self._setup.rows(has_draft_head=False):
+            AcceptanceOptions.of(complete({**shared, **mode.options}))
 
     async def on_emulated_swarm(self, delay_ms: float, say: Callable[[str], None]) -> None:
         """Measure a swarm of its own for this delay, since nodes remember the latency of their links."""
@@ -120,6 +129,9 @@ class _Run:
         if not model:
             raise UsageError("--delay starts a swarm, which needs a model", "name one with --model")
         lanes = self._options.conversation["lanes"] or 1
+        if lanes * stages > MAX_NODES:
+            cause = f"--delay would start {lanes * stages} nodes on this machine, but the limit is {MAX_NODES}"
+            raise UsageError(cause, "lower --nodes or --lanes")
         cell = f"{delay_ms:g} ms, emulated"
         say(f"starting {lanes * stages} nodes, {delay_ms:g} ms apart")
         async with linked_swarm(model, stages, lanes=lanes, delay=delay_ms / 1e3, start_seconds=NODE_START_SECONDS) as linked:

@@ -11,7 +11,7 @@ from dsd_core.cli.option_types import UserPath
 
 MAX_DELAY_MS = 1000
 MAX_NODES = 16
-"""The most stages of an emulated pipeline. Each is a process on this machine."""
+"""The most nodes of an emulated swarm. Each is a process on this machine."""
 
 
 class _PerCall(click.Option):

@@ -1,6 +1,7 @@
 """What `bench` asks, prints and saves, with a client whose answers are scripted."""
 
 import json
+import sys
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock
@@ -112,3 +113,19 @@ def test_the_title_counts_the_compared_prompts_and_blocking_always_has_a_length(
     report = json.loads(capsys.readouterr().out)
     assert report["title"].endswith(f"prompts: {compared}")
     assert report["cells"][""]["figures"]["blocking"]["lookahead"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "cause"),
+    [
+        ("adaptive --tolerances 50,1", "tolerance"),
+        ("--lanes 1000", "lanes"),
+        ("--lanes 7 --nodes 3", "21 nodes"),
+        ("--modes plain --rule operator:eq", "no mode speculates"),
+    ],
+)
+def test_bad_options_are_refused_before_a_swarm_starts(swarm, monkeypatch, arguments, cause):
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setattr(bench, "linked_swarm", lambda *_, **__: pytest.fail("a swarm has started"))
+    with pytest.raises(UsageError, match=cause):
+        swarm.run(*arguments.split(), "--delay", "5", "--model", toy_model.TARGET_NAME)

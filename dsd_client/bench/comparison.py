@@ -134,7 +134,8 @@ def _run_as_json(answer: Answer) -> dict[str, Any]:
 async def warm_up(client: Client, plan: Plan) -> None:
     """Make an untimed request, so that no mode pays for what happens only once."""
     short = replace(plan, max_new_tokens=min(WARM_UP_TOKENS, plan.max_new_tokens), plain_tokens=None)
-    await _answer(client, plan.prompts[0], plan.modes[-1].of_caller("warm-up"), short)
+    drafting = [mode for mode in plan.modes if mode.name != OFF.name] or plan.modes
+    await _answer(client, plan.prompts[0], drafting[-1].of_caller("warm-up"), short)
 
 
 async def compare(

@@ -129,3 +129,8 @@ def test_bad_options_are_refused_before_a_swarm_starts(swarm, monkeypatch, argum
     monkeypatch.setattr(bench, "linked_swarm", lambda *_, **__: pytest.fail("a swarm has started"))
     with pytest.raises(UsageError, match=cause):
         swarm.run(*arguments.split(), "--delay", "5", "--model", toy_model.TARGET_NAME)
+
+
+def test_the_drafter_is_warmed_up_whatever_the_order_of_the_modes(swarm):
+    swarm.run("--modes", "streaming,plain", "--repeats", "1")
+    assert [options["speculation"] for _, options in swarm.asked if options["caller"] == "warm-up"] == ["streaming"]

@@ -13,6 +13,12 @@ from dsd_client.bench.intervals import Ratio
 from dsd_client.bench.modes import BLOCKING, DSI, OFF
 from dsd_client.bench.report import Rows, acceptance_rate, milliseconds, table_of_modes, times
 
+DSI_CAPTION = (
+    "SI is blocking, and the bound is the paper's Proposition 1. As charged, SI pays a further pass for each rejection, "
+    "and only accepted drafts count as tokens, as in the authors' simulator."
+)
+DSD_CAPTION = "These are the paper's quantities, without its Eagle3 baseline. The adaptive rule is a reconstruction."
+
 
 @dataclass(frozen=True, slots=True)
 class DsiSpeedups:
@@ -83,12 +89,10 @@ class PapersReport(AcceptanceReport):
     def tables(self) -> list[Table]:
         of_dsi = ("target ms", "drafter ms", "accepted", "ms/token", "bound", "x off", "x SI", "x SI, as charged")
         of_dsd = ("x off", "tokens/round", "x exact", "right")
-        return [
-            *super().tables(),
-            table_of_modes("DSI (arXiv 2405.14105), Table 1", of_dsi, self.cells, _dsi_rows),
-            table_of_modes("DSD (arXiv 2511.11733)", of_dsd, self.cells, _dsd_rows),
-            *([traffic_table(self.traffic)] if self.traffic else []),
-        ]
+        dsi = table_of_modes("DSI (arXiv 2405.14105), Table 1", of_dsi, self.cells, _dsi_rows)
+        dsd = table_of_modes("DSD (arXiv 2511.11733)", of_dsd, self.cells, _dsd_rows)
+        dsi.caption, dsd.caption = DSI_CAPTION, DSD_CAPTION
+        return [*super().tables(), dsi, dsd, *([traffic_table(self.traffic)] if self.traffic else [])]
 
     def as_json(self) -> dict[str, Any]:
         dsi = {cell: DsiSpeedups.of(comparison).as_json() for cell, comparison in self.cells.items()}
@@ -98,7 +102,7 @@ class PapersReport(AcceptanceReport):
 def _dsi_rows(comparison: Comparison) -> Rows:
     dsi = comparison.figures[DSI.name]
     target_ms = comparison.figures[OFF.name].ms_per_token
-    bound_ms = dsi_bound_ms(target_ms, dsi.draft_step_ms, dsi.acceptance)
+    bound_ms = dsi_bound_ms(target_ms, dsi.draft_step_ms, dsi.acceptance) if dsi.draft_step_ms else 0.0
     speedups = DsiSpeedups.of(comparison)
     inputs = milliseconds(target_ms), milliseconds(dsi.draft_step_ms), acceptance_rate(dsi)
     ratios = times(speedups.plain), times(speedups.clean), times(speedups.charged)

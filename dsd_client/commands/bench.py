@@ -165,6 +165,8 @@ class _Run:
             print(f"{len(prompts) - len(fits)} of {len(prompts)} prompts are too long, and left out", file=sys.stderr)
         shared = cast(ConversationOptions, dict(options.conversation))
         lookahead = shared.pop("lookahead")  # It applies only to blocking speculation.
+        if self._setup.what == "papers" and client.has_draft_model:
+            shared["head_drafts"] = "off"  # SI uses the draft model, so DSI must not choose the head.
         modes = self._setup.rows(has_draft_head=await client.has_draft_head())
         return Plan(
             prompts=fits,

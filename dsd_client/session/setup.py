@@ -8,6 +8,7 @@ from dsd_client.conversation_options import ConversationOptions
 from dsd_client.drafters.local import DrafterSource, DraftModelSource, SessionDrafter
 from dsd_client.drafters.recall import RecallDrafter, RecallSource
 from dsd_client.peers.stage import Stage, coarsest_dtype, names_of
+from dsd_client.plugins.drafter import PluginSource
 from dsd_client.session.relaxation import AcceptanceOptions
 from dsd_client.session.speculation import fixed_length, new_policy
 from dsd_client.session.warm_start import PipelineKey
@@ -71,8 +72,11 @@ def _needed_top_count(given: ConversationOptions, asked: AcceptanceOptions) -> i
 
 
 def may_use_head(given: ConversationOptions, drafts: DrafterSource | None) -> bool:
-    """Return whether to ask for a head's drafts. A fixed draft length compares no sources, so there a drafter comes first."""
-    if given["speculation"] == "off" or given["head_drafts"] == "off":
+    """Return whether to ask for a head's drafts. A fixed draft length compares no sources, so there a drafter comes first.
+
+    So does a plug-in, whose author would otherwise measure the head under their drafter's name.
+    """
+    if given["speculation"] == "off" or given["head_drafts"] == "off" or isinstance(drafts, PluginSource):
         return False
     if drafts is None:
         return given["head_drafts"] == "only"

@@ -134,3 +134,12 @@ def test_bad_options_are_refused_before_a_swarm_starts(swarm, monkeypatch, argum
 def test_the_drafter_is_warmed_up_whatever_the_order_of_the_modes(swarm):
     swarm.run("--modes", "streaming,plain", "--repeats", "1")
     assert [options["speculation"] for _, options in swarm.asked if options["caller"] == "warm-up"] == ["streaming"]
+
+
+def test_the_papers_tables_use_one_source_of_drafts_and_bound_nothing_by_an_untimed_drafter(swarm, capsys):
+    swarm.run("papers", "--repeats", "1")
+    assert {options["head_drafts"] for _, options in swarm.asked} == {"off"}
+    table = capsys.readouterr().out.partition("Table 1")[2]
+    row = next(line for line in table.splitlines() if "pipelined trees" in line)
+    _, drafter_ms, _, _, bound_ms, *_ = row.partition("pipelined trees")[2].split()
+    assert drafter_ms == bound_ms == "-"

@@ -9,7 +9,11 @@ import pytest
 
 from dsd_client import Client, DraftedToken, Fate, Origin, PluginFailed, SamplingParams
 from dsd_client.client import Client as SwarmClient
+from dsd_client.conversation_options import complete
+from dsd_client.drafters.local import NgramSource
+from dsd_client.plugins.drafter import PluginSource
 from dsd_client.plugins.runner import PluginRunner
+from dsd_client.session.setup import may_use_head
 from dsd_core.speculation.acceptance.acceptance import adaptive_rule
 from dsd_core.speculation.drafting.guessers import NgramGuesser
 from tests.client.session.test_auditing import heard, start, strikes
@@ -43,6 +47,11 @@ async def test_a_drafter_changes_no_token(swarms, target, kind, speculation):
     assert result.stats.drafter == kind.__name__
     assert result.stats.drafted or speculation == "streaming"
     assert result.drafts == []
+
+
+def test_no_draft_head_takes_the_place_of_a_plugin():
+    assert may_use_head(complete({}), NgramSource(None))
+    assert not may_use_head(complete({}), PluginSource(Repeats(), 10, PluginRunner(1.0)))
 
 
 async def test_forced_rounds_send_drafts_that_never_pay(swarms, target):

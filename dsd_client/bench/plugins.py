@@ -80,7 +80,9 @@ def _load(flag: str, reference: str, method: str = "__call__") -> Plugin:
     if module is None:
         raise UsageError(f"there is no module {module_name} for {flag}", "run this in its directory, or set PYTHONPATH")
     if not hasattr(module, name):
-        raise UsageError(f"the module {module_name} has no {name}", f"correct {flag}")
+        place = getattr(module, "__file__", None) or "Python itself"
+        remedy = f"correct {flag}, or rename your file if that is another module"
+        raise UsageError(f"the module {module_name}, from {place}, has no {name}", remedy)
     value = getattr(module, name)
     if isinstance(value, type):
         value = call_plugin(f"{reference}()", value)

@@ -1,6 +1,7 @@
 """Wraps each kind of plug-in, so that a session sees either a valid result or PluginFailed."""
 
 import inspect
+import threading
 import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -38,6 +39,8 @@ def call_plugin(subject: str, function: Callable[..., object], *arguments: objec
     try:
         return function(*arguments)
     except BaseException as error:  # A SystemExit would end the event loop, and a DsdError could blame a node.
+        if isinstance(error, KeyboardInterrupt) and threading.current_thread() is threading.main_thread():
+            raise  # The user has pressed Ctrl-C while `bench` imports the plug-in.
         detail = traceback.format_exception_only(error)[0].partition("\n")[0][:MAX_DETAIL_CHARACTERS]
         raise PluginFailed(f"{subject} raised {detail}", "see its traceback, which is this error's __cause__") from error
 

@@ -17,7 +17,7 @@ class Own:
     def guess(self, contexts, count): ...
 x = 1
 """
-FILES = {"own_ideas": IDEAS, "own_broken": "import no_such_dependency"}
+FILES = {"own_ideas": IDEAS, "own_broken": "import no_such_dependency", "own_slow": "raise KeyboardInterrupt"}
 
 
 @pytest.fixture(autouse=True)
@@ -52,6 +52,7 @@ def test_a_signal_without_a_rule_is_tried_with_adaptive_acceptance():
         ("own_ideas.py:rule", "no module own_ideas.py"),
         ("nowhere.ideas:rule", "no module nowhere.ideas"),
         ("own_ideas:other", "has no other"),
+        ("signal:entropy", r"from .*signal\.py, has no entropy.*rename your file"),
         ("own_ideas:x", "of type int"),
     ],
 )
@@ -64,6 +65,11 @@ def test_a_module_that_raises_fails_with_its_own_traceback(capsys):
     with pytest.raises(PluginFailed, match="no_such_dependency"):
         cli.main(["bench", "--join", "127.0.0.1:1", "--rule", "own_broken:rule"], standalone_mode=False)
     assert 'own_broken.py", line 1' in capsys.readouterr().err
+
+
+def test_ctrl_c_during_an_import_is_no_fault_of_the_plugin():
+    with pytest.raises(KeyboardInterrupt):
+        Plugins.load(["own_slow:rule"], None, None)
 
 
 def test_no_setting_or_variable_can_name_code():

@@ -27,7 +27,7 @@ def _why_none(stats: Stats, *, is_suspended: bool) -> str:
     if not stats.rejections:
         return "every draft was right"
     if stats.acceptance_mode == CUSTOM_MODE:
-        return "the rule accepted no wrong draft"
+        return "the rule accepted no wrong draft" if stats.wasted else "no wrong draft was sent, so the rule was not asked"
     if is_suspended:
         return "relaxing has cost this conversation more round trips than it saved"
     reason = "no wrong draft was a near miss in English prose"

@@ -47,6 +47,8 @@ def test_nothing_is_saved_without_a_relaxed_token_or_a_wait(text):
         ({"relaxed": 1, "relaxed_seconds_saved": 0.01}, "1 token relaxed, under 0.1 s saved"),
         ({"accepted": 0, "rejections": 0}, "none relaxed: no drafts were sent"),
         ({"rejections": 0}, "none relaxed: every draft was right"),
+        ({"acceptance_mode": "custom"}, "no wrong draft was sent, so the rule was not asked"),
+        ({"acceptance_mode": "custom", "wasted": 10}, "the rule accepted no wrong draft"),
         ({}, "none relaxed: no wrong draft was a near miss in English prose"),
         ({"latency_factor": 0.25}, "short round trips cut the tolerance to 25%"),
     ],

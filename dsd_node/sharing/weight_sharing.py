@@ -128,12 +128,11 @@ class WeightSharing:
         that joins nobody, since any stranger may be among its peers.
         """
         held = held_models(records)
-        reads_paths = self._trusts_founder or self.is_on_one_machine
         if not name:
-            return self._open(held[0], "", reads_paths=reads_paths) if held else find_wanted(None)
+            return self._find_widespread(held[0]) if held else find_wanted(None)
         name, asked = split_name(name)
         try:
-            if not (reads_paths or self._has_owners_names) and may_name_local_files(name):
+            if not (self._trusts_founder or self.is_on_one_machine or self._has_owners_names) and may_name_local_files(name):
                 raise not_available_here(name)
             model = find_pinned(name, held, last_commit)
         except ModelNotFound as error:
@@ -147,7 +146,16 @@ class WeightSharing:
 
     def find_served(self, wanted: SwarmModel, root: str = "") -> Model:
         """Find a model of the swarm. `root` is from the founder's order, if that has one. Raises DsdError."""
+        if not self._trusts_founder:
+            _require_fingerprint(wanted)
         return self._open(wanted, root, reads_paths=self._trusts_founder)
+
+    def _find_widespread(self, wanted: SwarmModel) -> Model:
+        """Find the model that most peers serve. In a public swarm they are strangers, even to the host."""
+        is_private = self._seeds.anchor is not None
+        if not is_private:
+            _require_fingerprint(wanted)
+        return self._open(wanted, "", reads_paths=is_private or self.is_on_one_machine)
 
     def _open(self, wanted: SwarmModel, root: str, *, reads_paths: bool) -> Model:
         if root:  # The list of a hub model grows with the founder's layers, and nobody offers the ordered one any more.
@@ -220,3 +228,13 @@ class WeightSharing:
             self._checked_at = time.monotonic()
             self._loop.call_soon_threadsafe(check)
         return self._was_busy
+
+
+def _require_fingerprint(wanted: SwarmModel) -> None:
+    """Raise ModelNotFound unless a stranger shows that it has the weights that it names.
+
+    A fine-tune may have its base's manifest, so a name would suffice to make this node serve its owner's private model.
+    """
+    if not wanted.fingerprint:
+        cause = f"the swarm names {wanted.names[0][:100]!r} without the hash of its weights"
+        raise ModelNotFound(cause, "name it with --model if you want to serve it")

@@ -13,7 +13,8 @@ from dsd_core.waiting import Reason
 from dsd_engine.loader import find
 from dsd_engine.weights.sharing.peer_weights import PeerWeights
 from dsd_node.commands.exclusion import exclude
-from dsd_node.switching import hosting
+from dsd_node.serving_history import ordered_model_of
+from dsd_node.switching import coordinator, hosting
 from dsd_node.switching.requests import Step, read_report
 from testbed.simulation.loop import PROCESS
 from testbed.simulation.machine import Computer
@@ -147,6 +148,18 @@ async def test_a_volunteer_that_may_not_download_the_model_says_what_the_hub_sai
         patch.setattr(find, "find_model", find_model)
         assert (await use(world, gated)).step == Step.DONE
         assert (await until_problem(world, east, Reason.CANNOT_FOLLOW)).endswith("sim/gated is gated; accept its licence")
+
+
+@simulated
+async def test_an_order_without_a_fingerprint_never_makes_a_volunteer_serve_a_model_of_its_own(world, monkeypatch):
+    """A host can guess the name and the manifest of a volunteer's private fine-tune, but not the samples of its weights."""
+    _, east = await start_swarm(world, east={})
+    monkeypatch.setattr(coordinator, "ordered_model_of", lambda *given: replace(ordered_model_of(*given), fingerprint=""))
+    assert (await use(world, replace(OLD, name="east/private"))).step == Step.DONE
+    for _ in ("at the switch", "after a restart"):
+        assert "without the hash of its weights" in await until_problem(world, east, Reason.CANNOT_FOLLOW)
+        await restart(east)
+    assert {load.model for load in east.loads} == {OLD}
 
 
 @simulated

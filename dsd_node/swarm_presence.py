@@ -189,6 +189,7 @@ class SwarmPresence(Presence):
         self._status.report_listening(address, transport.peer_id, membership.token(address))
         watch = UsefulnessWatch(config, self._seeds.peers, transport, membership, self._status)
         watch.order = self._switching.latest_order
+        watch.last_error = self._switching.last_error
         await cleanup.enter_async_context(watch.running())
 
     async def _stay_in_swarm(self) -> None:

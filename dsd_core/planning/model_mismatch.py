@@ -72,14 +72,19 @@ def find_mismatch(own: PeerRecord, peers: Sequence[PeerRecord], *, names_model: 
     return Mismatch(message, is_useless, is_outnumbered=len(holders) > len(allies))
 
 
-def why_cannot_follow(own: PeerRecord, order: Order) -> str:
-    """Return why a following node has to stay behind the host's order, or "" if it has followed or is about to."""
+def why_cannot_follow(own: PeerRecord, order: Order, last_error: str) -> str:
+    """Return why a following node has to stay behind the host's order, or "" if it has followed or is about to.
+
+    `last_error` is its latest failure in full, which its record does not disclose.
+    """
     answer = own.switch
     if answer is None or answer.sequence != order.sequence or not _is_behind(own, order):
         return ""
+    idle = f"{_hosts_choice(order)}, so this node is idle"
+    if answer.error:
+        return f"{idle}: {last_error}"
     has_no_room = bool(answer.reach) and not any(answer.reach)
-    cause = answer.error or "none of its layers fits into this node's memory; restart it with more --memory" * has_no_room
-    return cause and f"{_hosts_choice(order)}, so this node is idle: {cause}"
+    return f"{idle}: none of its layers fits into this node's memory; restart it with more --memory" if has_no_room else ""
 
 
 def why_not_following(own: PeerRecord, order: Order, *, names_layers: bool) -> str:

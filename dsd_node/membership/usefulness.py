@@ -58,6 +58,8 @@ class UsefulnessWatch:
         self._status = status
         self.order: Callable[[], Order | None] = lambda: None
         """Returns the founder's latest order."""
+        self.last_error: Callable[[], str] = lambda: ""
+        """Returns why this node last failed to follow an order."""
         self._has_warned_of_model = False
         self._key_conflict_until = -math.inf
         self._copy_at: Address | None = None
@@ -234,7 +236,7 @@ class UsefulnessWatch:
         order = self.order()
         if order is None or not order.is_public or self._config.model or order.founder == own.peer:
             return False
-        if message := why_cannot_follow(own, order):
+        if message := why_cannot_follow(own, order, self.last_error()):
             self._status.report_problem(Reason.CANNOT_FOLLOW, message)
         elif message := why_not_following(own, order, names_layers=self._config.layers is not None):
             self._status.report_problem(Reason.NOT_FOLLOWING, message)

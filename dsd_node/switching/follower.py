@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from dsd_core.errors import DsdError
-from dsd_core.membership.orders import OrderedModel, SwitchInfo
+from dsd_core.errors import DsdError, OutOfCapacity, StorageFull
+from dsd_core.membership.orders import Order, OrderedModel, SwitchInfo
 from dsd_core.planning.partition.members import Speed
 from dsd_core.planning.switch.switch_follower import OUTAGE_RETRY_ROUNDS, Actions, Failure, Offer, Situation, SwitchFollower
 from dsd_core.system.tasks import cancel_all, first_of
@@ -31,6 +31,7 @@ STEP_ROUNDS = 0.1
 """The interval at which a switch reads the records. It has several steps, and each would otherwise take a round."""
 PROGRESS_ROUNDS = 2.0
 """The shortest interval between two records that differ only in a download's progress."""
+VOLUNTEERS_FAILURE = "it could not download or load the model, and its log says why"
 
 
 @dataclass(slots=True)
@@ -70,6 +71,8 @@ class Follower:
         self._preparation: _Preparation | None = None
         self._failure: Failure | None = None
         """A failure that the next step has yet to see."""
+        self.last_error = ""
+        """Why this node last failed to follow, for its owner. A public swarm is told less."""
         self._answer = SwitchInfo()
         self._answered_at = -math.inf
         self._due: Move | None = None
@@ -119,11 +122,22 @@ class Follower:
         log.warning("keeping the present model: %s", error)
         order = self._book.latest()
         assert order is not None, "a known order is only ever replaced"
-        # The answer goes to every member, and a home directory usually has its owner's name.
-        message = str(error).replace(f"{Path.home()}{os.sep}", f"~{os.sep}") if order.is_public else str(error)
-        self._failure = Failure(order.sequence, message, error.exit_code, is_outage=reason_to_wait(error) is not None)
+        self.last_error = str(error)
+        message, exit_code = self._for_peers(error, order)
+        self._failure = Failure(order.sequence, message, exit_code, is_outage=reason_to_wait(error) is not None)
         self._due = None
-        self._publish(SwitchInfo(order.sequence, error=message, exit_code=error.exit_code))
+        self._publish(SwitchInfo(order.sequence, error=message, exit_code=exit_code))
+
+    def _for_peers(self, error: DsdError, order: Order) -> tuple[str, int]:
+        """Return the message and the exit code of a failure as every member may read them.
+
+        A failed lookup tells which models the owner has or may download, and a home directory usually has the owner's name.
+        """
+        if not order.is_public:
+            return str(error), error.exit_code
+        if order.founder != self._choice.peer and not isinstance(error, OutOfCapacity | StorageFull):
+            return VOLUNTEERS_FAILURE, DsdError.exit_code
+        return str(error).replace(f"{Path.home()}{os.sep}", f"~{os.sep}"), error.exit_code
 
     async def run(self) -> None:
         try:

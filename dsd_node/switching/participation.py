@@ -69,6 +69,9 @@ class Participation:
     def latest_order(self) -> Order | None:
         return self._book.latest()
 
+    def last_error(self) -> str:
+        return self.follower.last_error if self.follower else ""
+
     def add_to(self, services: LateServices) -> None:
         if self._is_public:  # Strangers may neither list a machine's models nor ask for one.
             return

@@ -15,6 +15,7 @@ from dsd_engine.weights.sharing.peer_weights import PeerWeights
 from dsd_node.commands.exclusion import exclude
 from dsd_node.serving_history import ordered_model_of
 from dsd_node.switching import coordinator, hosting
+from dsd_node.switching.follower import VOLUNTEERS_FAILURE
 from dsd_node.switching.requests import Step, read_report
 from testbed.simulation.loop import PROCESS
 from testbed.simulation.machine import Computer
@@ -134,7 +135,7 @@ async def test_an_order_never_makes_a_volunteer_open_a_path(world, monkeypatch):
 
 
 @simulated
-async def test_a_volunteer_that_may_not_download_the_model_says_what_the_hub_said(world, monkeypatch):
+async def test_a_volunteer_that_may_not_download_the_model_tells_only_its_owner_what_the_hub_said(world, monkeypatch):
     monkeypatch.setattr(PeerWeights, "vouched_for", lambda *_: SharingInfo())
     _, east = await start_swarm(world, east={})
     gated, on_hub = replace(OLD, name="sim/gated"), find.find_model
@@ -148,6 +149,7 @@ async def test_a_volunteer_that_may_not_download_the_model_says_what_the_hub_sai
         patch.setattr(find, "find_model", find_model)
         assert (await use(world, gated)).step == Step.DONE
         assert (await until_problem(world, east, Reason.CANNOT_FOLLOW)).endswith("sim/gated is gated; accept its licence")
+        assert [record.switch.error for record in await world.records() if record.peer == east.peer_id] == [VOLUNTEERS_FAILURE]
 
 
 @simulated

@@ -95,6 +95,14 @@ class PeerWeights:
         order = latest_order(await self.fetcher.records(max_age=0.0), self._seeds.anchor)
         return order is not None and order.founder != self._transport.peer_id
 
+    def _anchor_for(self, model: ModelIdentity, records: Sequence[PeerRecord]) -> Anchor | None:
+        """Return whose word on `model` counts. In a public swarm, the joined peer stands in only if the host is silent."""
+        if self._seeds.anchor:
+            return self._seeds.anchor
+        host = self._transport.access.anchor
+        said = vouched_for(model, records, host, None)
+        return host if said.root or said.is_hashing else None
+
     async def _wait_for_root(self, model: ModelIdentity, seconds: float) -> SharingInfo:
         deadline, percent = time.monotonic() + seconds, -1
         while True:
@@ -104,8 +112,9 @@ class PeerWeights:
             if self._joined is None and self._seeds.peers and latest_order(records, self._seeds.anchor) is None:
                 with suppress(DsdError):  # A record may claim any address, so only a handshake tells who is there.
                     self._joined = await meet(self._transport, self._seeds.peers[0][0], self._seeds.code)
-            info = vouched_for(model, records, self._seeds.anchor, self._joined)
-            if not seconds or _founder(records, self._seeds.anchor, self._joined) == self._transport.peer_id:
+            anchor = self._anchor_for(model, records)
+            info = vouched_for(model, records, anchor, self._joined)
+            if not seconds or _founder(records, anchor, self._joined) == self._transport.peer_id:
                 return info
             if info.is_hashing and info.hashed_percent > percent:
                 if info.hashed_percent // LOGGED_PERCENT > percent // LOGGED_PERCENT:

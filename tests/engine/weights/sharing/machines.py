@@ -9,7 +9,7 @@ import pytest
 from huggingface_hub import constants
 
 from dsd_core.address import Address
-from dsd_core.membership.orders import Order, OrderedModel
+from dsd_core.membership.orders import PUBLIC_PROOF, Order, OrderedModel
 from dsd_core.membership.record import NO_HOLDING, Capacity, PeerRecord, Role, State
 from dsd_core.network.access.founder import create_swarm, sign_order
 from dsd_core.network.banned_peers import BannedPeers
@@ -108,7 +108,8 @@ class SharingSwarm:
     def __init__(self, folder, patch, cleanup, *, is_private):
         self.folder, self.patch, self._cleanup = folder, patch, cleanup
         self._identity = Identity.ephemeral()
-        code, self._proof = create_swarm(self._identity.peer_id, None)
+        code, proof = create_swarm(self._identity.peer_id, None)
+        self._proof = proof if is_private else PUBLIC_PROOF
         self.secret = code.secret if is_private else None
         self.machines, self.order, self.wanted = [], b"", None
         self._count = 0

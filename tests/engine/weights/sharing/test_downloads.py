@@ -117,6 +117,18 @@ async def test_a_public_swarm_shares_only_on_request(tmp_path, model_file, opts_
                 await joiner.follow()
 
 
+async def test_the_root_of_a_public_swarms_host_counts_before_that_of_the_joined_volunteer(tmp_path, model_file, monkeypatch):
+    async with sharing_swarm(tmp_path, is_private=False) as swarm:
+        host = await swarm.found(model_file, share_weights=True)
+        volunteer = await swarm.add()
+        volunteer.model = host.model
+        monkeypatch.setattr(volunteer.sharing, "info", lambda holding: SharingInfo(is_on=True, root="ab" * 32))
+        joiner = await swarm.add(join=[JoinToken(((volunteer.address, volunteer.transport.peer_id),)).encode()])
+        joiner.transport.access.expect(host.transport.peer_id)
+        info = await joiner.run(joiner.sharing._models.peers.vouched_for, swarm.wanted, 0.0)
+        assert info.root == await host.offer()
+
+
 async def test_nothing_but_the_header_and_the_tensors_is_offered(swarm, model_file):
     with model_file.open("ab") as file:
         file.write(b"private notes")

@@ -112,7 +112,7 @@ async def _compared(models: Models, lanes: int, workload: Workload, baselines: S
     drafts = sleeping_drafts(models.agreement, models.drafter_ms / 1e3)
     async with (
         sleeping_swarm(1, StageTime(models.target_ms / 1e3, 0.0), lanes=lanes) as linked,
-        Client(linked.joins, drafter=drafts) as client,
+        Client(linked.swarm.joins, drafter=drafts) as client,
     ):
         return await compare(client, workload.plan(sleeping_prompts(workload.prompts), modes))
 

@@ -136,7 +136,7 @@ class _Run:
         say(f"starting {lanes * stages} nodes, {delay_ms:g} ms apart")
         async with linked_swarm(model, stages, lanes=lanes, delay=delay_ms / 1e3, start_seconds=NODE_START_SECONDS) as linked:
             # Without a data directory, this swarm does not become the one that later commands join.
-            own = {"join": linked.joins, "trust": linked.swarm.peers, "data_dir": None, "insecure_loopback": False}
+            own = {"join": linked.swarm.joins, "trust": linked.swarm.peers, "data_dir": None, "insecure_loopback": False}
             comparison = await self.measure(cell, {**self._options.client, **own}, say)
         if isinstance(self.report, PapersReport):
             self.report.traffic[cell] = Traffic.of(comparison, stages, delay_ms)

@@ -101,7 +101,7 @@ async def _show(console: Console, part: _Part, delay_ms: float) -> None:
     same_text = await asyncio.to_thread(_same_text_options, model)
     async with (
         linked_swarm(model.name, NODES, delay=delay_ms / 1e3, options=same_text) as linked,
-        Client(linked.joins, model.name, trust=linked.swarm.peers) as client,
+        Client(linked.swarm.joins, model.name, trust=linked.swarm.peers) as client,
     ):
         for node in linked.swarm.nodes:
             console.print(f"  layers {node.layers.start}:{node.layers.stop}  {node.address}  pid {node.pid}")

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from dsd_client.emulation.link_process import LinkProcess
 from dsd_client.emulation.local_swarm import START_SECONDS, LocalSwarm, spans
 from dsd_core.errors import UsageError
-from dsd_core.network.joining.join_token import JoinToken
 from dsd_engine.loader.find import find_model
 
 
@@ -18,12 +17,6 @@ class LinkedSwarm:
 
     swarm: LocalSwarm
     links: LinkProcess
-
-    @property
-    def joins(self) -> list[str]:
-        """A join token for each node. All name the first node first, so that a client hears of only one host."""
-        seeds = [JoinToken.decode(join).seeds for join in self.swarm.joins]
-        return [JoinToken(tuple(dict.fromkeys((*seeds[0], *own)))).encode() for own in seeds]
 
 
 @asynccontextmanager

@@ -5,13 +5,12 @@ import json
 import os
 import tempfile
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import IO
 
 from dsd_core.cli.child_process import start_child, stop_child
 from dsd_core.errors import DsdError, TimedOut
-from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.seeds import Seeds
 from dsd_core.system.tasks import cancel_all
 
@@ -71,8 +70,8 @@ class LocalSwarm:
 
     @property
     def joins(self) -> list[str]:
-        """A join token for each node. They name no host, since every node that starts without seeds is its own."""
-        return [replace(JoinToken.decode(node.join), host=None).encode() for node in self.nodes]
+        """A join token for each node."""
+        return [node.join for node in self.nodes]
 
     @property
     def peers(self) -> list[str]:

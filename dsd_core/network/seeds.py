@@ -81,14 +81,16 @@ class Seeds:
         swarm, secret = swarms.pop() if swarms else (None, None)
         known = [seed for token in tokens for seed in token.seeds]
         unknown = [(address, None) for address in addresses if address not in dict(known)]
+        host = next((token.host for token in tokens if token.host), None)
+        first_peers = frozenset(token.seeds[0][1] for token in tokens if token.seeds)  # A node names itself first.
         return cls(
             tuple(dict.fromkeys([*unknown, *known])),
             swarm,
             secret,
             code=code,
             invitation=next(iter(invitations), None),
-            host=next((token.host for token in tokens if token.host), None),
-            introducers=frozenset(token.seeds[0][1] for token in tokens if token.seeds),  # A node names itself first.
+            host=host,
+            introducers=frozenset() if host else first_peers,
         )
 
     @classmethod

@@ -29,12 +29,12 @@ class Consent:
 def with_own_host(seeds: Seeds, config: NodeConfig, peer: PeerId) -> Seeds:
     """Name this node as the host if it starts a public swarm, or started one before swarms had hosts.
 
-    Such a founder has never named a peer, and has named the model. A volunteer has done the opposite.
+    Such a founder has never named a peer's address, has named the model, and has not volunteered since hosts exist.
     """
     if seeds.anchor or seeds.host or config.join or config.role is not Role.TARGET:
         return seeds
-    has_joined = _has_other_peers(seeds, peer) and (bool(seeds.introducers) or config.model is None)
-    return seeds if has_joined else replace(seeds, host=peer)
+    is_volunteer = bool(seeds.introducers) or config.model is None or agrees_to_follow(None, config.data_dir)
+    return seeds if is_volunteer and _has_other_peers(seeds, peer) else replace(seeds, host=peer)
 
 
 def hosts_key(data_dir: Path) -> Identity | None:

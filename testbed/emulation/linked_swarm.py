@@ -41,5 +41,5 @@ async def compare_at(
 ) -> Comparison:
     """Set the one-way delay of a sleeping swarm and compare decoding modes with a fresh client."""
     await linked.links.set_delay(delay_ms / 1e3)
-    async with Client(linked.joins, drafter=drafts) as client:
+    async with Client(linked.swarm.joins, drafter=drafts) as client:
         return await compare(client, workload.plan(sleeping_prompts(workload.prompts), modes))

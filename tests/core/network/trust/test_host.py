@@ -19,6 +19,8 @@ from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_engine.loader.find import may_name_local_files
 from dsd_node.commands.exclusion import node_called
+from dsd_node.node_config import NodeConfig
+from dsd_node.switching.hosting import keep_consent, with_own_host
 from dsd_node.switching.order_book import FILE, OrderBook
 
 HOST, STRANGER, NODE, OWN = (Identity.from_private_bytes(bytes([number]) * 32) for number in range(1, 5))
@@ -51,7 +53,16 @@ def test_a_token_names_the_host_and_the_swarm_stays_public():
 
 
 def test_nodes_that_were_started_apart_can_be_used_together_under_the_first_ones_host():
-    assert Seeds.parse([TOKEN.encode(), replace(TOKEN, host=STRANGER.peer_id).encode()]).host == HOST.peer_id
+    seeds = Seeds.parse([TOKEN.encode(), replace(TOKEN, host=STRANGER.peer_id).encode()])
+    assert (seeds.host, seeds.introducers) == (HOST.peer_id, frozenset())
+
+
+def test_a_volunteer_that_joined_by_token_and_names_a_model_does_not_become_the_host_at_a_restart(tmp_path):
+    keep_consent(tmp_path)
+    last = LastSwarm(tmp_path)
+    last.keep(replace(TOKEN, host=None))
+    config = NodeConfig("smollm2", None, ADDRESS, data_dir=tmp_path)
+    assert with_own_host(last.seeds(()), config, OWN.peer_id).host is None
 
 
 def test_only_a_named_peer_is_believed_about_the_host_and_only_once(caplog):

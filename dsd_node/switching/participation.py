@@ -31,7 +31,7 @@ from dsd_node.switching.coordinator import Coordinator
 from dsd_node.switching.demand import SwitchService
 from dsd_node.switching.fit import most_memory
 from dsd_node.switching.follower import Follower
-from dsd_node.switching.hosting import follows_host
+from dsd_node.switching.hosting import agrees_to_follow, follows_host
 from dsd_node.switching.order_book import OrderBook
 
 Planner = Callable[[str | OrderedModel], ServingPlan]
@@ -96,12 +96,20 @@ class Participation:
 
     def _volunteers_model(self, order: Order | None) -> str | OrderedModel | None:
         """Return the host's model, unless the volunteer keeps the one that it served last."""
-        if order is None or self._config.role is not Role.TARGET:
+        if self._config.role is not Role.TARGET:
             return None
-        if self._membership.model and (not self._follows or order == self._failed_order):
+        has_failed = order is not None and order == self._failed_order
+        if self._membership.model and (has_failed or not self._starts_with_swarms_model()):
             return self._membership.model
+        if order is None:
+            return None
         is_own_file = self._sharing.is_on_one_machine and may_name_local_files(order.current.name)
         return None if is_own_file else order.current
+
+    def _starts_with_swarms_model(self) -> bool:
+        """Fixed layers suit one model, so their node takes another only at a start that names the swarm again."""
+        config = self._config
+        return self._follows or (bool(config.join) and agrees_to_follow(config.follow, config.data_dir))
 
     def stays_behind(self, model: str | OrderedModel | None, error: DsdError) -> bool:
         """Note that the start with `model` has failed, and return whether `first_model` now has the earlier one instead.

@@ -1,6 +1,7 @@
 """The host of a public swarm switches its model and excludes nodes, and volunteers follow as far as they can and may."""
 
 import asyncio
+import shutil
 from dataclasses import replace
 
 import pytest
@@ -188,6 +189,31 @@ async def test_after_an_upgrade_the_founder_is_the_host_and_volunteers_follow_on
         assert machine.served.model == OLD
     await restart(west, follow=True)
     assert west.served.model == other
+
+
+@simulated
+async def test_a_volunteer_that_does_not_follow_keeps_its_model_at_a_restart_without_knowing_a_host(world):
+    _, east = await start_swarm(world, east={"follow": False})
+    assert (await use(world, replace(OLD, name="sim/other"))).step == Step.DONE
+    await east.stop()
+    last = LastSwarm(east.data_dir)
+    last.keep(replace(last.read(), host=None), OLD.name)
+    shutil.rmtree(east.data_dir / "known_peers")  # as if it had joined with a token of 0.13.0
+    world.founder, host = east, world.founder  # Only the founder is started without --join.
+    east.start(join=())
+    await world.until(lambda: east.served)
+    assert (east.served.model, host.served.model.name, last.seeds(()).host) == (OLD, "sim/other", None)
+
+
+@simulated
+async def test_a_stage_with_fixed_layers_takes_the_hosts_new_model_when_it_joins_again(world):
+    """This is how the stages of docker-compose.yml change their model."""
+    host, stage = await start_swarm(world, stage={"layers": "0:2"})
+    other = replace(OLD, name="sim/other")
+    await restart(host, other)
+    assert "--layers" in await until_problem(world, stage, Reason.NOT_FOLLOWING)
+    await restart(stage, layers="0:3")
+    assert (stage.served.model, stage.served.layers) == (other, range(3))
 
 
 @simulated

@@ -12,8 +12,10 @@ from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
 from dsd_core.system import data_dirs
 from dsd_launcher.home import Home, Wish
+from dsd_launcher.instance import Instance
 from dsd_launcher.model_names import model_name
 from dsd_launcher.output import printable, show
+from dsd_launcher.plain_node import PlainNode
 from dsd_launcher.progress import PERCENT_STEP
 from dsd_launcher.transfer import Transfer, percent
 from dsd_node.switching.hosting import hosts_key
@@ -54,10 +56,13 @@ def use(home: Home, model: str, *, is_default_home: bool) -> None:
     plain = plain_node(home, is_default_home=is_default_home)
     if plain is not None and not (hosts_key(plain) or _is_founder(plain, LastSwarm(plain).seeds(()))):
         raise UsageError(f"{NOT_FOUNDER} (a swarm that a relay created cannot switch)")
+    instance = PlainNode(plain) if plain else home
+    if plain and (refusal := _why_not_running(instance)):
+        raise UsageError(refusal)
     request = submit(plain, model_name(model)) if plain else request_switch(home, model)
     lines = StepLines()
     while (report := read_report(plain or home.node_dir) or request).id == request.id and not report.has_ended:
-        if plain is None and (refusal := _why_not_running(home)):
+        if refusal := _why_not_running(instance):
             raise UsageError(f"the switch was interrupted: {refusal}")
         lines.show(report)
         time.sleep(POLL_SECONDS)
@@ -111,9 +116,9 @@ def _is_founder(node_dir: Path, seeds: Seeds) -> bool:
     return has_key and saved_proof(Identity.load_or_create(node_dir).peer_id, node_dir, seeds.secret) is not None
 
 
-def _why_not_running(home: Home) -> str | None:
-    if not home.is_running():
-        return "this machine serves nothing now; start it with `dsd up`"
-    if home.has_wish(Wish.PAUSE) or home.read_state().phase == Phase.PAUSED:
+def _why_not_running(instance: Instance) -> str | None:
+    if not instance.is_running():
+        return f"this machine serves nothing now; start it with {instance.start_command}"
+    if instance.has_wish(Wish.PAUSE) or instance.read_state().phase == Phase.PAUSED:
         return "this machine is paused; run `dsd resume` first"
     return None

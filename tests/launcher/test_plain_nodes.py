@@ -29,8 +29,10 @@ from dsd_launcher.home import Home
 from dsd_launcher.instance import Wish
 from dsd_launcher.plain_node import PlainNode
 from dsd_launcher.service.installation import manager_of
+from dsd_launcher.switching import use
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.pause_request import requested_pause
+from dsd_node.switching.requests import read_report
 from tests.launcher.test_service import calls
 
 __all__ = ["calls"]
@@ -240,3 +242,15 @@ def test_the_service_restores_its_variables_before_the_hubs_library_reads_them(t
     words = [sys.executable, "-c", script, "service", "node", f"--data-dir={tmp_path / 'node'}"]
     done = subprocess.run(words, capture_output=True, text=True, timeout=60)
     assert (done.stdout.strip(), "options.json cannot be used" in done.stderr) == (str(tmp_path / "models"), True)
+
+
+@pytest.mark.parametrize(("is_paused", "remedy"), [(True, "`dsd resume`"), (False, "`dsd-node start`")])
+def test_a_switch_on_a_host_that_is_paused_or_off_is_refused_and_not_left_for_later(start, is_paused, remedy):
+    node = start(phase=Phase.PAUSED)
+    host = Identity.load_or_create(node.directory).peer_id
+    LastSwarm(node.directory).keep(JoinToken(((node.address, host),), host=host))
+    if not is_paused:
+        node.end()
+    with pytest.raises(UsageError, match=remedy):
+        use(Home(node.directory), "smollm2", is_default_home=False)
+    assert read_report(node.directory) is None

@@ -263,7 +263,7 @@ class Rebalancer:
         move = JointMove.of(split, planned)
         if not outlook.is_claimed or outlook.is_hand_over:
             self._faster_since = None
-            if waiting := self._wait_for_return(me, move):
+            if waiting := self._wait_for_return(me, move) or self._wait_for_outage(me, split):
                 return waiting
         if not outlook.is_claimed:
             return self._finish(me, members, move, now)
@@ -326,6 +326,14 @@ class Rebalancer:
         is_brief = self._absent.are_worth_waiting_for(price.interruption, move.stages)
         downloads = wanted != me.span and me.is_serving and not is_brief
         return Decision(wanted if downloads else None, is_planned=True, hides_readiness=True)
+
+    def _wait_for_outage(self, me: SpanHolder, split: Split) -> Decision | None:
+        """Only download this node's part of a repair while an unreliable stage serves. Its next outage makes the move free."""
+        staying = [each for each in self._members if not each.is_leaving]
+        if not (me.is_serving and pauses_model(split, staying, self._num_layers)):
+            return None
+        wanted = split.spans[me.peer]
+        return Decision(None if wanted == me.span else wanted, is_planned=True, hides_readiness=True)
 
     def _finish(self, me: SpanHolder, members: Sequence[SpanHolder], move: JointMove, now: float) -> Decision:
         """Switch to this node's part of `move`, and note which peers have yet to follow."""

@@ -11,6 +11,7 @@ from dsd_core.planning.partition.members import SpanHolder, Speed
 from dsd_core.planning.partition.outlook import SLOWDOWN_ROUNDS
 from tests.core.planning.rounds import Computer, Home
 from tests.core.planning.test_rebalancing import CPU, GPU, RELOAD, SIZE, lie, moves, widths
+from tests.core.planning.test_staying_put import flap
 from tests.scale import count
 
 LARGE = ModelSize((100,) * 12)
@@ -139,3 +140,18 @@ def test_random_newcomers_never_interrupt_a_model_that_is_served(seed):
     before = home.unserved_rounds
     home.run_quickly(1200)
     assert home.unserved_rounds == before or not has_served
+
+
+def test_the_layers_of_a_flapping_stage_move_only_while_it_is_away():
+    home = unattended()
+    home.place(Computer("steady", 24, CPU), range(18))
+    home.place(Computer("flapping", 24, CPU), range(18, 36))
+    home.run(5)
+    flap(home, "flapping", up=10, down=20, times=4)
+    home.unserved_rounds = 0
+    home.join(Computer("new", 13, CPU))
+    home.run(100)
+    assert (home.unserved_rounds, home.nodes["steady"].moves) == (0, 0)
+    home.leave("flapping")
+    home.run(2 * RELOAD)
+    assert [pipeline.keys() for pipeline in home.pipelines()] == [{"steady", "new"}]

@@ -1,8 +1,13 @@
 """`dsd rebalance` in the node: an owner's order to move to a better split, although that pauses the model.
 
 The order is a flag in the signed record of the owner's node. It stands until the nodes that were waiting for it have moved.
+
+    in a private swarm          any node's order moves all, since the members trust each other
+    in a public one             only the host's does
+    in one without a host       a node's order moves only that node
 """
 
+import time
 from collections.abc import Callable, Sequence
 
 from dsd_core.errors import DsdError, Refused, TimedOut
@@ -17,6 +22,9 @@ from dsd_node.switching.requests import Step
 
 ORDER_ROUNDS = 3600.0
 """How long an order stands at most. Its owner has not agreed to a pause at any later time."""
+MAX_RECORD_SECONDS = 3600.0
+"""The age, by this machine's clock, up to which a host's record counts as its order. Once the host is away, a stranger could
+replay an older one."""
 
 
 class RebalanceOrder:
@@ -36,9 +44,14 @@ class RebalanceOrder:
     def give(self, now: float) -> None:
         """Order the split that waits, if any. `now` is in seconds. Raises Refused if this node's orders do not count."""
         records = self._choice.all_records
-        if not any(self._may_order(record) for record in records if record.peer == self._choice.peer):
+        order = self._latest_order()
+        if order and order.is_public and order.founder != self._choice.peer:
             raise Refused("only the host of a public swarm may pause its model", "run `dsd rebalance` on the host's machine")
-        self._movers = {record.peer: record for record in awaiting_order(records)}
+        movers = {record.peer: record for record in awaiting_order(records)}
+        is_without_host = order is None and not any(record.swarm for record in records)
+        if is_without_host and movers and self._choice.peer not in movers:
+            raise Refused("this swarm has no host, and this node need not move", "run it where `dsd status` says")
+        self._movers = movers
         self._expires_at = now + ORDER_ROUNDS * self._choice.round_seconds
         self._choice.advertise(orders_rebalance=bool(self._movers))
 
@@ -65,9 +78,12 @@ class RebalanceOrder:
         return Step.DONE, "the better split serves"
 
     def _may_order(self, record: PeerRecord) -> bool:
-        """The members of a private swarm trust each other, whereas anyone may join a public one."""
-        order = self._latest_order()
-        return bool(record.swarm) or (order is not None and order.founder == record.peer)
+        if record.swarm:
+            return True
+        if (order := self._latest_order()) is None:
+            return record.peer == self._choice.peer
+        signed_at = record.sequence / 1000
+        return record.peer == order.founder and time.time() - signed_at < MAX_RECORD_SECONDS
 
     def _is_served(self, records: Sequence[PeerRecord]) -> bool:
         model = next(iter(self._movers.values())).holding

@@ -122,6 +122,16 @@ async def test_the_host_of_a_public_swarm_can_order_a_pause(world):
 
 
 @simulated
+async def test_without_a_host_only_the_owner_of_a_node_can_order_its_move(world, monkeypatch):
+    monkeypatch.setattr("dsd_node.commands.start.with_own_host", lambda seeds, *_: seeds)  # as if a relay had begun the swarm
+    cpu, gpu = await with_waiting_split(world, private=False)
+    assert describe_better_split(await world.records()).endswith("`dsd rebalance` on cpu")
+    assert "has no host" in (await rebalance(gpu)).detail
+    assert (await rebalance(cpu)).detail == "the better split serves"
+    assert widths(world) == {"cpu": [12, 3], "gpu": [9]}
+
+
+@simulated
 async def test_a_volunteer_cannot_order_a_pause_of_a_public_swarm(world, monkeypatch):
     cpu, gpu = await with_waiting_split(world, private=False)
     assert describe_better_split(await world.records()).endswith("`dsd rebalance` on the host's machine")

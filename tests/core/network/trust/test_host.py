@@ -1,5 +1,6 @@
 """The host of a public swarm: how a peer learns its key, and that nobody else's word counts."""
 
+import time
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -9,7 +10,7 @@ from dsd_core.address import Address
 from dsd_core.errors import Refused, UsageError
 from dsd_core.membership.ids import handle_of, public_bytes_of
 from dsd_core.membership.orders import PUBLIC_PROOF, Order, OrderedModel
-from dsd_core.membership.record import MachineInfo
+from dsd_core.membership.record import MachineInfo, PlacementInfo
 from dsd_core.network.access.control import AccessControl, Right
 from dsd_core.network.access.founder import create_swarm, sign_order
 from dsd_core.network.access.revocations import Revocations, sign_revocations
@@ -20,6 +21,7 @@ from dsd_core.network.seeds import Seeds
 from dsd_engine.loader.find import may_name_local_files
 from dsd_node.commands.exclusion import node_called
 from dsd_node.node_config import NodeConfig
+from dsd_node.rebalance_order import RebalanceOrder
 from dsd_node.switching.hosting import keep_consent, with_own_host
 from dsd_node.switching.order_book import FILE, OrderBook
 
@@ -117,6 +119,14 @@ def test_a_replayed_order_is_ignored_after_a_restart(tmp_path):
     (tmp_path / FILE).write_text(order("new", 2).hex())
     (tmp_path / FILE).chmod(0o600)
     assert book_with([order("old", 1)], tmp_path).latest().current.name == "new"
+
+
+@pytest.mark.parametrize(("age_seconds", "counts"), [(60, True), (86_400, False)])
+def test_a_replayed_record_of_the_host_orders_no_rebalance(age_seconds, counts):
+    sequence = int(1000 * (time.time() - age_seconds))
+    record = SimpleNamespace(peer=HOST.peer_id, swarm=b"", sequence=sequence, placement=PlacementInfo(orders_rebalance=True))
+    choice = SimpleNamespace(peer=OWN.peer_id, all_records=[record])
+    assert RebalanceOrder(choice, book_with([order("a", 1)]).latest).is_given() == counts
 
 
 @pytest.mark.parametrize(

@@ -137,6 +137,7 @@ def _as_json(
         "problem": str(found.problem) if found.problem else None,
         "missing_memory_bytes": found.missing_memory_bytes,
         "context_length": found.context_length,
+        "better_split": found.better_split,
         "late_inputs": list(found.late_inputs),
         "departed": [_machine(each.record) | {"left_at": each.at} for each in found.departed],
         "without_layers": [_without_layers(each) for each in records if each.role is Role.RELAY],

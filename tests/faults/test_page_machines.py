@@ -153,6 +153,13 @@ async def test_a_machine_of_another_protocol_is_named_whether_the_model_needs_it
         await until_text(page, "#departed li", advice)
 
 
+async def test_the_page_advises_the_order_for_a_better_split(browser, client, monkeypatch):
+    found = Survey([PeerView.advertised(record("desk", range(64)))], None, better_split="it waits for `dsd rebalance`")
+    monkeypatch.setattr(client, "survey", AsyncMock(return_value=found))
+    async with served(client) as gateway, ready_page(browser, gateway) as page:
+        await until_text(page, "#departed li code", "dsd rebalance")
+
+
 async def test_the_page_shows_work_the_bottleneck_and_a_missing_replica(browser, client, monkeypatch):
     work = {"sessions": 2, "waiting": 1, "served_requests": 7, "computed_tokens": 4200}
     desk = replace(PeerView.advertised(DESK), lacks_replica=True, **work)

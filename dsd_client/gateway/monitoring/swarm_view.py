@@ -94,6 +94,7 @@ class SwarmView(TypedDict):
     - `missing_memory_bytes` is about how much memory one more machine would need to complete the model.
     - `outage_cause` names the machines whose absence stops the model, and `outage` adds what to do.
     - `set_aside` has a sentence for each machine that runs another protocol.
+    - `better_split` says what `dsd rebalance` would gain, while a split waits for it.
     - `has_volunteers` says whether the swarm is public and has other machines than this one, which can read prompts.
     - `has_controls` says whether /v1/dsd/machine exists, and `is_paired` whether this is the port of paired devices.
     """
@@ -123,6 +124,7 @@ class SwarmView(TypedDict):
     outage_cause: str | None
     departed: list[Departed]
     set_aside: list[str]
+    better_split: str | None
     drafts: Drafts | None
 
 
@@ -137,6 +139,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
     wait = wait_for(other, router.listing.records, router.listing.departed) if other else gateway.waiting
     drafts, outage, download, departed = None, None, None, list[Departure]()
     reasoning: Reasoning | None = None
+    better_split: str | None = None
     set_aside: Sequence[PeerRecord] = router.listing.set_aside
     shown: ModelIdentity | None = other or router.listing.default()
     if wait:
@@ -153,6 +156,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
                 outage = replace(await client.listing(), departed=tuple(found.departed)).outage(client.target.shape)
         model, peers, missing, shown = served.name, found.peers, found.missing_memory_bytes, client.target.shape
         set_aside = found.set_aside
+        better_split = found.better_split
         departed, download = gone_from(client.target.shape, found.departed), projector_download(client)
         drafts = drafts_of(client, gateway.metrics.recent, has_head=any(peer.in_route and peer.draft_head for peer in peers))
     order = router.listing.order
@@ -192,6 +196,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
             for each in departed
         ],
         "set_aside": [text for record in set_aside if (text := describe_set_aside([record]))],
+        "better_split": better_split,
         "drafts": drafts,
     }
 

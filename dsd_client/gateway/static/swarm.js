@@ -19,8 +19,8 @@ export function drawSwarm(swarm, machine) {
   drawLoad(swarm.load);
   update(byId("peers"), swarm.peers.map(peerItem));
   update(byId("also"), swarm.also.map(otherModelItem));
-  const unused = [...swarm.set_aside, ...swarm.departed.map(({ message }) => message)];
-  update(byId("departed"), unused.map((message) => create("li", "hint", create("bdi", "", ...withCode(message)))));
+  const notes = [...swarm.set_aside, ...swarm.departed.map(({ message }) => message), swarm.better_split].filter(Boolean);
+  update(byId("departed"), notes.map((message) => create("li", "hint", create("bdi", "", ...withCode(message)))));
   showMessage("drafts", draftsText(swarm.drafts, machine?.drafter));
   update(byId("relays"), relayItems(swarm.peers));
   byId("volunteers").hidden = !swarm.has_volunteers;

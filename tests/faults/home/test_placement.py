@@ -15,11 +15,11 @@ from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.planning.partition.members import Speed
 from dsd_core.planning.partition.own_speed import OwnSpeed
 from dsd_node import control
-from dsd_node.rebalance_order import RebalanceOrder
 from dsd_node.serving_history import SPANS_FILE
 from testbed.emulation.slow_runtime import SlowRuntime, device, emulated_devices
 from testbed.simulation.world import simulated
 from tests.conftest import LAYERS, eventually
+from tests.node.placement.test_calm import standing_order  # noqa: F401 - a fixture
 from tests.node.placement.test_newcomers import ROUND_SECONDS, Nodes, config, room_for, stopped
 from tests.ports import free_port
 
@@ -68,6 +68,7 @@ async def asking(target, seed, new_tokens):
         expected[tokens].assert_same(answer.token_ids)
 
 
+@pytest.mark.usefixtures("standing_order")
 async def test_no_request_fails_while_a_needed_node_pauses_and_old_spans_are_freed_first(target, nodes, tmp_path, monkeypatch):
     spans, alive_at_load = [], []
 
@@ -129,6 +130,7 @@ async def test_a_restarted_node_takes_the_layers_that_it_had(target, nodes, tmp_
             await nodes.end(0)
 
 
+@pytest.mark.usefixtures("standing_order")
 @simulated
 async def test_a_peer_that_lies_about_its_speed_is_reported_and_a_ban_restores_the_layers(
     target, world, monkeypatch, caplog, tmp_path
@@ -142,7 +144,6 @@ async def test_a_peer_that_lies_about_its_speed_is_reported_and_a_ban_restores_t
 
     monkeypatch.setattr("dsd_node.swarm_presence.measure_speed", lambda plan: Speed(FAST))
     monkeypatch.setattr(OwnSpeed, "_fit", fit)
-    monkeypatch.setattr(RebalanceOrder, "is_given", lambda order: True)  # The owner believes the status, and accepts the pause.
     monkeypatch.setattr(SlowRuntime, "gpus", property(lambda runtime: ["RTX"] * (runtime._layer_seconds > SLOW)))
     nodes = Nodes(new_events)
     async with stopped(nodes):

@@ -22,6 +22,12 @@ def forbid_unordered_pauses(world: World, is_excused: Callable[[], bool] = lambd
     world.patches.function(Mover, "begin", check_and_begin)
 
 
+def forbid_needless_stages(world: World) -> None:
+    """Check a settled public swarm in which any two machines hold the model with the context that their owners ask for."""
+    fewest = min(map(len, world.pipelines()), default=0)
+    world.require(fewest <= 2, "the public swarm has made a stage of a machine that could be a replica")
+
+
 def require_replica(world: World) -> None:
     """Check a settled public swarm of three or more machines, of which any two hold the model with nearly its best context."""
     world.require(len(world.pipelines()) > 1, "the public swarm has given up its replica for a slightly longer context")

@@ -13,6 +13,7 @@ from dsd_core.planning.absence import MAX_ABSENCE_SECONDS
 from dsd_core.system.tasks import in_background
 from testbed.simulation.world import Violation, World, simulate
 from tests.simulation.absence_mix import take_absences
+from tests.simulation.continuity import forbid_needless_stages
 from tests.simulation.household import Household
 from tests.simulation.invariants import Invariants
 from tests.simulation.pace import Pace
@@ -55,7 +56,7 @@ class Outcome:
 def run_seed(seed: int, steps: int, kinds: Collection[str] = ()) -> Outcome:
     """Take `steps` steps, only of these `kinds` if any are given. A shorter run takes the first steps of a longer one.
 
-    With `kinds`, the swarm is private, since a public one can neither switch nor revoke.
+    With `kinds`, the swarm is private, since the steps that switch and revoke need invitations.
     """
     outcome = Outcome()
 
@@ -138,6 +139,8 @@ async def _recover(home: Household, invariants: Invariants) -> None:
         await asyncio.sleep(1.0)
     await world.until_served()
     await world.until_calm(CALM_SECONDS)
+    if not home.is_private:
+        forbid_needless_stages(world)
     await invariants.check_books()
     answers = home.counts["whole answers"]
     await owner.tasks.start(owner.ask(1.0, 2))

@@ -28,7 +28,8 @@ HOST, EXCLUDED = (Identity.from_private_bytes(bytes([number]) * 32).peer_id for 
 )
 def test_only_the_founder_of_an_earlier_release_becomes_the_host(name, model, is_host, tmp_path):
     private_copy(EARLIER / name, tmp_path)
-    peer, config = Identity.load_or_create(tmp_path).peer_id, NodeConfig(model, None, Address("0.0.0.0", 4100))
+    peer = Identity.load_or_create(tmp_path).peer_id
+    config = NodeConfig(model, None, Address("0.0.0.0", 4100), data_dir=tmp_path)
     assert with_own_host(LastSwarm(tmp_path).seeds(()), config, peer).host == (peer if is_host else None)
 
 

@@ -20,6 +20,12 @@ MAX_RANGE_BYTES = 64_000_000
 """The longest range of one request. The hub's storage has refused to send very large files in one response."""
 
 
+class RangesRefused(ModelNotFound):
+    """The hub, or a mirror or proxy before it, has answered a request for a range with the whole file."""
+
+    code = ModelNotFound.code
+
+
 class HubFile:
     """A file at one commit. Consecutive reads share a request; only `sample` is thread-safe."""
 
@@ -136,7 +142,7 @@ class _Download:
                 hf_raise_for_status(response)
             is_whole_file = position == 0 and end == files.sizes[name]
             if response.status_code != 206 and not is_whole_file:
-                raise ModelNotFound(
+                raise RangesRefused(
                     f"the hub sends {name} whole or not at all, not in parts",
                     f"fetch it first: hf download {files.repository_id} {name}",
                 )

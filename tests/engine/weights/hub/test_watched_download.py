@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants, hf_hub_download
 
-from dsd_core.errors import ModelNotFound, OutOfCapacity
+from dsd_core.errors import InvalidWeights, ModelNotFound, OutOfCapacity
 from dsd_engine.loader.find import find_model
 from dsd_engine.model.load_attempt import LoadAbandoned
 from dsd_engine.weights.disk import sweeping
-from dsd_engine.weights.hub import watched_download
+from dsd_engine.weights.hub import read_ahead, watched_download
 from dsd_engine.weights.hub.checksums import blob_checksum
 from tests import hub_server
 from tests.engine.pytorch.conftest import LAYERS
@@ -28,7 +28,7 @@ PIECE_BYTES = 1 << 10
 
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch):
-    monkeypatch.setattr(watched_download, "PIECE_BYTES", PIECE_BYTES)
+    monkeypatch.setattr(read_ahead, "PIECE_BYTES", PIECE_BYTES)
 
 
 def weights_in_cache():
@@ -118,6 +118,90 @@ def test_the_sweep_deletes_a_part_only_once_it_is_given_up(hub, reason):
         part.with_name(hub_server.etag(first_shard(hub))).touch()
     sweeping.sweep_if_due()
     assert not part.exists()
+
+
+def download_first_shard(hub, on_bytes=lambda received: None):
+    return watched_download.watched_download(MODEL, first_shard(hub).name, COMMIT, on_bytes).read_bytes()
+
+
+def test_a_large_file_comes_over_several_connections_at_once(hub, monkeypatch):
+    together, send_file = threading.Barrier(read_ahead.CONNECTIONS, timeout=SECONDS), hub_server.Handler.send_file
+
+    def send_once_all_have_asked(handler, path, with_body):
+        if with_body:
+            together.wait()
+        send_file(handler, path, with_body)
+
+    content = first_shard(hub).read_bytes()
+    monkeypatch.setattr(read_ahead, "RANGE_BYTES", -(-len(content) // (2 * read_ahead.CONNECTIONS)))
+    monkeypatch.setattr(hub_server.Handler, "send_file", send_once_all_have_asked)
+    assert download_first_shard(hub) == content
+
+
+def test_a_download_stops_while_the_hub_sends_nothing(hub):
+    is_silent, has_stopped = threading.Event(), threading.Event()
+
+    def fall_silent(connection):
+        is_silent.set()
+        has_stopped.wait(SECONDS)
+
+    def stop_in_the_silence(received):
+        if is_silent.is_set() and received == reports[-1]:
+            raise LoadAbandoned
+        reports.append(received)
+
+    hub.amid_weights, reports = fall_silent, []
+    with pytest.raises(LoadAbandoned):
+        download_first_shard(hub, stop_in_the_silence)
+    has_stopped.set()
+
+
+def test_a_mirror_that_ignores_ranges_sends_the_file_whole(hub, monkeypatch):
+    def send_whole(handler, path, with_body):
+        handler.send(path.read_bytes(), hub_server.etag(path), with_body)
+
+    stopped_part(hub)
+    monkeypatch.setattr(hub_server.Handler, "send_file", send_whole)
+    assert download_first_shard(hub) == first_shard(hub).read_bytes()
+
+
+def test_a_damaged_part_is_downloaded_anew(hub):
+    stopped_part(hub).write_bytes(bytes(PIECE_BYTES))
+    assert download_first_shard(hub) == first_shard(hub).read_bytes()
+
+
+def test_a_file_that_arrives_damaged_does_not_enter_the_cache(hub, monkeypatch):
+    monkeypatch.setattr(hub_server, "etag", lambda path: "0" * 64)
+    with pytest.raises(InvalidWeights, match="has arrived damaged"):
+        download_first_shard(hub)
+    assert list(Path(constants.HF_HUB_CACHE).glob("*/blobs/*")) == []
+
+
+def test_a_gated_file_comes_from_the_hubs_storage_which_never_sees_the_token(hub, monkeypatch):
+    answer, tokens_at_storage = hub_server.Handler.answer, []
+
+    def answer_as_the_hub_does(handler, with_body):
+        if handler.hub is storage:
+            tokens_at_storage.append(handler.headers["Authorization"])
+            return answer(handler, with_body)
+        if handler.headers["Authorization"] != "Bearer hf_accepted":
+            return handler.refuse(401, "GatedRepo")
+        handler.send_response(302)
+        handler.send_header("Location", storage.address + handler.path)
+        handler.send_header("X-Repo-Commit", COMMIT)
+        handler.send_header("X-Linked-ETag", f'"{hub_server.etag(first_shard(hub))}"')
+        handler.send_header("X-Linked-Size", str(first_shard(hub).stat().st_size))
+        handler.send_header("Content-Length", "0")
+        return handler.end_headers()
+
+    monkeypatch.setattr(hub_server.Handler, "answer", answer_as_the_hub_does)
+    monkeypatch.setattr(read_ahead, "RANGE_BYTES", 2 * PIECE_BYTES)
+    with hub_server.serving(hub.directory) as storage:
+        with pytest.raises(ModelNotFound, match="is gated; accept its terms"):
+            download_first_shard(hub)
+        monkeypatch.setenv("HF_TOKEN", "hf_accepted")
+        assert download_first_shard(hub) == first_shard(hub).read_bytes()
+    assert set(tokens_at_storage) == {None}
 
 
 def test_an_etag_that_is_a_path_is_refused(hub, monkeypatch):

@@ -5,6 +5,8 @@ import re
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
+from huggingface_hub import constants
+
 from dsd_core.errors import ModelNotFound
 from dsd_engine.weights.hub.names import is_hub_id
 from dsd_engine.weights.hub.repository import Directory, Repository
@@ -12,7 +14,7 @@ from dsd_engine.weights.lora.config import LoraConfig
 from dsd_engine.weights.lora.patches import NAME_THE_BASE
 
 _SNAPSHOT = re.compile(r".*[/\\]models--(?P<owner>[\w.-]+?)--(?P<name>[\w.-]+)[/\\]snapshots[/\\](?P<commit>\w{40})[/\\]?")
-"""Matches a directory in the hub's cache. Every machine finds that model by its id."""
+"""Matches a directory in a cache of the hub. Every machine finds that model by its id, unless the cache is not DSD's."""
 
 
 @runtime_checkable
@@ -27,10 +29,12 @@ def find_base(adapter: Repository, config: LoraConfig) -> Repository:
     if isinstance(adapter, KnowsItsBase):
         return adapter.find_base()
     name = f"{config.base}@{config.revision}" if config.revision else config.base
-    if cached := _SNAPSHOT.fullmatch(config.base):
-        name = f"{cached['owner']}/{cached['name']}@{cached['commit']}"
-    elif isinstance(adapter, Directory) and (directory := _directory(config.base, adapter.directory)):
+    directory = _directory(config.base, adapter.directory) if isinstance(adapter, Directory) else None
+    cached = _SNAPSHOT.fullmatch(config.base)
+    if directory and not (cached and directory.resolve().is_relative_to(Path(constants.HF_HUB_CACHE).resolve())):
         return Directory(directory)
+    if cached:
+        name = f"{cached['owner']}/{cached['name']}@{cached['commit']}"
     if not is_hub_id(name):
         raise ModelNotFound(f"{adapter} is an adapter of {config.base!r:.100}, which is not available here", NAME_THE_BASE)
     from dsd_engine.weights.hub.remote import HubRepository  # Slow to import, and a local base does not need it.

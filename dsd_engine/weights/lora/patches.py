@@ -201,7 +201,7 @@ class PatchFinder:
         modules = tuple(f".{module}.weight" for module in self._config.in_every_layer)
         kinds = {_LAYER_NUMBER.sub("", name) for name in adapted if name.endswith(modules)}
         for name in self._names.values():
-            if name not in adapted and _LAYER_NUMBER.sub("", name) in kinds:
+            if name not in adapted and name.endswith(modules) and _LAYER_NUMBER.sub("", name) in kinds:
                 raise self._other_base(f"it has no update for {name[:100]}, although its target_modules name that")
 
     def _unused(self, name: str) -> DsdError:

@@ -128,6 +128,17 @@ def test_a_relative_base_is_found_above_the_adapter(write, target, tmp_path):
     assert open_adapter(Directory(directory)).base.directory == tmp_path / "models" / "base"
 
 
+def test_a_base_in_the_hubs_cache_of_another_program_is_read_there(write, target, tmp_path, monkeypatch):
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    snapshot = shutil.copytree(target.directory, tmp_path / "scratch" / "models--acme--Kelp" / "snapshots" / hub_server.COMMIT)
+    assert open_adapter(Directory(write(base_model_name_or_path=str(snapshot)))).base.directory == snapshot
+
+
+def test_target_modules_may_name_single_layers(write):
+    directory = write("lora", values([1]), target_modules=["layers.1.self_attn.v_proj"])
+    assert list(open_adapter(Directory(directory)).patches) == ["model.layers.1.self_attn.v_proj.weight"]
+
+
 def test_a_merged_row_has_the_same_bits_in_any_chunk(write):
     adapter = open_adapter(Directory(write()))
     update = adapter.patches["model.layers.0.self_attn.v_proj.weight"].update

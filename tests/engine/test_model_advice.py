@@ -116,6 +116,13 @@ def test_a_checkpoint_that_pytorch_refuses_is_sent_to_the_conversion(publish):
 
 
 @slow
+@pytest.mark.parametrize("suffix", ["", ":Q8_0"])
+def test_a_checkpoint_that_attends_to_later_tokens_is_sent_to_neither_backend(publish, suffix):
+    publish("acme/Kelp", is_causal=False)
+    assert follow(refusal_of(f"acme/Kelp{suffix}").remedy) == ["dsd models"]
+
+
+@slow
 @pytest.mark.parametrize(
     ("name", "family", "expected"),
     [

@@ -20,7 +20,7 @@ from tests.conftest import SHAPE, build_model, save
 from tests.engine.llama_cpp.heads.tiny_heads import all_logits, feed, inputs_of
 from tests.engine.llama_cpp.tiny_models import PROCESSOR
 from tests.engine.weights.gguf.hub import CHECKPOINT, serving
-from tests.engine.weights.logits import KEYS_OF_16_BITS, TOKENS, logits_of, split_logits
+from tests.engine.weights.logits import KEYS_OF_16_BITS, TOKENS, assert_as_exact_as_q8_0_allows, logits_of, split_logits
 from tests.engine.weights.lora.test_merge import train
 
 pytestmark = pytest.mark.faults("gguf")
@@ -98,7 +98,6 @@ def test_a_published_checkpoint_with_an_image_encoder_and_fused_experts_gives_th
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_quantised_weights_are_the_exact_ones_rounded_and_run(tokenizer, tmp_path, family):
-    """A random recurrent model amplifies rounding so much that its logits would allow no tight bound."""
     model = text_model(family, tokenizer)
     directory = save(model, tokenizer, tmp_path / "model").directory
     exact, quantised = (find_model(f"{directory}:{kind}").weights for kind in ("F32", "Q8_0"))
@@ -107,7 +106,7 @@ def test_quantised_weights_are_the_exact_ones_rounded_and_run(tokenizer, tmp_pat
         stored = np.frombuffer(b"".join(quantised.pieces(name)), np.uint8)
         found = gguf.quants.dequantize(stored, gguf.GGMLQuantizationType(tensor.type))
         np.testing.assert_allclose(found, expected, rtol=0, atol=np.abs(expected).max() / 127, err_msg=name)
-    assert np.corrcoef(split_logits(f"{directory}:Q8_0").ravel(), logits_of(model).ravel())[0, 1] > 0.9
+    assert_as_exact_as_q8_0_allows(f"{directory}:Q8_0", model)
 
 
 def add_mtp_layer(family, tokenizer, target, directory):

@@ -10,7 +10,7 @@ from huggingface_hub import constants
 from dsd_engine.loader.find import find_model
 from dsd_engine.pytorch.families import FAMILIES
 from tests.conftest import build_model, save
-from tests.engine.weights.logits import KEYS_OF_16_BITS, TOKENS, logits_of, split_logits
+from tests.engine.weights.logits import KEYS_OF_16_BITS, assert_as_exact_as_q8_0_allows, logits_of, split_logits
 
 pytestmark = pytest.mark.faults("gguf")
 
@@ -93,4 +93,4 @@ def test_an_adapter_is_quantised_after_it_is_merged(tokenizer, tmp_path):
     stored = (b"".join(piece for name in theirs.tensors for piece in each.pieces(name)) for each in (ours, theirs))
     first, second = (np.frombuffer(content, np.int8) for content in stored)
     assert np.mean(first != second) < 1e-3  # A sum that differs in its last bit may round the other way.
-    assert split_logits(f"{tmp_path / 'lora'}:Q8_0").shape == (len(TOKENS), len(tokenizer))
+    assert_as_exact_as_q8_0_allows(f"{tmp_path / 'lora'}:Q8_0", merged)

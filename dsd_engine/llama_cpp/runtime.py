@@ -37,6 +37,7 @@ from dsd_engine.model.load_attempt import abandonable
 from dsd_engine.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
 from dsd_engine.model.shape import ModelShape
 from dsd_engine.weights.gguf import span_files, span_links
+from dsd_engine.weights.gguf.conversion import staging
 from dsd_engine.weights.gguf.cuts import Cut, Cutter
 from dsd_engine.weights.gguf.draft_heads import HeadPlan
 from dsd_engine.weights.gguf.llama_version import V1_0, LlamaVersion
@@ -201,7 +202,7 @@ class GgufRuntime:
         cuts = [(self.cutter.cut(layers), self.weights)]
         if self.head and self.head.own and layers.stop == self.shape.num_layers:
             cuts.append(self.head.own)
-        return sum(weights.download_bytes({piece.source for piece in cut.tensors.values()} - {""}) for cut, weights in cuts)
+        return sum(staging.download_bytes(each, {piece.source for piece in cut.tensors.values()} - {""}) for cut, each in cuts)
 
     @property
     def _span_directory(self) -> Path:
@@ -366,7 +367,10 @@ class GgufRuntime:
             # A drafter's worker would cut such a whole model again, which it cannot do to a link.
             may_link = may_link and (self.cutter.can_use_original_file or len(layers) < self.shape.num_layers)
             store = span_links if may_link and can_stream() and not (self.cutter.quirks.is_early or is_mapped) else span_files
-            path, lease = store.provide(directory, layers, cut, self.weights, progress or (lambda loaded, total: None))
+            progress = progress or (lambda loaded, total: None)
+            missing = span_links.missing_tensors(directory, layers, cut, self.weights)
+            with staging.staged(self.weights, layers, missing, progress):
+                path, lease = store.provide(directory, layers, cut, self.weights, progress)
         file = self._describe(layers, cut, path)
         return file if lease else replace(file, stored_layers=self.cutter.model.stored_layers), lease
 

@@ -9,10 +9,11 @@ from dsd_engine.model.interface import Model
 from dsd_engine.pytorch.stored_model import StoredModel
 from dsd_engine.weights.gguf.conversion.tokenizer import TEMPLATE_KEYS
 from dsd_engine.weights.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.shards import shard_weights
 from dsd_engine.weights.gguf.weights import Weights
 from dsd_engine.weights.hub.checkpoint_files import PROCESSOR_TEMPLATE, TEMPLATE_FILES, TOKENIZER_CONFIG, read_templates
 from dsd_engine.weights.hub.repository import Directory
-from dsd_engine.weights.sharing.folders import open_shards, shard_weights
+from dsd_engine.weights.sharing.folders import open_shards
 
 
 def source_files(model: Model) -> list[Path]:

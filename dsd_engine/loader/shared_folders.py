@@ -16,9 +16,10 @@ from dsd_engine.pytorch.stored_model import StoredModel
 from dsd_engine.weights import toy_model
 from dsd_engine.weights.gguf.conversion.file import ConvertedFile, convert
 from dsd_engine.weights.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.shards import cut_of
 from dsd_engine.weights.hub.names import HubName
 from dsd_engine.weights.hub.repository import Repository
-from dsd_engine.weights.sharing.folders import base_to_offer, cut_of, open_shards, shards_to_offer, whole_files_to_offer
+from dsd_engine.weights.sharing.folders import base_to_offer, open_shards, shards_to_offer, whole_files_to_offer
 from dsd_engine.weights.sharing.hash_list import ADAPTER, CHECKPOINT
 from dsd_engine.weights.sharing.offer import Offer, OwnFiles, copies_in_spans, pass_on
 from dsd_engine.weights.sharing.peer_files import SharedModel

@@ -324,6 +324,7 @@ class _SpanBuilder:
         """Write the missing tensors. Each checksum is recorded at once, so that an interrupted build can resume."""
         cached = self._tensors_elsewhere()
         self._weights.expect(source for name, source in self._sources.items() if name not in verified and source not in cached)
+        self._download_bytes = self._weights.download_bytes(self._sources.values())  # Only now is it known what peers send.
         if not verified:
             # It is not truncated, since another process may have it mapped.
             delete([self._incomplete], Kind.SPAN, "nothing in it could be verified")

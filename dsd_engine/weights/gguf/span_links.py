@@ -65,11 +65,18 @@ def provide(
 
 def is_stored(directory: Path, span: range, cut: Cut, weights: Weights) -> bool:
     """Return whether `provide` would find all of the span's tensors on the disk."""
+    return not missing_tensors(directory, span, cut, weights)
+
+
+def missing_tensors(directory: Path, span: range, cut: Cut, weights: Weights) -> set[str]:
+    """Return the tensors that `provide` would have to download or convert, by their names in the full model."""
+    if span_files.path_of(directory, span, weights).exists():
+        return set()
     sources = (piece.source for piece in cut.tensors.values() if piece.source)
     missing = {source for source in sources if not isinstance(weights.places[source].file, LocalFile)}
     for _, tensors in span_files.stored_tensors(weights, directory):
         missing -= tensors.keys()
-    return not missing or span_files.path_of(directory, span, weights).exists()
+    return missing
 
 
 def _borrow(path: Path, tensors: Mapping[str, Stored], wanted: Mapping[str, int], leases: list[Lease]) -> dict[str, Place]:

@@ -44,6 +44,16 @@ class Converts(Protocol):
         """Return the bytes that reading one of its tensors takes from the network, or its own if it takes none."""
 
 
+@runtime_checkable
+class PrefersPeers(Protocol):
+    """A `StoredFile` on the hub, or converted from there, whose tensors come from peers on the LAN where they have them."""
+
+    original: StoredFile
+
+    def is_on_lan(self, tensor: StoredTensor) -> bool:
+        """Return whether a peer offers one of its tensors. This may wait for the founder's hashing."""
+
+
 class Place(NamedTuple):
     file: StoredFile
     tensor: StoredTensor

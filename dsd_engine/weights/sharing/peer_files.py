@@ -105,6 +105,9 @@ class PeerFile:
             raise InvalidWeights(f"the hash list of {self} lacks a sample", "run the same release of DSD as the founder")
         return sample[:count]
 
+    def lists(self, tensor: StoredTensor) -> bool:
+        return self._extent_at(tensor.start) is not None
+
     def expect(self, starts: Sequence[int]) -> None:
         """Read ahead across the tensors at these offsets, which this thread is about to read in this order."""
         self._ahead.expected = [extent for start in starts if (extent := self._extent_at(start))]
@@ -174,8 +177,14 @@ class LanFirstFile:
         return self.original.sample(start, count)
 
     def download_bytes(self, tensor: StoredTensor) -> int:
-        """Return the hub's bytes. Asking whether a peer has the tensor could wait for the founder's hashing."""
-        return self.original.download_bytes(tensor) if isinstance(self.original, Converts) else tensor.nbytes
+        """Count on the hub until a download has asked the peers, since a plan must not wait for the founder's hashing."""
+        if not isinstance(self.original, Converts) or (self._has_looked and self.is_on_lan(tensor)):
+            return tensor.nbytes
+        return self.original.download_bytes(tensor)
+
+    def is_on_lan(self, tensor: StoredTensor) -> bool:
+        copy = self._peers_copy()
+        return copy is not None and copy.lists(tensor)
 
     def expect(self, starts: Sequence[int]) -> None:
         if copy := self._peers_copy():

@@ -19,13 +19,13 @@ from dsd_engine.weights.disk.stored_models import folders_root
 from dsd_engine.weights.gguf import span_files, span_links
 from dsd_engine.weights.gguf.conversion.numbers import QUANTISATIONS
 from dsd_engine.weights.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.shards import cut_of, shard_weights
 from dsd_engine.weights.gguf.weights import Weights
 from dsd_engine.weights.hub.names import HubName, is_commit
 from dsd_engine.weights.hub.repository import Repository, weight_files
 from dsd_engine.weights.hub.safetensors_header import SAMPLE_BYTES, StoredTensor, read_header, read_remote_header
 from dsd_engine.weights.retention.in_use import FOLDER_LOCK, FileClaim
 from dsd_engine.weights.retention.lease import Lease
-from dsd_engine.weights.sharing.folders import cut_of, shard_weights
 from dsd_engine.weights.sharing.hash_list import ADAPTER, CHECKPOINT, HUB_BASE, encode_list
 from dsd_engine.weights.sharing.hashing import hash_ranges
 from dsd_engine.weights.sharing.peer_files import PeerFile, SharedModel

@@ -6,7 +6,8 @@ vocabulary and the checksummed span files are derived from it as from any other 
 
 import hashlib
 from bisect import bisect_right
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cached_property, partial
 from typing import Any
 
@@ -22,6 +23,7 @@ from dsd_engine.weights.gguf.conversion.tied_head import is_copy
 from dsd_engine.weights.gguf.conversion.tokenizer import TokenizerFiles
 from dsd_engine.weights.gguf.format import StoredFile, StoredTensor, TensorShape, encode, lay_out
 from dsd_engine.weights.gguf.local_file import LocalFile
+from dsd_engine.weights.gguf.weights import Place
 from dsd_engine.weights.hub import safetensors_header
 from dsd_engine.weights.hub.checkpoint_files import TOKENIZER_CONFIG, has_optional, read_config
 from dsd_engine.weights.hub.repository import Repository, read_json, weight_files
@@ -37,6 +39,9 @@ UNQUANTISED = (ROUTER, "conv1d.weight")
 """The matrices that stay F32. A rounding error in a router selects another expert, and llama.cpp convolves only F32."""
 CONVERTED_ELEMENTS = 1 << 20
 """Tensor elements converted at a time: 4 MiB in float32."""
+
+Copies = Mapping[tuple[StoredFile, int], Place]
+"""Where this machine has tensors of a checkpoint on the hub, by their files and their offsets in those."""
 
 
 class ConvertedFile:
@@ -54,6 +59,9 @@ class ConvertedFile:
         self._latest: tuple[tuple[str, int], bytes] = ("", 0), b""
         self._held: tuple[CheckpointTensor | None, bytes] = None, b""
         self._intact: set[StoredFile] = set()
+        self._copies: list[Copies] = []
+        self.shards: Sequence[StoredFile] = ()
+        """The weight files of the checkpoint, or of the adapter's base."""
         self.projector: Callable[[], ConvertedFile] | None = None
         """Converts the checkpoint's vision half, if it has one. Nodes never call it."""
         self.generation: Mapping[str, Any] = {}
@@ -79,6 +87,10 @@ class ConvertedFile:
         return {file for source in self._sources.values() if isinstance(source, Source) for file in source.files}
 
     @property
+    def is_scattered(self) -> bool:
+        return any(isinstance(source, Source) and source.is_scattered for source in self._sources.values())
+
+    @property
     def identity(self) -> str:
         """A cache key made of the checkpoint files' identities and a hash of the generated header and RoPE factors."""
         return "\n".join([self._settings_hash, *sorted(file.identity for file in self.checkpoint_files)])
@@ -91,9 +103,22 @@ class ConvertedFile:
     def download_bytes(self, tensor: StoredTensor) -> int:
         """Return the bytes on the hub from which a tensor is converted. Peers get a local checkpoint already converted."""
         source = self._sources[self._find(tensor.start)[0]]
-        if isinstance(source, bytes) or all(file.is_here for file in source.files):
+        if isinstance(source, bytes) or all(self._place_of(each)[0].is_here for each in source.tensors):
             return tensor.nbytes
         return source.stored_bytes
+
+    def made_from(self, tensor: StoredTensor) -> list[CheckpointTensor]:
+        source = self._sources[self._find(tensor.start)[0]]
+        return [] if isinstance(source, bytes) else source.tensors
+
+    @contextmanager
+    def reading_from(self, copies: Copies) -> Iterator[None]:
+        """Within this context, `read` takes these tensors from their copies."""
+        self._copies.append(copies)
+        try:
+            yield
+        finally:
+            self._copies.remove(copies)
 
     def beginning(self, count: int) -> bytes:
         """Return up to `count` leading bytes of the GGUF header. Tensor data is read with `read`."""
@@ -142,16 +167,26 @@ class ConvertedFile:
         if key != (name, rows.start):
             for file in source.files:
                 self._require_intact(file)
-            weights = source.read(rows, self._read_held if source.is_shuffled else _read)
+            weights = source.read(rows, self._read_held if source.is_shuffled else self._read)
             converted = to_type(weights, self._layout.tensors[name].type)
             self._latest = (name, rows.start), converted
         return converted
+
+    def _read(self, tensor: CheckpointTensor, start: int, count: int) -> bytes:
+        file, first = self._place_of(tensor)
+        return file.read(first + start - tensor.stored.start, count)
+
+    def _place_of(self, tensor: CheckpointTensor) -> tuple[StoredFile, int]:
+        """Return the file from which a checkpoint's tensor is read now, and its offset in that."""
+        own = tensor.file, tensor.stored.start
+        copy = next((copies[own] for copies in tuple(self._copies) if own in copies), None)
+        return (copy.file, copy.tensor.start) if copy else own
 
     def _read_held(self, tensor: CheckpointTensor, start: int, count: int) -> bytes:
         """Read from a copy of the whole tensor. On the hub, each jump within a file would cost a request."""
         held, content = self._held
         if held is not tensor:
-            content = tensor.file.read(tensor.stored.start, tensor.stored.nbytes)
+            content = self._read(tensor, tensor.stored.start, tensor.stored.nbytes)
             self._held = tensor, content
         offset = start - tensor.stored.start
         return content[offset : offset + count]
@@ -163,10 +198,6 @@ class ConvertedFile:
         if isinstance(file, LocalFile):
             file.require_intact()
         self._intact.add(file)
-
-
-def _read(tensor: CheckpointTensor, start: int, count: int) -> bytes:
-    return tensor.file.read(start, count)
 
 
 def convert(repository: Repository, open_file: Callable[[str], StoredFile], quantisation: str) -> ConvertedFile:
@@ -181,7 +212,8 @@ def convert(repository: Repository, open_file: Callable[[str], StoredFile], quan
     settings = adapter.config if adapter else read_config(repository)
     has_projector = vision.has_projector(settings)
     config = _config(settings, place)
-    tensors = _merged_tensors(adapter) if adapter else stored_tensors(repository, open_file)
+    of_base = stored_tensors(base, _opener(base) if adapter else open_file)
+    tensors = _merged_tensors(of_base, adapter) if adapter else of_base
     decoder = _decoder_tensors(tensors, base, config, adapter)
     sources = config.sources(decoder)
     shapes = {
@@ -196,6 +228,7 @@ def convert(repository: Repository, open_file: Callable[[str], StoredFile], quan
     text_files = TextFiles(base, repository if adapter else None)
     metadata = {key: encode(value) for key, value in values.items()} | _tokenizer(text_files, config.vocab_size, has_projector)
     converted = ConvertedFile(place, metadata, shapes, contents)
+    converted.shards = list(dict.fromkeys(tensor.file for tensor in of_base.values()))
     converted.generation = text_files.generation()
     converted.quantisation = quantisation
     converted.adapter = adapter
@@ -209,9 +242,8 @@ def _config(settings: Mapping[str, Any], place: str) -> Config:
     return kind(settings, place)
 
 
-def _merged_tensors(adapter: Adapter) -> dict[str, CheckpointTensor]:
+def _merged_tensors(of_base: Tensors, adapter: Adapter) -> dict[str, CheckpointTensor]:
     """Return the tensors of an adapter's base, with the adapter's changes."""
-    of_base = stored_tensors(adapter.base, _opener(adapter.base))
     own_file = LocalFile(adapter.file.path, adapter.file.path.stat().st_size, adapter.file.stamp)
     merged = dict(of_base)
     for name, patch in adapter.patches.items():

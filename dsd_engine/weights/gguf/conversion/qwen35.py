@@ -136,7 +136,8 @@ class Qwen35Config(Config):
             for fused, matrices in (("gate_up_proj", ("gate", "up")), ("down_proj", ("down",))):
                 parts = [f"{module}.{expert}.{matrix}_proj.weight" for expert in range(experts) for matrix in matrices]
                 stack = self._stacked(parts, tensors)
-                yield f"{module}.{fused}", replace(stack, shape=(experts, stack.rows // experts, stack.width))
+                shape = experts, stack.rows // experts, stack.width
+                yield f"{module}.{fused}", replace(stack, shape=shape, is_scattered=True)
 
     def _stacked(self, names: list[str], tensors: Tensors) -> Source:
         """Return the matrix whose rows are those of the matrices `names`. Raises InvalidWeights."""

@@ -82,6 +82,8 @@ class Source:
     """The source of further columns, which `shape` includes."""
     is_shuffled: bool = False
     """Whether the runs are many and out of order, so that their tensor should be downloaded in one piece."""
+    is_scattered: bool = False
+    """Whether the runs are many small tensors, which their files hold in another order."""
 
     @classmethod
     def of(cls, tensor: CheckpointTensor) -> "Source":
@@ -101,7 +103,11 @@ class Source:
 
     @cached_property
     def files(self) -> frozenset[StoredFile]:
-        return frozenset(run.tensor.file for run in self._all_runs)
+        return frozenset(tensor.file for tensor in self.tensors)
+
+    @property
+    def tensors(self) -> list[CheckpointTensor]:
+        return [run.tensor for run in self._all_runs]
 
     @property
     def stored_bytes(self) -> int:

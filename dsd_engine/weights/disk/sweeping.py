@@ -9,7 +9,7 @@ from pathlib import Path
 
 from huggingface_hub import constants
 
-from dsd_engine.weights.disk.stored_models import folders_root, root
+from dsd_engine.weights.disk.stored_models import folders_root, root, size_of
 from dsd_engine.weights.gguf import span_files
 from dsd_engine.weights.retention import in_use
 from dsd_engine.weights.retention.deletion import PART_SUFFIX, Kind, delete, delete_folder, delete_if_empty
@@ -20,6 +20,8 @@ SMALL_CACHES = ("checks", "commits", "hashes", "shared", "verified", "vocabulari
 MAX_AGE_SECONDS = 90 * 24 * 3600.0
 MAX_BYTES = 2 << 30
 """Enough for about fifty models with the largest vocabularies."""
+MAX_FOLDER_BYTES = 10 << 30
+"""The budget of folders from peers. Each training run brings another adapter, which may hold a whole embedding."""
 SWEEP_SECONDS = 24 * 3600.0
 STAMP_FILE = "swept"
 
@@ -57,11 +59,18 @@ def _remove_abandoned_parts() -> None:
 
 
 def _remove_unused_folders() -> None:
-    """Delete the configs, tokenizers and adapters from peers that no process has opened for long."""
+    """Delete the configs, tokenizers and adapters from peers that are too old, or older than those that fill the budget."""
+    used_at: dict[Path, float] = {}
     for lock in folders_root().glob(f"*/{in_use.FOLDER_LOCK}"):
         with suppress(OSError):
-            if time.time() - lock.stat().st_mtime > MAX_AGE_SECONDS and not Lease.is_held(lock):
-                delete_folder(lock.parent, Kind.PEER_FOLDER, "its model has not been used for a long time")
+            used_at[lock] = lock.stat().st_mtime
+    newer_bytes = 0
+    for lock in sorted(used_at, key=used_at.__getitem__, reverse=True):
+        is_expired = time.time() - used_at[lock] > MAX_AGE_SECONDS or newer_bytes > MAX_FOLDER_BYTES
+        newer_bytes += size_of(lock.parent)
+        with suppress(OSError):
+            if is_expired and not Lease.is_held(lock):
+                delete_folder(lock.parent, Kind.PEER_FOLDER, "its model was used least recently")
 
 
 def _remove_earlier_projectors() -> None:

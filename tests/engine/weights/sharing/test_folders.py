@@ -11,7 +11,8 @@ import torch
 from huggingface_hub import constants
 from safetensors.numpy import save_file
 
-from dsd_core.errors import InvalidWeights, ModelNotFound, NoPeers
+from dsd_core.errors import InvalidWeights, ModelNotFound, NoPeers, UnsupportedModel
+from dsd_core.local_state.fetched_drafter import FetchedDrafter
 from dsd_core.planning.needs import SwarmModel
 from dsd_engine.loader.find import find_model
 from dsd_engine.loader.shared_folders import received_folders
@@ -27,6 +28,7 @@ from tests.conftest import LAYERS, build_model
 from tests.engine.weights.gguf import hub as mock_hub
 from tests.engine.weights.logits import span_logits
 from tests.engine.weights.lora.test_adapter import LORA, WEIGHTS, values
+from tests.engine.weights.sharing.test_gateway_drafter import EVENTS, outcome
 
 NAME = r"D:\models\tuned"
 PRIVATE = {"training_args.bin", "modeling_tuned.py", "wandb_key.json"}
@@ -132,6 +134,63 @@ async def test_a_client_gets_the_projector_of_a_vision_checkpoint(swarm, tuned):
     client = await swarm.join()
     projector = await client.run(shared_projector, client.model.weights)
     assert await client.run(b"".join, projector.pieces("v.post_ln.weight")) == norm.tobytes()
+
+
+@long
+@pytest.mark.parametrize(
+    ("file", "key"),
+    [("tokenizer_config.json", "vocab"), ("tokenizer_config.json", "gguf_file"), ("special_tokens_map.json", "tokenizer_file")],
+)
+async def test_a_tokenizer_from_peers_can_name_no_file_of_this_machine(swarm, tuned, original, file, key):
+    settings = json.loads((tuned / file).read_text()) if (tuned / file).exists() else {}
+    (tuned / file).write_text(json.dumps(settings | {key: str(original / "tokenizer.json")}))
+    await swarm.found(tuned, NAME)
+    client = await swarm.join()
+    with pytest.raises(UnsupportedModel, match=f"{file} of .* names a file in '{key}'"):
+        await client.run(client.model.tokenizer)
+
+
+@long
+@BOTH
+async def test_after_an_edit_that_no_sample_sees_no_stored_layer_or_prefix_is_used(swarm, tuned, suffix):
+    before = await swarm.found(f"{tuned}{suffix}", NAME)
+    node = await swarm.join()
+    old_model, old_logits = node.model, await node.run(span_logits, node.model)
+    await swarm.remove(before)
+    tensor = "model.layers.1.mlp.up_proj.weight"
+    shard = tuned / json.loads((tuned / INDEX).read_text())["weight_map"][tensor]
+    flip_byte(shard, read_header(shard)[tensor].start + 1)
+    founder = await swarm.found(f"{tuned}{suffix}", NAME)
+    await node.follow()
+    assert (node.model.shape, node.model.weights_id == old_model.weights_id) == (old_model.shape, False)
+    await assert_same_logits(node, founder)
+    assert not np.array_equal(await node.run(span_logits, node.model), old_logits)
+
+
+@long
+@BOTH
+async def test_another_machine_gets_the_founders_drafter_from_its_folder(swarm, tuned, capsys, suffix):
+    founder = await swarm.found(f"{tuned}{suffix}", NAME, **EVENTS)
+    name = f"{write_adapter(tuned.parent / 'small', str(tuned))}{suffix}"
+    assert (await outcome(capsys, founder, name))[-1]["state"] == "ready"
+    node = await swarm.join(**EVENTS)
+    fetched = FetchedDrafter.decode((await outcome(capsys, node, "auto"))[-1]["drafter"])
+    expected = await node.run(lambda: span_logits(node.sharing._models.open(fetched.name, fetched.root)))
+    assert np.array_equal(await founder.run(lambda: span_logits(find_model(name))), expected)
+
+
+@long
+async def test_progress_counts_the_converted_bytes_that_a_peer_on_the_lan_sends(swarm, tuned, tmp_path, monkeypatch):
+    name, reports = f"{mock_hub.CHECKPOINT}:Q8_0", []
+    with mock_hub.serving(tuned, tmp_path / "hub", monkeypatch):
+        founder = await swarm.found(name, name)
+        await founder.run(download, founder.model, range(LAYERS))
+        await founder.offer()
+        node = await swarm.join()
+        await node.run(download, node.model, range(1))  # The hash list comes with it.
+        before = founder.tap.sent
+        await node.run(download, node.model, range(1, 2), lambda loaded, total: reports.append((loaded, total)))
+    assert reports[-1] == pytest.approx((founder.tap.sent - before,) * 2, rel=0.01)
 
 
 @long
@@ -284,6 +343,18 @@ async def test_the_sweep_deletes_an_old_folder_only_when_nothing_uses_it(swarm, 
     assert await node.run(sweep)
     folder._claim.close()
     assert not await node.run(sweep)
+
+
+def test_the_sweep_keeps_the_latest_folders_that_fill_its_budget(tmp_path, monkeypatch):
+    monkeypatch.setattr(constants, "HF_HOME", str(tmp_path))
+    monkeypatch.setattr(sweeping, "MAX_FOLDER_BYTES", 150)
+    folders = [stored_models.folders_root() / (digit * 64) for digit in "012"]
+    for age, folder in enumerate(folders):
+        folder.mkdir(parents=True)
+        (folder / "served").write_bytes(b"x" * 100)
+        os.utime(folder / "served", (0, folder.stat().st_mtime - age))
+    sweeping.sweep_if_due()
+    assert [folder.exists() for folder in folders] == [True, True, False]
 
 
 @pytest.mark.parametrize("role", [CHECKPOINT, ADAPTER])

@@ -185,7 +185,7 @@ async def test_one_host_cannot_register_a_thousand_names():
         refused, names = 0, count(20, 1000)
         for _ in range(names):
             async with AsyncExitStack() as attempt:
-                attempt_relay = Running(attempt, relay.address, relay.peer, relay.metrics)
+                attempt_relay = Running(attempt, relay.address, relay.peer, relay.metrics, relay.withhold)
                 try:
                     tickets = await attempt_relay.register(stranger())
                 except OutOfCapacity as refusal:

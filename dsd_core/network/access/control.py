@@ -101,6 +101,7 @@ class AccessControl:
         """The founder of this public swarm, once it is known."""
         self.introducers: set[PeerId] = set()
         """The peers that the user has named, and that are therefore believed about the host."""
+        self._is_host_confirmed = False
         self.load()
 
     @classmethod
@@ -160,7 +161,8 @@ class AccessControl:
             return
         self.introducers.remove(informant)
         self.expect(host)
-        if host != self.host:
+        self._is_host_confirmed |= host == self.host
+        if not (self._is_host_confirmed or self.introducers):  # Nodes that were started apart each name themselves.
             advice = "if the swarm has a new host, join with the token that it prints"
             log.warning("%s names the host %s, but %s is pinned and stays; %s", informant, host, self.host, advice)
 

@@ -75,7 +75,16 @@ def test_only_a_named_peer_is_believed_about_the_host_and_only_once(caplog):
     assert access.host is None
     access.hear_of_host(HOST.peer_id, public_bytes_of(HOST.peer_id))
     access.hear_of_host(NODE.peer_id, public_bytes_of(STRANGER.peer_id))
-    assert (access.host, "is pinned and stays" in caplog.text) == (HOST.peer_id, True)
+    assert (access.host, caplog.text) == (HOST.peer_id, "")
+
+
+@pytest.mark.parametrize(("second", "warns"), [(HOST, False), (STRANGER, True)], ids=["confirmed", "contradicted"])
+def test_a_pinned_host_stays_with_a_warning_if_no_named_peer_confirms_it(caplog, second, warns):
+    access = AccessControl(OWN.peer_id)
+    access.expect(HOST.peer_id, [NODE.peer_id, second.peer_id])
+    access.hear_of_host(NODE.peer_id, public_bytes_of(STRANGER.peer_id))
+    access.hear_of_host(second.peer_id, public_bytes_of(second.peer_id))
+    assert (access.host, "is pinned and stays" in caplog.text) == (HOST.peer_id, warns)
 
 
 def test_a_bare_address_keeps_the_pinned_host_and_a_token_replaces_it(tmp_path):

@@ -123,7 +123,8 @@ def test_a_chat_goes_on_while_one_volunteer_pauses_and_another_leaves_and_return
     assert "Paris" in printed_by(guide.type("user$ dsd-client chat", "--temperature", "0"))
 
     chat_command = guide.shown()["chat_command"]
-    words = *shlex.split(chat_command)[1:], "--drafter", "swarm", "--temperature", "0", "--max-new-tokens", "10"
+    drafts = "--drafter", "swarm", "--schedule", "rounds"  # On these CPUs, no chosen schedule would ask for a draft.
+    words = *shlex.split(chat_command)[1:], *drafts, "--temperature", "0", "--max-new-tokens", "10"
     with closing(Chat(programs.start(hosts["user"], "dsd_client", *words, user="user"))) as chat:
         chat.goes_on()
         assert printed_by(guide.type("volunteer$ dsd pause", on="visitor")).startswith("paused: its memory is free")

@@ -23,6 +23,10 @@ INCHES_PER_BAR = 0.32
 MIN_TABLE_WIDTH = 180
 """The width that tables may take, in characters. Truncating them to a narrow terminal would make them unreadable."""
 RATIOS = f"Ratios are of the time per token, with 95 % intervals over the prompts. Those need runs of {MIN_RUNS} prompts."
+EXACT_TEXT_DIFFERS = (
+    "NO: an exact mode gave other text. Rounding depends on a pass's size, and decides near ties, above all with quantised "
+    "weights. Start llama.cpp's nodes with --deterministic to rule that out."
+)
 
 
 @dataclass(slots=True)
@@ -40,6 +44,9 @@ class ComparisonReport:
         names = ("ms/token", "x off", "x blocking", "accepted", "wasted", "TTFT ms", "same")
         table = table_of_modes(self.title, names, self.cells, _speed_rows)
         captions = [_caption(cell, comparison) for cell, comparison in self.cells.items()]
+        figures = (figure for comparison in self.cells.values() for figure in comparison.figures.values())
+        if any(not (figure.same_text or figure.exact) for figure in figures):
+            captions.append(EXACT_TEXT_DIFFERS)
         table.caption = Text("\n".join(filter(None, (RATIOS, *captions))), "table.caption")
         return table
 

@@ -58,7 +58,9 @@ def test_waste_and_acceptance_are_counted_over_all_answers() -> None:
 
 @pytest.mark.parametrize(("text", "same"), [((1, 2, 3, 4), True), ((1, 2), True), ((1, 9), False)])
 def test_outputs_are_compared_up_to_the_shorter_length(text: tuple[int, ...], same: bool) -> None:
-    assert figure_of(OFF, [[answer(1, (1, 2, 3))]], [text]).same_text is same
+    figure = figure_of(OFF, [[answer(1, (1, 2, 3))]], [text])
+    table = ComparisonReport("name", "title", {"": Comparison({OFF.name: figure})}).table()
+    assert (figure.same_text, "--deterministic" not in table.caption.plain) == (same, same)
 
 
 @pytest.mark.parametrize(("answers", "prompts", "tokens"), [(3, 0, 0), (4, 1, 8), (11, 2, 16), (12, 3, 24), (23, 3, 24)])

@@ -127,7 +127,8 @@ def test_a_chat_goes_on_while_one_volunteer_pauses_and_another_leaves_and_return
     words = *shlex.split(chat_command)[1:], *drafts, "--temperature", "0", "--max-new-tokens", "10"
     with closing(Chat(programs.start(hosts["user"], "dsd_client", *words, user="user"))) as chat:
         chat.goes_on()
-        assert printed_by(guide.type("volunteer$ dsd pause", on="visitor")).startswith("paused: its memory is free")
+        paused = printed_by(guide.type("volunteer$ dsd pause", on="visitor"))
+        assert re.match(r"paused: until \d\d:\d\d on .*; its memory is free", paused)
         wait_until(lambda: len(stages()) == 3)
         chat.goes_on()
 

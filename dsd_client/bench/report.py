@@ -25,7 +25,7 @@ MIN_TABLE_WIDTH = 180
 RATIOS = f"Ratios are of the time per token, with 95 % intervals over the prompts. Those need runs of {MIN_RUNS} prompts."
 EXACT_TEXT_DIFFERS = (
     "NO: an exact mode gave other text. Rounding depends on a pass's size, and decides near ties, above all with quantised "
-    "weights. Start llama.cpp's nodes with --deterministic to rule that out."
+    "weights. To rule that out, start llama.cpp's nodes with --deterministic, or set DSD_DETERMINISTIC=1 for --delay."
 )
 
 

@@ -160,8 +160,8 @@ def test_another_quantisation_is_named_by_the_node_and_by_status(host, programs)
     [refused] = [peer for peer in listed["peers"] if peer["address"] == SECOND]
     assert (code, refused["state"]) == (9, "refused")
     assert f"{F16!r}, another quantisation" in refused["problem"]
-    unnamed = programs.run(host, "dsd_client", "status", "--join", FIRST)
-    assert (unnamed.returncode, "the same model and quantisation" in unnamed.stderr) == (2, True)
+    code, unnamed = status(programs, host, "--join", FIRST)  # Without --model, it takes the model of the swarm's host.
+    assert (code, [peer["address"] for peer in unnamed["peers"] if peer["state"] == "refused"]) == (9, [SECOND])
 
 
 @pytest.mark.parametrize("by_token", [False, True])

@@ -1,5 +1,6 @@
 """Formats and parses sizes of memory and files for users."""
 
+import math
 import re
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -9,7 +10,11 @@ MAX_GIB = 2.0**33
 
 
 def format_bytes(nbytes: int) -> str:
-    return f"{nbytes / GIB:,.1f} GiB" if nbytes >= GIB else f"{nbytes / MIB:.0f} MiB"
+    if nbytes >= GIB:
+        return f"{nbytes / GIB:,.1f} GiB"
+    if nbytes >= MIB:
+        return f"{nbytes / MIB:.0f} MiB"
+    return f"{math.ceil(nbytes / 1024)} KiB"
 
 
 def parse_gib(text: str) -> float | None:

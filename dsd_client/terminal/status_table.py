@@ -51,7 +51,7 @@ def render(model: str, num_layers: int, found: Survey, drafters: Sequence[PeerRe
         notes.append(f"all {num_layers} layers of {model} are covered")
         notes.append(f"pipeline: {' -> '.join(peer.label for peer in found.peers if peer.in_route)}")
     elif found.missing_memory_bytes:
-        notes.append(f"{_size(found.missing_memory_bytes)} of memory is missing; add a machine that can spare that much")
+        notes.append(f"{format_bytes(found.missing_memory_bytes)} of memory is missing; add a machine that can spare that much")
     if lines and notes:
         lines.append(Text())
     for note in notes:
@@ -156,7 +156,7 @@ def _firewall_hint(peer: PeerView) -> str:
 
 
 def _machine(peer: PeerView) -> str:
-    hardware = peer.memory_bytes and f"{peer.gpu or 'CPU'}, {_size(peer.memory_bytes)}"
+    hardware = peer.memory_bytes and f"{peer.gpu or 'CPU'}, {format_bytes(peer.memory_bytes)}"
     return ": ".join(part for part in (peer.name, hardware) if part)
 
 
@@ -164,7 +164,7 @@ def describe_progress(peer: PeerView) -> str:
     if not peer.bytes_to_load:
         return ""
     loaded = peer.loaded_bytes or 0
-    return f"loading: {100 * loaded // peer.bytes_to_load}% of {_size(peer.bytes_to_load)}"
+    return f"loading: {100 * loaded // peer.bytes_to_load}% of {format_bytes(peer.bytes_to_load)}"
 
 
 def _wrap(text: str, width: int, *, indent: int = 0, style: str = "") -> Iterator[Text]:
@@ -177,10 +177,6 @@ def _duration(seconds: float | None) -> str:
     if seconds is None:
         return "-"
     return f"{seconds * 1000:.1f} ms" if seconds < 0.9999 else f"{seconds:.1f} s"
-
-
-def _size(nbytes: int) -> str:
-    return f"{nbytes / 2**30:.1f} GiB" if nbytes >= 2**30 else f"{max(1, nbytes / 2**20):.0f} MiB"
 
 
 def _count(tokens: int) -> str:

@@ -1,6 +1,5 @@
 """Keeps the totals that a node has given to its swarms since its first start, in a file of its data directory."""
 
-import math
 from dataclasses import asdict, astuple, dataclass
 from pathlib import Path
 from typing import Annotated, Literal
@@ -10,7 +9,7 @@ from pydantic import Field
 from dsd_core.errors import UsageError
 from dsd_core.network import private_file
 from dsd_core.network.private_json import read_json, write_json
-from dsd_core.sizes import MIB, format_bytes
+from dsd_core.sizes import format_bytes
 
 FILE, VERSION = "totals.json", 1
 HOUR_SECONDS = 3600
@@ -33,7 +32,7 @@ class Totals:
 
     def describe(self) -> str:
         requests = f"{self.served_requests:,} request{'s' * (self.served_requests != 1)}"
-        sent = format_bytes(self.sent_bytes) if self.sent_bytes >= MIB else f"{math.ceil(self.sent_bytes / 1024)} KiB"
+        sent = format_bytes(self.sent_bytes)
         return f"{requests} and {self.computed_tokens:,} tokens in {_duration(self.served_seconds)}, with {sent} sent"
 
 

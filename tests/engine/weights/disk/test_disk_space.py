@@ -146,7 +146,7 @@ def test_the_sweep_applies_the_budget_and_spares_what_a_stopped_node_last_served
         written(served / lock, 0, days_ago=400)
     sweeping.sweep_if_due()
     assert ((served / "0-4.gguf.incomplete").exists(), unused.exists()) == (True, False)
-    assert f"deleted {unused / '0-4.gguf.incomplete'} (0 MiB): unused layers may take" in caplog.text
+    assert f"deleted {unused / '0-4.gguf.incomplete'} (8 KiB): unused layers may take" in caplog.text
     assert remove_model("served"), "its owner may still delete it"
 
 

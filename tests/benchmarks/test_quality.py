@@ -200,9 +200,10 @@ async def test_chat_is_replayed_with_chains_of_a_translated_drafter(target, fore
 
 @pytest.mark.faults("benchmarks")
 async def test_each_tolerance_is_paired_with_the_exact_answers(tmp_path, capsys):
-    (tmp_path / "test.jsonl").write_text("".join(json.dumps({"question": each, "answer": "7"}) + "\n" for each in QUESTIONS))
+    questions = *QUESTIONS, "Question: Ben"  # An interval needs three.
+    (tmp_path / "test.jsonl").write_text("".join(json.dumps({"question": each, "answer": "7"}) + "\n" for each in questions))
     files = ["--target", PAIR.target, "--drafters", PAIR.drafter, "--data", str(tmp_path), "--out", str(tmp_path)]
-    await main(["answers", *files, "--first", "1", "--prompts", "2", "--tokens", "20", *MATH.split()])
+    await main(["answers", *files, "--first", "1", "--prompts", "3", "--tokens", "20", *MATH.split()])
     printed = capsys.readouterr().out
     exact = printed.partition("tolerance 0.5")[0]
     assert "1.000 (1.000 to 1.000) times the exact length; 0.0% relaxed" in exact

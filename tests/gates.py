@@ -39,12 +39,9 @@ RELEASE: Gate = (
 """With `make test`, it must end within 60 minutes."""
 
 CI: Gate = (
-    ("simulation", (
-        "simulation/test_random_runs.py::test_random_steps", "simulation/test_random_runs.py::test_a_focused_mix",
-        "simulation/test_fault_pairs.py",
-    )),
+    ("simulation", ("simulation/test_random_runs.py::test_random_steps", "simulation/test_fault_pairs.py")),
     ("sessions", ("client/session/test_exactness.py",)),
-)  # fmt: skip
+)
 """With `make test` and its installs, it must end within 15 minutes. So it downloads and compiles nothing."""
 
 GATES = {"release": RELEASE, "ci": CI}

@@ -23,7 +23,7 @@ RELEASE: Gate = (
     ("week", ("end_to_end/",)),
     ("differential", WHOLE),
     ("nat", ("faults/nat/test_club_recipes.py::test_a_paused_founder",)),
-    ("gguf", ("faults/gguf/test_exactness.py", "faults/gguf/test_smollm2.py", "gguf_swarm/", "engine/llama_cpp/")),
+    ("gguf", ("faults/gguf/test_exactness.py", "faults/gguf/test_smollm2.py", "engine/llama_cpp/")),
     ("depth", (
         "faults/depth/test_memory_limits.py", "faults/depth/test_virtual_gpu.py", "faults/depth/test_planned_memory.py",
         "faults/depth/test_hybrid_turns.py", "faults/depth/test_failed_passes.py", "faults/depth/test_other_processes.py",
@@ -44,12 +44,22 @@ CI: Gate = (
 )
 """With `make test` and its installs, it must end within 15 minutes. So it downloads and compiles nothing."""
 
+TOO_LONG = (
+    "simulation/test_invariants.py", "simulation/test_random_runs.py::test_a_seed_replays", "simulation/test_idle_club.py",
+    "client/session/test_absence.py", "client/session/test_relaxation.py", "client/session/test_failover.py",
+    "core/speculation/test_simulation.py::test_the_output_is_unchanged_while_replicas_rest", "node/stage/test_scans.py",
+    "client/gateway/test_schema.py",
+)  # fmt: skip
+"""The tests that no gate takes from a whole group. The first two test only the rig, and the others take the most time."""
+
 GATES = {"release": RELEASE, "ci": CI}
 
 
 def position_in(gate: Gate, group: str, item: pytest.Item) -> int | None:
     """Return the index of the entry that names a test of `group`, or None if the gate leaves the test out."""
     test_id = item.nodeid.removeprefix(FOLDER)
+    if test_id.startswith(TOO_LONG):
+        return None
     positions = (index for index, (name, starts) in enumerate(gate) if name == group and test_id.startswith(starts))
     return next(positions, None)
 

@@ -8,7 +8,7 @@ import sys
 import pytest
 import yaml
 
-from tests.gates import GATES
+from tests.gates import GATES, TOO_LONG
 from tests.sample_suite import run_make
 from tests.tiers import GROUPS, TESTS, groups_of
 
@@ -84,6 +84,12 @@ def test_every_entry_of_a_gate_names_tests_of_its_group(gate):
             path, _, test = start.partition("::")
             named = (file for name, file in files.items() if name.startswith(path))
             assert any(group in groups_of(file) and test in file.read_text() for file in named), (group, start)
+
+
+@pytest.mark.parametrize("start", TOO_LONG)
+def test_what_the_gates_leave_out_exists(start):
+    path, _, test = start.partition("::")
+    assert f"def {test}" in (TESTS / path).read_text()
 
 
 def test_a_gate_runs_only_the_long_tests_that_it_lists(tmp_path):

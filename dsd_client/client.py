@@ -39,7 +39,6 @@ from dsd_client.deadline import Deadline
 from dsd_client.documents.extractor import Extractor
 from dsd_client.drafters.auto import drafter_candidates, missing_drafter
 from dsd_client.drafters.choice import choose_drafter, draft_model_in, name_of
-from dsd_client.drafters.local import DrafterSource
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.forks import closed, opened, require_own
 from dsd_client.images.encoder import ImageEncoder
@@ -61,7 +60,6 @@ from dsd_client.session.prefix_index import PrefixIndex
 from dsd_client.session.retrial import Retrials
 from dsd_client.session.scoring import PromptScorer
 from dsd_client.session.waiting import RequestWait
-from dsd_client.session.warm_start import WarmStartCache
 from dsd_client.target_model import TargetModel
 from dsd_client.token_cache import TokenCache
 from dsd_core.address import Address
@@ -72,8 +70,10 @@ from dsd_core.planning.needs import SwarmModel
 from dsd_core.speculation.drafting.contexts import Drafter
 from dsd_core.speculation.prefix import packed
 from dsd_core.speculation.sampling.target import Grammar
+from dsd_core.speculation.schedules.warm_start import WarmStartCache
 from dsd_core.system.caller_errors import as_usage_error
 from dsd_core.system.tasks import cancel_all, run_shielded
+from dsd_engine.drafters.local import DrafterSource
 from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.model.interface import Model
 from dsd_engine.weights.disk.sweeping import sweep_if_due

@@ -13,7 +13,6 @@ import psutil
 
 from dsd_client.bench.stage_profile import plain_times
 from dsd_client.client import Client
-from dsd_client.drafters.local import DraftModelSource
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.peers.draft_head import usable_head
 from dsd_client.peers.stage import CPU_SALT, Stage, coarsest_dtype
@@ -27,6 +26,7 @@ from dsd_core.speculation.costs import CostCurve
 from dsd_core.wire.bandwidth import bandwidths_from_wire
 from dsd_core.wire.profile import PlainTimes
 from dsd_core.wire.v1 import stage_pb2
+from dsd_engine.drafters.local import DraftModelSource
 from dsd_engine.model.interface import Runtime
 from dsd_engine.model.platform_info import describe_platform
 from dsd_engine.weights import toy_model

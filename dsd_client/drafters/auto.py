@@ -4,11 +4,11 @@ import logging
 from collections.abc import Callable
 from pathlib import Path
 
-from dsd_client.drafters.local import DrafterSource, load_drafter
 from dsd_client.drafters.stored import stored_drafter
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import DsdError, cause_of
 from dsd_core.local_state.fetched_drafter import FetchedDrafter
+from dsd_engine.drafters.local import DrafterSource, load_drafter
 from dsd_engine.loader.drafter_cache import cached_drafter
 from dsd_engine.loader.shared_models import PeerModels
 from dsd_engine.loader.siblings import find_drafters

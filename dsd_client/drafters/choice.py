@@ -4,7 +4,6 @@ from functools import partial
 from pathlib import Path
 
 from dsd_client.drafters.auto import CACHED, drafter_candidates, load_auto_drafter, load_fetched_drafter
-from dsd_client.drafters.local import DrafterSource, DraftModelSource, NgramSource, load_drafter
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.drafters.remote import SwarmSource
 from dsd_client.drafters.stored import launchers_drafter
@@ -13,6 +12,7 @@ from dsd_client.plugins.checks import plugin_name
 from dsd_client.target_model import TargetModel
 from dsd_core.local_state.fetched_drafter import FETCHED, FetchedDrafter
 from dsd_core.speculation.drafting.contexts import Drafter
+from dsd_engine.drafters.local import DrafterSource, DraftModelSource, NgramSource, load_drafter
 from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.model.interface import Model
 from dsd_engine.model.tokenizer import vocabulary_hash

@@ -5,7 +5,6 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 
 from dsd_client.conversation_options import ChatKey
-from dsd_client.drafters.local import DrafterSource, DraftModelSource, SessionDrafter
 from dsd_client.drafters.remote import SwarmSource
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import ErrorText, UsageError
@@ -15,6 +14,7 @@ from dsd_core.speculation.drafting.recall import DraftCache, DraftCacheMerger, R
 from dsd_core.speculation.drafting.successors import WIDTH, Successors
 from dsd_core.speculation.drafting.text_index import IndexCache
 from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_engine.drafters.local import DrafterSource, DraftModelSource, SessionDrafter
 from dsd_engine.model.tokenizer import vocabulary_hash
 
 BUNDLED_CACHES = Path(__file__).with_name("caches")

@@ -11,7 +11,6 @@ from functools import partial
 from typing import Self
 
 from dsd_client.conversation_options import ChatKey
-from dsd_client.drafters.local import NgramSource, SessionDrafter
 from dsd_client.failover.timers import SIDE_CALL_SECONDS
 from dsd_client.peers.contact import PeerName
 from dsd_client.peers.drafter_peer import DrafterPeer
@@ -25,6 +24,7 @@ from dsd_core.wire.chats import chat_label
 from dsd_core.wire.codec import rule_to_wire
 from dsd_core.wire.drafts import TrunkSender, proposals_from_wire
 from dsd_core.wire.v1 import drafter_pb2
+from dsd_engine.drafters.local import NgramSource, SessionDrafter
 
 log = logging.getLogger(__name__)
 

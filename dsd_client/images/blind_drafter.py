@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import numpy as np
 
-from dsd_client.drafters.local import SessionDrafter
 from dsd_core.speculation.drafting.contexts import Contexts, Proposal
 from dsd_core.speculation.ids import TokenId
 from dsd_core.speculation.images import FIRST_IMAGE_TOKEN
 from dsd_core.speculation.prefix import Trunk, as_array, common_prefix
+from dsd_engine.drafters.local import SessionDrafter
 from dsd_engine.model.interface import Tokenizer
 
 SPACES = ("\N{LATIN CAPITAL LETTER G WITH DOT ABOVE}", "\N{LOWER ONE EIGHTH BLOCK}")

@@ -8,6 +8,7 @@ from dsd_client.peers.stage import CPU_SALT, Stage
 from dsd_client.peers.transfer import hop_formats, row_seconds
 from dsd_core.network.cpu_tag import TAG_BYTES, cpu_tag, gpu_tags
 from dsd_core.speculation.costs import PipelineCosts
+from dsd_core.wire.costs import draft_seconds_from_wire
 
 
 def pipeline_costs(
@@ -31,6 +32,8 @@ def pipeline_costs(
         prefers_chains=any(stage.description.prefers_chains for stage in stages),
         rollback_rows=min((stage.description.rollback_rows for stage in stages if stage.description.prefers_chains), default=0),
         link_row_seconds=_link_row_seconds(stages, extra_row_bytes),
+        decodes_ahead=len(stages) == 1 and stages[0].description.decodes_ahead,
+        node_draft_seconds=draft_seconds_from_wire(stages[0].description),
     )
 
 

@@ -37,7 +37,6 @@ from dsd_client.chat.messages import InvalidRequest
 from dsd_client.client import Client as SwarmClient
 from dsd_client.conversation_options import MAX_NEW_TOKENS, Parsed
 from dsd_client.deadline import Deadline
-from dsd_client.drafters.local import DrafterSource
 from dsd_client.embeddings.results import RankedDocument
 from dsd_client.message_types import Message, Messages
 from dsd_client.own_node import is_served_for, wake_own_node
@@ -56,6 +55,7 @@ from dsd_client.target_model import TargetModel
 from dsd_core.errors import DsdError, ErrorText, UsageError
 from dsd_core.planning.needs import SwarmModel
 from dsd_core.speculation.drafting.contexts import Drafter
+from dsd_engine.drafters.local import DrafterSource
 
 if TYPE_CHECKING:
     from dsd_client.embeddings.embedder import Embedder

@@ -14,7 +14,6 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, TypeVarTuple
 
-from dsd_client.drafters.local import SessionDrafter
 from dsd_client.drafters.remote import peers_behind, swarm_drafter_in
 from dsd_client.failover.timers import POLL_SECONDS, RECHECK_SECONDS
 from dsd_client.peers.draft_head import with_head_costs
@@ -61,6 +60,7 @@ from dsd_core.speculation.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.speculation.prefix import packed
 from dsd_core.speculation.session import Session
 from dsd_core.system.tasks import TaskSet, first_of, run_shielded
+from dsd_engine.drafters.local import SessionDrafter
 
 log = logging.getLogger(__name__)
 

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from functools import partial
 
 from dsd_client.conversation_options import ChatKey, ConversationOptions, Schema, definition_of
-from dsd_client.drafters.local import DrafterSource, SessionDrafter
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.images.blind_drafter import BlindDrafter
 from dsd_client.images.encoder import ImageEncoder
@@ -37,13 +36,14 @@ from dsd_client.session.setup import (
 from dsd_client.session.speculation import cold_state
 from dsd_client.session.tracing import Traced
 from dsd_client.session.waiting import RequestWait
-from dsd_client.session.warm_start import WarmStartCache
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import DsdError, PromptTooLong, UsageError
 from dsd_core.speculation.drafting.contexts import Drafter
 from dsd_core.speculation.drafting.guide import Guide
 from dsd_core.speculation.prefix import packed
 from dsd_core.speculation.sampling.target import Grammar
+from dsd_core.speculation.schedules.warm_start import WarmStartCache
+from dsd_engine.drafters.local import DrafterSource, SessionDrafter
 from dsd_engine.grammar.grammars import Grammars
 from dsd_engine.grammar.schema import schema_grammar
 

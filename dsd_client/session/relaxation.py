@@ -12,7 +12,6 @@ from numpy.typing import NDArray
 
 from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.conversation_options import ConversationOptions
-from dsd_client.drafters.local import DrafterSource, DraftModelSource, SessionDrafter
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.failover.timers import MEASUREMENT_TTL_SECONDS, PROBE_WAIT_SECONDS
 from dsd_client.peers.pipeline_choice import links_of
@@ -43,6 +42,7 @@ from dsd_core.speculation.sampling.target import ChoiceRule, Grammar, within_fil
 from dsd_engine.chat.reasoning_formats import detect_reasoning_tags, handles_reasoning
 from dsd_engine.chat.template import template_source
 from dsd_engine.chat.tool_formats import detect_tool_format
+from dsd_engine.drafters.local import DrafterSource, DraftModelSource, SessionDrafter
 
 LOCAL_HOP_SECONDS = 0.002
 """The time of a local hop including processing, in seconds. Latency up to this does not justify inexact output."""

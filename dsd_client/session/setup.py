@@ -5,13 +5,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from dsd_client.conversation_options import ConversationOptions
-from dsd_client.drafters.local import DrafterSource, DraftModelSource, SessionDrafter
 from dsd_client.drafters.recall import RecallDrafter, RecallSource
 from dsd_client.peers.stage import Stage, coarsest_dtype, names_of
 from dsd_client.plugins.drafter import PluginSource
 from dsd_client.session.relaxation import AcceptanceOptions
 from dsd_client.session.speculation import fixed_length, new_policy
-from dsd_client.session.warm_start import PipelineKey
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import UsageError
 from dsd_core.speculation.acceptance.acceptance import Acceptance
@@ -19,8 +17,10 @@ from dsd_core.speculation.drafting.guide import Guide
 from dsd_core.speculation.sampling.target import ChoiceRule, Grammar
 from dsd_core.speculation.schedules.estimates import DRAFT_SHARE
 from dsd_core.speculation.schedules.streaming import WarmState
+from dsd_core.speculation.schedules.warm_start import PipelineKey
 from dsd_core.speculation.session import Session, SessionConfig
 from dsd_core.wire.codec import JUDGED_TOP_COUNT, MAX_FRAME_ROWS
+from dsd_engine.drafters.local import DrafterSource, DraftModelSource, SessionDrafter
 
 FRAME_BYTES = 1 << 20
 """The maximum size of the hidden states of a prompt's frame, in bytes. It bounds a message on a LAN."""

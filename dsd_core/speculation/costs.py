@@ -69,6 +69,10 @@ class PipelineCosts:
     """The draft model computes on a CPU. That goes without saying unless a stage is `on_gpus`."""
     rollback_rows: int = 0
     """If it `prefers_chains`: the most drafts after a frame's first row that every stage takes back without a replay."""
+    decodes_ahead: bool = False
+    """One node has the whole model, and can decode without waiting for the client."""
+    node_draft_seconds: float | None = None
+    """If it `decodes_ahead`: a step of that node's own draft model, or None if it has none."""
 
     @property
     def drafts_on_gpu(self) -> bool:
@@ -108,7 +112,8 @@ class PipelineCosts:
 
     def _without_times(self) -> tuple[object, ...]:
         has_curves = [curve is not None for curve in self.stages]
-        return has_curves, replace(self, stages=(), network_seconds=None, link_row_seconds=(), tapped_link_row_seconds=())
+        without_links = replace(self, network_seconds=None, link_row_seconds=(), tapped_link_row_seconds=())
+        return has_curves, replace(without_links, stages=(), node_draft_seconds=None)
 
     def _compared_seconds(self) -> list[float]:
         """Return each stage's pass and the round trip, for frames of several sizes."""

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from dsd_core.speculation.costs import MAX_POINTS, CostCurve
+from dsd_core.speculation.schedules.ahead_plan import ahead_token_seconds
 from dsd_core.wire.v1 import stage_pb2
 
 
@@ -15,6 +16,19 @@ def costs_to_wire(curve: CostCurve | None) -> tuple[list[int], list[int]]:
 def costs_from_wire(description: stage_pb2.DescribeResponse) -> CostCurve | None:
     """Return the advertised curve, or None if there is no valid one."""
     return curve_from_columns(description.pass_rows, description.pass_micros)
+
+
+def draft_seconds_from_wire(description: stage_pb2.DescribeResponse) -> float | None:
+    """Return the time of a step of the draft model with which a stage decodes ahead, or None if it has none."""
+    return description.draft_micros / 1e6 if description.decodes_ahead and description.draft_micros else None
+
+
+def ahead_seconds_from_wire(description: stage_pb2.DescribeResponse) -> float | None:
+    """Predict the time per token of a stage that decodes ahead. Return None if it cannot, or has no valid curve."""
+    curve = costs_from_wire(description)
+    if curve is None or not description.decodes_ahead:
+        return None
+    return ahead_token_seconds(curve, draft_seconds_from_wire(description), has_head=description.HasField("head"))
 
 
 def curve_from_columns(rows: Sequence[int], micros: Sequence[int]) -> CostCurve | None:

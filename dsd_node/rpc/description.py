@@ -49,6 +49,7 @@ def describe_span(source: Model, scheduler: Scheduler, cpu_salt: bytes) -> stage
         head=head_info_to_wire(head.info) if (head := head_of(span)) else None,
         passes_taps=passes_taps(span),
         images=image_support_to_wire(image_support_of(span)),
+        decodes_ahead=span.starts and span.ends,
     )
 
 

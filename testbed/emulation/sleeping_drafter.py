@@ -4,13 +4,13 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dsd_client.drafters.local import LocalDrafter
 from dsd_core.speculation.drafting.contexts import Candidates, Contexts
 from dsd_core.speculation.drafting.guessers import MultiStep
 from dsd_core.speculation.events import DraftedToken
 from dsd_core.speculation.ids import TokenId
 from dsd_core.speculation.prefix import common_prefix
 from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_engine.drafters.local import LocalDrafter
 from dsd_engine.model.compute_thread import ComputeThread
 from testbed.emulation.sleeping_model import Agreement, Path, SleepingModel
 from testbed.emulation.sleeping_span import wait_until

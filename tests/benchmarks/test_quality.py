@@ -23,7 +23,6 @@ from benchmarks.real_models.recording import Position, Recording, finish_all
 from benchmarks.real_models.replay import replayed_seconds
 from dsd_client.bench.grading import final_number
 from dsd_client.bench.intervals import PairedLoss, mean_interval
-from dsd_client.drafters.local import load_drafter
 from dsd_client.session.token_classes import token_texts
 from dsd_client.target_model import TargetModel
 from dsd_core.speculation.acceptance.acceptance import Exact
@@ -31,6 +30,7 @@ from dsd_core.speculation.acceptance.zones import Zones
 from dsd_core.speculation.drafting.contexts import Contexts
 from dsd_core.speculation.events import DraftedToken
 from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_engine.drafters.local import load_drafter
 from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.weights import toy_model
 from testbed.emulation.verdicts import generate

@@ -12,10 +12,10 @@ from llguidance import LLParserLimits
 
 from dsd_client import SamplingParams
 from dsd_client.client import Client
-from dsd_client.drafters.local import LocalDrafter
 from dsd_core.errors import UsageError
 from dsd_core.speculation.drafting.guessers import MultiStep
 from dsd_core.speculation.events import DraftedToken
+from dsd_engine.drafters.local import LocalDrafter
 from dsd_engine.grammar.matcher import Matcher
 from dsd_engine.grammar.schema import joined_grammar
 from dsd_engine.grammar.vocabulary import read_vocabulary

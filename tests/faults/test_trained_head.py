@@ -13,8 +13,8 @@ from dsd_client.commands.demo import PROMPTS
 from dsd_client.commands.options import GenerationOptions
 from dsd_client.emulation.local_swarm import LocalSwarm
 from dsd_client.session import lane_link
-from dsd_client.session.warm_start import WarmStartCache
 from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.schedules.warm_start import WarmStartCache
 from dsd_engine.weights import toy_model
 from dsd_training.eagle.export import export_head
 from dsd_training.eagle.head import EagleHead

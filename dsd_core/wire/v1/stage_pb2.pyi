@@ -216,6 +216,8 @@ class DescribeResponse(google.protobuf.message.Message):
     CACHED_TOKENS_FIELD_NUMBER: builtins.int
     WAKE_MILLIS_FIELD_NUMBER: builtins.int
     LATE_INPUTS_FIELD_NUMBER: builtins.int
+    DECODES_AHEAD_FIELD_NUMBER: builtins.int
+    DRAFT_MICROS_FIELD_NUMBER: builtins.int
     protocol_version: builtins.int
     """The caller uses the stage only if this is its own protocol."""
     model: builtins.str
@@ -278,6 +280,10 @@ class DescribeResponse(google.protobuf.message.Message):
     """The tokens that a session like `lookup` would find in memory or on the disk."""
     wake_millis: builtins.int
     """The stage has unloaded its span while idle, and its last load took this long. Absent while it is loaded."""
+    decodes_ahead: builtins.bool
+    """The stage holds the whole model, and takes a `Frame.grant`."""
+    draft_micros: builtins.int
+    """With `decodes_ahead`: the time of one step of its own draft model. Absent if it has none."""
     @property
     def pass_rows(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The cost of a decode pass with logits for every row: columns of equal length, at most 32, with rows increasing from 1."""
@@ -355,9 +361,11 @@ class DescribeResponse(google.protobuf.message.Message):
         cached_tokens: builtins.int = ...,
         wake_millis: builtins.int = ...,
         late_inputs: global___LateInputsReport | None = ...,
+        decodes_ahead: builtins.bool = ...,
+        draft_micros: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_rewind_tokens", b"_rewind_tokens", "head", b"head", "images", b"images", "late_inputs", b"late_inputs", "load", b"load", "platform", b"platform", "rewind_tokens", b"rewind_tokens"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_rewind_tokens", b"_rewind_tokens", "activations", b"activations", "cached_tokens", b"cached_tokens", "compute_dtype", b"compute_dtype", "cpu_tag", b"cpu_tag", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "late_inputs", b"late_inputs", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_session_tokens", b"max_session_tokens", "model", b"model", "num_layers", b"num_layers", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "rewind_tokens", b"rewind_tokens", "rollback_rows", b"rollback_rows", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "wake_millis", b"wake_millis", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_rewind_tokens", b"_rewind_tokens", "activations", b"activations", "cached_tokens", b"cached_tokens", "compute_dtype", b"compute_dtype", "cpu_tag", b"cpu_tag", "decodes_ahead", b"decodes_ahead", "downstream_bandwidths", b"downstream_bandwidths", "downstream_peers", b"downstream_peers", "draft_micros", b"draft_micros", "draining", b"draining", "dtype", b"dtype", "end_layer", b"end_layer", "fingerprint", b"fingerprint", "first_layer", b"first_layer", "follows_link", b"follows_link", "gpu_tags", b"gpu_tags", "has_disk_cache", b"has_disk_cache", "head", b"head", "hidden_size", b"hidden_size", "images", b"images", "late_inputs", b"late_inputs", "llguidance", b"llguidance", "load", b"load", "manifest_hash", b"manifest_hash", "max_positions", b"max_positions", "max_session_tokens", b"max_session_tokens", "model", b"model", "num_layers", b"num_layers", "pass_micros", b"pass_micros", "pass_rows", b"pass_rows", "passes_taps", b"passes_taps", "platform", b"platform", "prefers_chains", b"prefers_chains", "prefill_row_micros", b"prefill_row_micros", "protocol_version", b"protocol_version", "rewind_tokens", b"rewind_tokens", "rollback_rows", b"rollback_rows", "shares_prefixes", b"shares_prefixes", "state_width", b"state_width", "vocab_size", b"vocab_size", "wake_millis", b"wake_millis", "weight_bits", b"weight_bits", "weights_id", b"weights_id"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_rewind_tokens", b"_rewind_tokens"]) -> typing.Literal["rewind_tokens"] | None: ...
 
 global___DescribeResponse = DescribeResponse
@@ -1320,6 +1328,7 @@ class Frame(google.protobuf.message.Message):
     FOLLOWING_FIELD_NUMBER: builtins.int
     LATENESS_FIELD_NUMBER: builtins.int
     FOLLOW_UPS_FIELD_NUMBER: builtins.int
+    GRANT_FIELD_NUMBER: builtins.int
     keep: builtins.int
     """The deepest committed tree token, which may be in this frame."""
     compute_micros: builtins.int
@@ -1406,6 +1415,12 @@ class Frame(google.protobuf.message.Message):
     def following(self) -> global___FrameAhead:
         """The next frame, which the stage may compute from late inputs before it arrives. A frame without rows may carry it."""
 
+    @property
+    def grant(self) -> global___Grant:
+        """To a stage that `decodes_ahead` only. With rows, it begins a run after the last one. Without, it renews or ends that run.
+        Any other frame ends the run too.
+        """
+
     def __init__(
         self,
         *,
@@ -1442,9 +1457,10 @@ class Frame(google.protobuf.message.Message):
         following: global___FrameAhead | None = ...,
         lateness: global___Lateness.ValueType = ...,
         follow_ups: builtins.int = ...,
+        grant: global___Grant | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "following", b"following", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "ready_rows", b"ready_rows", "replayed_from", b"replayed_from", "taps", b"taps"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "defers_drafts", b"defers_drafts", "draining", b"draining", "feeds_next", b"feeds_next", "follow_ups", b"follow_ups", "following", b"following", "groups", b"groups", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "keep", b"keep", "lateness", b"lateness", "later_rows", b"later_rows", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "parents", b"parents", "pass_sessions", b"pass_sessions", "ready_rows", b"ready_rows", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "skips_refuted", b"skips_refuted", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "taps", b"taps", "tokens", b"tokens", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wanted_rows", b"wanted_rows", "wants_chains", b"wants_chains", "wants_verdict", b"wants_verdict"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "following", b"following", "grant", b"grant", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "ready_rows", b"ready_rows", "replayed_from", b"replayed_from", "taps", b"taps"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_head_depth", b"_head_depth", "_ready_rows", b"_ready_rows", "_replayed_from", b"_replayed_from", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "defers_drafts", b"defers_drafts", "draining", b"draining", "feeds_next", b"feeds_next", "follow_ups", b"follow_ups", "following", b"following", "grant", b"grant", "groups", b"groups", "head_depth", b"head_depth", "hidden", b"hidden", "image_rows", b"image_rows", "keep", b"keep", "lateness", b"lateness", "later_rows", b"later_rows", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "parents", b"parents", "pass_sessions", b"pass_sessions", "ready_rows", b"ready_rows", "replay_to", b"replay_to", "replayed_from", b"replayed_from", "skips_refuted", b"skips_refuted", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "taps", b"taps", "tokens", b"tokens", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wanted_rows", b"wanted_rows", "wants_chains", b"wants_chains", "wants_verdict", b"wants_verdict"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_head_depth", b"_head_depth"]) -> typing.Literal["head_depth"] | None: ...
     @typing.overload
@@ -1453,6 +1469,47 @@ class Frame(google.protobuf.message.Message):
     def WhichOneof(self, oneof_group: typing.Literal["_replayed_from", b"_replayed_from"]) -> typing.Literal["replayed_from"] | None: ...
 
 global___Frame = Frame
+
+@typing.final
+class Grant(google.protobuf.message.Message):
+    """Lets a stage with the whole model decode ahead: it commits its own choices, and streams their verdicts."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    AFTER_FIELD_NUMBER: builtins.int
+    TOKENS_FIELD_NUMBER: builtins.int
+    MAX_TOKENS_FIELD_NUMBER: builtins.int
+    END_TOKENS_FIELD_NUMBER: builtins.int
+    USES_LOOKUPS_FIELD_NUMBER: builtins.int
+    USES_DRAFT_MODEL_FIELD_NUMBER: builtins.int
+    after: builtins.int
+    """The tree token that the run follows, which is the `keep` of the run's first frame. It gets an ordinary verdict."""
+    tokens: builtins.int
+    """The verdicts that the stage may stream in this run so far, at most 256 more than it has streamed. With 0, the run ends.
+    For each of them, the stage may use 64 of the ids above `after`.
+    """
+    max_tokens: builtins.int
+    """The other fields are read only in the run's first frame. The run ends after this many verdicts, or with one of at most
+    64 end tokens.
+    """
+    uses_lookups: builtins.bool
+    """The stage may speculate: with prompt lookup, with its draft model, and with its head if the session uses that."""
+    uses_draft_model: builtins.bool
+    @property
+    def end_tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        after: builtins.int = ...,
+        tokens: builtins.int = ...,
+        max_tokens: builtins.int = ...,
+        end_tokens: collections.abc.Iterable[builtins.int] | None = ...,
+        uses_lookups: builtins.bool = ...,
+        uses_draft_model: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["after", b"after", "end_tokens", b"end_tokens", "max_tokens", b"max_tokens", "tokens", b"tokens", "uses_draft_model", b"uses_draft_model", "uses_lookups", b"uses_lookups"]) -> None: ...
+
+global___Grant = Grant
 
 @typing.final
 class FrameAhead(google.protobuf.message.Message):
@@ -1563,6 +1620,7 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     DRAFTS_FOLLOW_FIELD_NUMBER: builtins.int
     REFUTED_FIELD_NUMBER: builtins.int
     LATENESS_FIELD_NUMBER: builtins.int
+    RUN_FIELD_NUMBER: builtins.int
     compute_micros: builtins.int
     slowest_micros: builtins.int
     other_sessions: builtins.int
@@ -1613,6 +1671,10 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
     def refuted(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """Only for a frame with `skips_refuted`: the rows that were computed, but not sampled, since these verdicts refute them."""
 
+    @property
+    def run(self) -> global___RunProgress:
+        """Set if the verdicts are those of a run. Each is for the choice of the one before, to which the stage has given its id."""
+
     def __init__(
         self,
         *,
@@ -1639,12 +1701,87 @@ class StreamVerdictsResponse(google.protobuf.message.Message):
         drafts_follow: builtins.bool = ...,
         refuted: collections.abc.Iterable[builtins.int] | None = ...,
         lateness: global___Lateness.ValueType = ...,
+        run: global___RunProgress | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "drafts", b"drafts", "replayed_from", b"replayed_from"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "choices", b"choices", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "drafts", b"drafts", "drafts_follow", b"drafts_follow", "draining", b"draining", "lateness", b"lateness", "margins", b"margins", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "pass_sessions", b"pass_sessions", "prefilled", b"prefilled", "refuted", b"refuted", "replayed_from", b"replayed_from", "scored_log_probs", b"scored_log_probs", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "statistics", b"statistics", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wants_chains", b"wants_chains"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "drafts", b"drafts", "replayed_from", b"replayed_from", "run", b"run"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_replayed_from", b"_replayed_from", "choices", b"choices", "compute_micros", b"compute_micros", "decoding_sessions", b"decoding_sessions", "drafts", b"drafts", "drafts_follow", b"drafts_follow", "draining", b"draining", "lateness", b"lateness", "margins", b"margins", "nodes", b"nodes", "other_rows", b"other_rows", "other_sessions", b"other_sessions", "pass_sessions", b"pass_sessions", "prefilled", b"prefilled", "refuted", b"refuted", "replayed_from", b"replayed_from", "run", b"run", "scored_log_probs", b"scored_log_probs", "slowest_micros", b"slowest_micros", "slowest_transfer_micros", b"slowest_transfer_micros", "statistics", b"statistics", "transfer_micros", b"transfer_micros", "usual_rows", b"usual_rows", "waiting", b"waiting", "wants_chains", b"wants_chains"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_replayed_from", b"_replayed_from"]) -> typing.Literal["replayed_from"] | None: ...
 
 global___StreamVerdictsResponse = StreamVerdictsResponse
+
+@typing.final
+class RunProgress(google.protobuf.message.Message):
+    """Where verdicts stand in their run, and how the stage has speculated since its previous message."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    AFTER_FIELD_NUMBER: builtins.int
+    OFFSET_FIELD_NUMBER: builtins.int
+    IS_LAST_FIELD_NUMBER: builtins.int
+    ORIGINS_FIELD_NUMBER: builtins.int
+    FRAMES_FIELD_NUMBER: builtins.int
+    DRAFTED_FIELD_NUMBER: builtins.int
+    WASTED_FIELD_NUMBER: builtins.int
+    SOURCES_FIELD_NUMBER: builtins.int
+    after: builtins.int
+    """As in `Grant`."""
+    offset: builtins.int
+    """The verdicts that the run has streamed before these."""
+    is_last: builtins.bool
+    """No further verdicts follow in this run."""
+    frames: builtins.int
+    """For display only: the frames that it has computed, its drafts, and those of them that were computed and not committed."""
+    drafted: builtins.int
+    wasted: builtins.int
+    @property
+    def origins(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """For each verdict: 0 if its choice had no draft, 1 if the first candidate was right, and 2 if that was wrong."""
+
+    @property
+    def sources(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SourceCounts]: ...
+    def __init__(
+        self,
+        *,
+        after: builtins.int = ...,
+        offset: builtins.int = ...,
+        is_last: builtins.bool = ...,
+        origins: collections.abc.Iterable[builtins.int] | None = ...,
+        frames: builtins.int = ...,
+        drafted: builtins.int = ...,
+        wasted: builtins.int = ...,
+        sources: collections.abc.Iterable[global___SourceCounts] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["after", b"after", "drafted", b"drafted", "frames", b"frames", "is_last", b"is_last", "offset", b"offset", "origins", b"origins", "sources", b"sources", "wasted", b"wasted"]) -> None: ...
+
+global___RunProgress = RunProgress
+
+@typing.final
+class SourceCounts(google.protobuf.message.Message):
+    """The drafts of one source."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: builtins.int
+    JUDGED_FIELD_NUMBER: builtins.int
+    RIGHT_FIELD_NUMBER: builtins.int
+    BROUGHT_FIELD_NUMBER: builtins.int
+    kind: builtins.str
+    """"model", "head", "memory" or "copy". Callers ignore any other."""
+    judged: builtins.int
+    """The first candidates that were verified, those that were right, and the committed drafts of any rank."""
+    right: builtins.int
+    brought: builtins.int
+    def __init__(
+        self,
+        *,
+        kind: builtins.str = ...,
+        judged: builtins.int = ...,
+        right: builtins.int = ...,
+        brought: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["brought", b"brought", "judged", b"judged", "kind", b"kind", "right", b"right"]) -> None: ...
+
+global___SourceCounts = SourceCounts
 
 @typing.final
 class HeadDrafts(google.protobuf.message.Message):

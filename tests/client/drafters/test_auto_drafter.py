@@ -54,7 +54,7 @@ def ask(target, caplog):
         async with Client(join, str(target), drafter) as client:
             result = await client.generate([5, 6], max_new_tokens=6, speculation="blocking", lookahead=2)
         target.greedy([5, 6], 6).assert_same(result.token_ids)
-        loggers = ("dsd_client.drafters.auto", "dsd_client.drafters.local")
+        loggers = ("dsd_client.drafters.auto", "dsd_engine.drafters.local")
         return result.stats.drafter, [record.getMessage() for record in caplog.records if record.name in loggers]
 
     return ask
@@ -191,7 +191,7 @@ async def test_an_unusable_drafter_is_skipped_with_a_one_line_notice(one_stage, 
         case "weights memory":
             monkeypatch.setattr("dsd_engine.model.loading_bar.load_with_bar", no_memory)
         case "KV memory":
-            monkeypatch.setattr("dsd_client.drafters.local.ModelDrafter", no_memory)
+            monkeypatch.setattr("dsd_engine.drafters.local.ModelDrafter", no_memory)
     name, [line] = await ask(one_stage.addresses, "auto")
     assert CHECKPOINT not in name
     assert "\n" not in line

@@ -7,10 +7,10 @@ from contextlib import closing
 import pytest
 import torch
 
-from dsd_client.drafters.local import DraftModelSource
 from dsd_core.speculation.drafting.contexts import Contexts
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_engine.drafters.local import DraftModelSource
 from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.pytorch.span import Span
 from tests.conftest import LAYERS

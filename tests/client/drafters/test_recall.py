@@ -50,7 +50,7 @@ async def test_a_repeated_request_needs_as_many_frames_without_memory_of_answers
     swarms: dict[int, InProcessSwarm], target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A caller's acceptance rates are kept in any case, and would shape the second request's trees.
-    monkeypatch.setattr("dsd_client.session.warm_start.WarmStartCache.give_back", lambda *_: None)
+    monkeypatch.setattr("dsd_core.speculation.schedules.warm_start.WarmStartCache.give_back", lambda *_: None)
     async with Client(swarms[2].addresses, str(target), "recall", memory_of_answers=False) as client:
         results = [await client.generate(PROMPT, max_new_tokens=40, speculation="blocking", lookahead=16) for _ in range(2)]
     assert results[0].stats.frames == results[1].stats.frames

@@ -10,7 +10,6 @@ from dsd_client import SamplingParams
 from dsd_client.client import Client
 from dsd_client.conversation_options import ChatKey
 from dsd_client.drafters import remote as module
-from dsd_client.drafters.local import NgramSource
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.drafters.remote import DrafterPeer, SwarmSource
 from dsd_client.peers.contact import Contact
@@ -24,6 +23,7 @@ from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.network.transport import Secure
 from dsd_core.system.tasks import in_background
 from dsd_core.wire.v1.drafter_pb2 import DraftContexts, StreamDraftsResponse
+from dsd_engine.drafters.local import NgramSource
 from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.model.drafter import ModelDrafter
 from dsd_engine.model.tokenizer import vocabulary_hash

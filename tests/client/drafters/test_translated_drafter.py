@@ -10,9 +10,9 @@ import torch
 
 from dsd_client import SamplingParams
 from dsd_client.client import Client
-from dsd_client.drafters.local import load_drafter
 from dsd_core.speculation.drafting.contexts import Contexts
 from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_engine.drafters.local import load_drafter
 from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.model.drafter import ModelDrafter
 from tests.conftest import POSITIONS, save, swarm_of

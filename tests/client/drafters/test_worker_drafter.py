@@ -11,11 +11,11 @@ from dataclasses import replace
 import psutil
 import pytest
 
-from dsd_client.drafters.local import DraftModelSource, load_drafter
 from dsd_core.errors import OutOfCapacity, UsageError
 from dsd_core.speculation.drafting.contexts import Contexts, compute_seconds
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_engine.drafters.local import DraftModelSource, load_drafter
 from dsd_engine.llama_cpp.ipc.messages import Message
 from dsd_engine.llama_cpp.native.linked_stream import can_stream
 from dsd_engine.llama_cpp.passes.sampling import sampler_fields

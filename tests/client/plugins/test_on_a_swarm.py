@@ -10,12 +10,12 @@ import pytest
 from dsd_client import Client, DraftedToken, Fate, Origin, PluginFailed, SamplingParams
 from dsd_client.client import Client as SwarmClient
 from dsd_client.conversation_options import complete
-from dsd_client.drafters.local import NgramSource
 from dsd_client.plugins.drafter import PluginSource
 from dsd_client.plugins.runner import PluginRunner
 from dsd_client.session.setup import may_use_head
 from dsd_core.speculation.acceptance.acceptance import adaptive_rule
 from dsd_core.speculation.drafting.guessers import NgramGuesser
+from dsd_engine.drafters.local import NgramSource
 from tests.client.session.test_auditing import heard, start, strikes
 from tests.conftest import eventually
 

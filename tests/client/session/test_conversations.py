@@ -12,17 +12,17 @@ import pytest
 
 from dsd_client import Chunk, FinishReason, SamplingParams
 from dsd_client.client import Client
-from dsd_client.drafters.local import DraftModelSource, LocalDrafter
 from dsd_client.peers import stage
 from dsd_client.peers.swarm import Swarm
 from dsd_client.session.driver import Conversation
-from dsd_client.session.warm_start import WarmStartCache
 from dsd_core.errors import DsdError, NoPeers, OutOfCapacity, PromptTooLong, UsageError
 from dsd_core.speculation.drafting import draft_tree
 from dsd_core.speculation.drafting.contexts import Contexts
 from dsd_core.speculation.events import DraftedToken
 from dsd_core.speculation.ids import TokenId
 from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_core.speculation.schedules.warm_start import WarmStartCache
+from dsd_engine.drafters.local import DraftModelSource, LocalDrafter
 from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.model.drafter import ModelDrafter
 from dsd_engine.pytorch.span import Span

@@ -4,10 +4,10 @@ from itertools import pairwise
 
 import pytest
 
-from dsd_client.drafters.local import LocalDrafter
 from dsd_client.session import lane_link
 from dsd_client.session.output_stream import AnswerStream
 from dsd_core.speculation.drafting.successors import Successors
+from dsd_engine.drafters.local import LocalDrafter
 
 
 @pytest.mark.parametrize("options", [{"speculation": "off"}, {"speculation": "blocking", "lookahead": 2}], ids=["off", "on"])

@@ -14,7 +14,6 @@ import torch
 
 from dsd_client import Origin, Result, SamplingParams
 from dsd_client.client import Client
-from dsd_client.drafters.local import DraftModelSource
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.session import lane_link as lane_link_module
 from dsd_client.session import relaxation as relaxation_module
@@ -33,6 +32,7 @@ from dsd_core.speculation.ids import TokenId
 from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.speculation.schedules import guard
 from dsd_core.wire.codec import rule_to_wire
+from dsd_engine.drafters.local import DraftModelSource
 from tests.client.peers.test_routes import PEERS, record, stage
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel
 

@@ -1,11 +1,11 @@
 """The warm-start state that one session leaves to the next."""
 
 from dsd_client.client import Client
-from dsd_client.session.warm_start import MAX_PIPELINES, MAX_WARM_STARTS, WarmStartCache
 from dsd_core.speculation.frames import ComputeTime
 from dsd_core.speculation.ids import TokenId, TreeTokenId
 from dsd_core.speculation.schedules.estimates import DRAFT_SHARE
 from dsd_core.speculation.schedules.streaming import WarmState
+from dsd_core.speculation.schedules.warm_start import MAX_PIPELINES, MAX_WARM_STARTS, WarmStartCache
 from dsd_core.speculation.tree import TokenTree
 from dsd_engine.model.shape import ModelShape
 

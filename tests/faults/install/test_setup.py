@@ -33,7 +33,7 @@ int cuDeviceGetAttribute(int *value, int attribute, int device) { *value = attri
 """
 DRAFTER = """
 import psutil
-from dsd_client.drafters.local import load_drafter
+from dsd_engine.drafters.local import load_drafter
 from dsd_engine.loader.find import find_model
 from dsd_engine.model.compute_thread import ComputeThread
 model = find_model("dsd-embedded:Q8_0")

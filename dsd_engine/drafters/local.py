@@ -8,7 +8,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from dsd_client.drafters.batching import DRAFTER_ERRORS, BatchedDrafter
 from dsd_core.errors import Code, DsdError, cause_of
 from dsd_core.speculation.drafting.belief import Sharpness
 from dsd_core.speculation.drafting.contexts import BranchDrafter, Contexts, Proposal, TimedProposals, compute_seconds
@@ -17,6 +16,7 @@ from dsd_core.speculation.drafting.text_index import IndexCache
 from dsd_core.speculation.drafting.translation.guesser import Translation
 from dsd_core.speculation.drafting.translation.translator import Translator
 from dsd_core.speculation.sampling.target import ChoiceRule
+from dsd_engine.drafters.batching import DRAFTER_ERRORS, BatchedDrafter
 from dsd_engine.llama_cpp.drafter.client import DraftSession, DraftWorker
 from dsd_engine.llama_cpp.drafter.loan import GAVE_WAY
 from dsd_engine.model.compute_thread import ComputeThread

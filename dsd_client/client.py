@@ -6,7 +6,7 @@ import math
 import operator
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing, suppress
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Unpack, cast
 
@@ -38,8 +38,9 @@ from dsd_client.conversation_options import (
 from dsd_client.deadline import Deadline
 from dsd_client.documents.extractor import Extractor
 from dsd_client.drafters.auto import drafter_candidates, missing_drafter
-from dsd_client.drafters.choice import choose_drafter, draft_model_in, name_of
+from dsd_client.drafters.choice import choose_drafter, draft_model_in, name_of, sizing_for
 from dsd_client.drafters.recall import RecallSource
+from dsd_client.drafters.sizing import DrafterSizing
 from dsd_client.forks import closed, opened, require_own
 from dsd_client.images.encoder import ImageEncoder
 from dsd_client.images.prompt import ImagePrompt
@@ -72,7 +73,7 @@ from dsd_core.speculation.prefix import packed
 from dsd_core.speculation.sampling.target import Grammar
 from dsd_core.speculation.schedules.warm_start import WarmStartCache
 from dsd_core.system.caller_errors import as_usage_error
-from dsd_core.system.tasks import cancel_all, run_shielded
+from dsd_core.system.tasks import TaskSet, cancel_all, run_shielded
 from dsd_engine.drafters.local import DrafterSource
 from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.model.interface import Model
@@ -152,6 +153,8 @@ class Client:
         self._swarm: Swarm | None = None
         self._opened: SessionOpener | None = None
         self._drafter: DrafterSource | Drafter | None = None
+        self._sizing: DrafterSizing | None = None
+        self._resizing = TaskSet()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._cleanup: AsyncExitStack | None = None
 
@@ -202,7 +205,8 @@ class Client:
             choose_drafter, model=model, target=target, swarm=swarm, thread=thread, keep=keep, lasting=lasting
         )
         self._drafter_candidates = partial(drafter_candidates, model, target.tokenizer)
-        self._drafter = await asyncio.to_thread(self._load_drafter, self._drafts)
+        self._sizing_for = partial(sizing_for, model=model, target=target, swarm=swarm, thread=thread)
+        await self._use_drafter(self._drafts)
         models.push_async_callback(self._unload_draft_model)
 
     async def _open_model(self, swarm: Swarm) -> Model:
@@ -228,7 +232,19 @@ class Client:
         cleanup.push_async_callback(cancel_all, [asyncio.create_task(auditor.run()), asyncio.create_task(retrials.run())])
         return auditor
 
+    async def _use_drafter(self, drafter: str | Drafter | DrafterSource | None) -> None:
+        sizing = await asyncio.to_thread(self._sizing_for, drafter)
+        sized = await sizing.stored_choice() if sizing else ""
+        self._drafter = await asyncio.to_thread(self._load_drafter, drafter, sized=sized)
+        self._drafts, self._sizing = drafter, sizing
+        if sizing and isinstance(self._drafter, RecallSource):
+            self._resizing.start(sizing.run(self._drafter, self._forget_warm_starts))
+
+    def _forget_warm_starts(self) -> None:
+        self._shared.warm_starts = WarmStartCache()  # They hold the costs and acceptance rates of the last drafter.
+
     async def _unload_draft_model(self) -> None:
+        await cancel_all(list(self._resizing))
         if (loaded := draft_model_in(self._drafter)) and self._drafter is not self._drafts:  # The caller's own stays open.
             self._drafter = None
             await asyncio.to_thread(loaded.close)
@@ -236,8 +252,8 @@ class Client:
     async def replace_drafter(self, drafter: str) -> None:
         """Let later sessions draft with `drafter`. A loaded draft model is unloaded first, so no session may be using it."""
         await self._unload_draft_model()
-        self._drafter, self._drafts = await asyncio.to_thread(self._load_drafter, drafter), drafter
-        self._shared.warm_starts = WarmStartCache()  # They hold the costs and acceptance rates of the last drafter.
+        await self._use_drafter(drafter)
+        self._forget_warm_starts()
 
     async def missing_drafter(self) -> str:
         """Return the draft model that `drafter="auto"` would download, or "" if one is loaded, cached, or of no use."""
@@ -540,8 +556,9 @@ class Client:
             operator.index(positions)
             packed(beginning)
         given = complete(conversation_options(options, self.target.sampling))
-        async with self._opener.open(given, self._drafter, positions, at_once, answer_at, beginning) as answers:
-            yield answers
+        with self._sizing.session() if self._sizing else nullcontext():
+            async with self._opener.open(given, self._drafter, positions, at_once, answer_at, beginning) as answers:
+                yield answers
 
     async def compile_constraint(
         self, *, schema: Schema | None = None, grammar: str | None = None

@@ -19,7 +19,7 @@ from dsd_node.commands.doctor_process import DoctorCommand, run_doctor
 from dsd_node.commands.invitation_options import invitation_commands
 from dsd_node.commands.model_options import CHAT_TEMPLATE, YARN
 from dsd_node.commands.option_table import NODE_OPTIONS
-from dsd_node.commands.plan_options import MACHINES, PlanningHome
+from dsd_node.commands.plan_options import MACHINES, ROUND_TRIP, PlanningHome
 from dsd_node.commands.setup import setup
 
 if TYPE_CHECKING:
@@ -169,9 +169,9 @@ def doctor(**given: Any) -> None:
 @_as_for_start("--model", shown_default="the embedded one")
 @_as_for_start(*SIZING, "--device", "--dtype", "--draft-head")
 @_as_for_start("--json", help="Print the plan as one JSON object.")
-@cli.command(params=[MACHINES])
+@cli.command(params=[MACHINES, ROUND_TRIP])
 @with_log_options
-def plan(machines: str | None, **given: Any) -> None:
+def plan(machines: str | None, round_trip: int | None, **given: Any) -> None:
     """Show how a model would run, without downloading it.
 
     Says whether it is supported, and its memory at several context lengths. For the machines, it states the split, what spills
@@ -182,7 +182,7 @@ def plan(machines: str | None, **given: Any) -> None:
 
     node, home = node_config(given), click.get_current_context().find_object(PlanningHome)
     settings = node.model, node.device, node.dtype, node.memory, node.sizing, node.draft_head
-    print_plan(*settings, as_json=node.json, machines=machines, home=home)
+    print_plan(*settings, as_json=node.json, machines=machines, round_trip_ms=round_trip, home=home)
     if node.model is None:
         logging.getLogger("dsd_node").warning("no --model was given, so this is about the toy model; try --model smollm2")
 

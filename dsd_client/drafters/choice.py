@@ -6,6 +6,7 @@ from pathlib import Path
 from dsd_client.drafters.auto import CACHED, drafter_candidates, load_auto_drafter, load_fetched_drafter
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.drafters.remote import SwarmSource
+from dsd_client.drafters.sizing import DrafterSizing
 from dsd_client.drafters.stored import launchers_drafter
 from dsd_client.peers.swarm import Swarm
 from dsd_client.plugins.checks import plugin_name
@@ -13,6 +14,7 @@ from dsd_client.target_model import TargetModel
 from dsd_core.local_state.fetched_drafter import FETCHED, FetchedDrafter
 from dsd_core.speculation.drafting.contexts import Drafter
 from dsd_engine.drafters.local import DrafterSource, DraftModelSource, NgramSource, load_drafter
+from dsd_engine.loader.siblings import drafter_family
 from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.model.interface import Model
 from dsd_engine.model.tokenizer import vocabulary_hash
@@ -28,10 +30,11 @@ def choose_drafter(
     *,
     lasting: bool,
     keep: bool = True,
+    sized: str = "",
 ) -> DrafterSource | Drafter | None:
     """Load the drafter that `Client` documents for this value. A `lasting` draft cache outlives a conversation.
 
-    `keep` lets draft models cache prefixes.
+    `keep` lets draft models cache prefixes. `sized` is the larger model of `sizing_for` to try first, if any.
     """
     if drafter is not None and not isinstance(drafter, str):
         return drafter
@@ -47,7 +50,7 @@ def choose_drafter(
         if name != toy_model.TARGET_NAME:
             if fetched := launchers_drafter(target.shape.manifest_hash):
                 return with_recall(beside=load_fetched_drafter(fetched, target, swarm.weights, thread))
-            names = drafter_candidates(model, target.tokenizer, swarm.roster.recommended_drafter(target.shape))
+            names = drafter_candidates(model, target.tokenizer, sized or swarm.roster.recommended_drafter(target.shape))
             found = load_auto_drafter(names, target, thread, download=drafter == "auto", hints=drafter != CACHED)
             return with_recall(beside=found)
         drafter = toy_model.DRAFTER_NAME + colon + quantisation
@@ -65,6 +68,17 @@ def choose_drafter(
     if kind in ("ngram", toy_model.DRAFTER_NAME):
         return drafts
     return with_recall(beside=drafts)
+
+
+def sizing_for(
+    drafter: str | DrafterSource | Drafter | None, model: Model, target: TargetModel, swarm: Swarm, thread: ComputeThread
+) -> DrafterSizing | None:
+    """Return what chooses the size of the draft model, unless the user, the swarm or this machine's node chooses. It blocks."""
+    is_automatic = not drafter or drafter in ("auto", CACHED)
+    if not is_automatic or swarm.roster.recommended_drafter(target.shape) or launchers_drafter(target.shape.manifest_hash):
+        return None
+    family = drafter_family(model, target.tokenizer.get_vocab())
+    return DrafterSizing(family, target, swarm, thread, may_download=drafter == "auto") if len(family) > 1 else None
 
 
 def draft_model_in(source: DrafterSource | Drafter | None) -> DraftModelSource | None:

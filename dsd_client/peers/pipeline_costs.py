@@ -7,6 +7,9 @@ from dsd_client.peers.pipeline_choice import links_of
 from dsd_client.peers.stage import CPU_SALT, Stage
 from dsd_client.peers.transfer import hop_formats, row_seconds
 from dsd_core.network.cpu_tag import TAG_BYTES, cpu_tag, gpu_tags
+from dsd_core.planning.drafter_choice import Round
+from dsd_core.planning.routes.ways import stage_seconds
+from dsd_core.planning.token_rate import STAGE_SECONDS
 from dsd_core.speculation.costs import PipelineCosts
 from dsd_core.wire.costs import draft_seconds_from_wire
 
@@ -35,6 +38,14 @@ def pipeline_costs(
         decodes_ahead=len(stages) == 1 and stages[0].description.decodes_ahead,
         node_draft_seconds=draft_seconds_from_wire(stages[0].description),
     )
+
+
+def round_of(stages: Sequence[Stage]) -> Round:
+    """Predict the round of a pipeline, for the choice of a draft model."""
+    network_seconds = _network_seconds(stages)
+    pass_seconds = sum(STAGE_SECONDS + stage_seconds(stage.record) for stage in stages if stage.record)
+    can_branch = not any(stage.description.prefers_chains for stage in stages)
+    return Round(network_seconds + pass_seconds, network_seconds, can_branch)
 
 
 def leads_on_own_cores(stages: Sequence[Stage]) -> bool:

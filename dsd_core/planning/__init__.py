@@ -19,5 +19,5 @@ Each node takes these steps by itself, and all find the same split:
     8. Review. Real passes correct the advertised speed, which can lead to a move (`dsd_node/placement/speed_watch.py`).
 
 `dsd plan` runs the same planner and split for described machines, without loading anything (`dsd_node/forecast/swarm_plan.py`).
-`token_rate.py` estimates the speed for both.
+`token_rate.py` estimates the speed for both, and `drafter_choice.py` chooses the size of the draft model.
 """

@@ -282,7 +282,8 @@ class GgufRuntime:
         before, workload, hardware = self.machine, self.workload, self._hardware(now)
         # What has gone since the plan may be the draft model or the second node, which must not be counted twice.
         gone = (self._hardware(before).fast_bytes or 0) - (hardware.fast_bytes or 0)
-        hardware = hardware.without(-min(max(0, gone), workload.drafter_bytes + self.options.reserved))
+        drafter_bytes = max(workload.drafter_bytes, workload.larger_drafter_bytes)
+        hardware = hardware.without(-min(max(0, gone), drafter_bytes + self.options.reserved))
         planner = MemoryPlanner(self.parts(), hardware, workload)
         if not planner.fits(layers):  # Layers that the user has named are served with whatever KV cache is left.
             least = replace(workload, context_length=MIN_CELLS, min_sessions=1, is_context_given=False)

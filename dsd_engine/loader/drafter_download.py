@@ -1,6 +1,7 @@
 """Download a draft model whole, within a size limit."""
 
 import logging
+from collections.abc import Callable
 
 from dsd_core.errors import ModelNotFound, OutOfCapacity
 from dsd_engine.loader.drafter_cache import MAX_DRAFTER_BYTES, gguf_files, local_name
@@ -9,16 +10,17 @@ from dsd_engine.weights.hub.checkpoint_files import TOKENIZER_FILES
 from dsd_engine.weights.hub.errors import hub_errors
 from dsd_engine.weights.hub.listing import Listing
 from dsd_engine.weights.hub.names import HubName
-from dsd_engine.weights.hub.remote import HubRepository
+from dsd_engine.weights.hub.remote import WEIGHT_SUFFIXES, HubRepository
 from dsd_engine.weights.hub.repository import CONFIG, INDEX
 from dsd_engine.weights.hub.watched_download import describe
 
 log = logging.getLogger(__name__)
 
 
-def download_drafter(name: HubName) -> str:
+def download_drafter(name: HubName, on_progress: Callable[[int, int], None] | None = None) -> str:
     """Download what the cache lacks, and return the local name.
 
+    `on_progress` replaces the progress bar of the weights. An exception from it stops the transfer.
     Raises ModelNotFound, OutOfCapacity, StorageFull, or TorchMissing before it downloads weights that could not be loaded.
     """
     listing = Listing.find(name.repository_id, name.revision or "main")
@@ -30,8 +32,11 @@ def download_drafter(name: HubName) -> str:
         raise OutOfCapacity(f"its {nbytes / 1e9:.1f} GB exceed {MAX_DRAFTER_BYTES / 1e9:g} GB", "name it with --drafter")
     if not (listing.snapshot / files[-1]).is_file():
         log.info("downloading the drafter %s (%.0f MB)", name, nbytes / 1e6)
+    repository = HubRepository.of(listing)
+    if on_progress:
+        repository.fetch_weights([file for file in files if file.endswith(WEIGHT_SUFFIXES)], on_progress)
     for file in files:
-        HubRepository.of(listing).fetch(file)
+        repository.fetch(file)
     return local_name(name, listing.snapshot, listing.sizes)
 
 

@@ -10,6 +10,7 @@ from functools import cache
 from pathlib import PurePath
 
 from dsd_core.errors import DsdError, OutOfCapacity, VocabularyMismatch
+from dsd_core.planning.drafter_choice import LARGER_ACCEPTANCE, SMALL_ACCEPTANCE, Acceptance, DraftModel
 from dsd_core.sizes import format_bytes
 from dsd_engine.llama_cpp.ipc.process import gpus_of, preferred_library
 from dsd_engine.llama_cpp.model import GgufModel
@@ -28,6 +29,8 @@ MIN_SIZE_RATIO = 5
 
 For a mixture of experts that follows the parameters which one token reads, and so its time. gpt-oss-20b reads six times as many
 as the general drafter and counts as 6.8; OLMoE reads twice as many and counts as 2.3."""
+MIN_LARGER_SIZE_RATIO = 3
+"""The same for a larger sibling. Its prior of acceptance was measured at 3.4."""
 RESERVED_TOKENS = 8192
 """The tokens of a drafter's KV cache that a node leaves memory for at least. A longer context then gets a window."""
 BUFFER_BYTES = 256 << 20
@@ -45,6 +48,8 @@ class DrafterSize:
     memory: int = 0
     is_general: bool = False
     """Whether it stands in for a sibling. It gains less than one, so it must not cost the target any context."""
+    family: tuple[DraftModel, ...] = ()
+    """The automatic drafter and its larger sizes; empty for a named one."""
 
 
 NO_DRAFTER = DrafterSize()
@@ -66,6 +71,17 @@ class Sibling:
     """About the bytes of KV cache per token. For a hybrid they include a share of its recurrent states."""
     keyword: str = ""
     """A word that must occur in the target's name, to tell apart families that share a vocabulary."""
+
+
+@dataclass(frozen=True, slots=True)
+class LargerSibling:
+    """A draft model of about three times a sibling's size. It comes only as GGUF, since PyTorch's steps would be too slow."""
+
+    num_layers: int
+    hidden_size: int
+    gguf: str
+    gguf_gigabytes: float
+    token_bytes: int
 
 
 GENERAL_DRAFTER = Sibling(("<think>", 151667), 28, 1024, "Qwen/Qwen3-0.6B", "Qwen/Qwen3-0.6B-GGUF:Q8_0", 0.64, 114_688)
@@ -101,6 +117,17 @@ SIBLINGS = (
     Sibling(("<start_of_turn>", 106), 26, 2304, "unsloth/gemma-2-2b-it", "bartowski/gemma-2-2b-it-GGUF:Q4_K_M", 1.71, 106_496),
 )  # fmt: skip
 """The known draft models. The first match wins, because Qwen3 also has the marker token of Qwen2.5."""
+
+LARGER_SIBLINGS = {
+    "HuggingFaceTB/SmolLM2-135M-Instruct": LargerSibling(32, 960, "HuggingFaceTB/SmolLM2-360M-Instruct:Q8_0", 0.39, 40_960),
+    "unsloth/Llama-3.2-1B-Instruct": LargerSibling(28, 3072, "bartowski/Llama-3.2-3B-Instruct-GGUF:Q4_K_M", 2.02, 114_688),
+    "Qwen/Qwen3-0.6B": LargerSibling(28, 2048, "unsloth/Qwen3-1.7B-GGUF:Q4_K_M", 1.11, 114_688),
+    "Qwen/Qwen3.5-0.8B": LargerSibling(24, 2048, "unsloth/Qwen3.5-2B-GGUF:Q4_K_M", 1.28, 32_768),
+    "Qwen/Qwen2.5-Coder-0.5B-Instruct": LargerSibling(28, 1536, "Qwen/Qwen2.5-Coder-1.5B-Instruct-GGUF:Q4_K_M", 1.12, 28_672),
+    "Qwen/Qwen2.5-0.5B-Instruct": LargerSibling(28, 1536, "Qwen/Qwen2.5-1.5B-Instruct-GGUF:Q4_K_M", 1.12, 28_672),
+    "unsloth/gemma-3-270m-it": LargerSibling(26, 1152, "unsloth/gemma-3-1b-it-GGUF:Q8_0", 1.07, 26_624),
+}
+"""The next size of a family, by the checkpoint of its sibling. It drafts for far pipelines (`planning/drafter_choice.py`)."""
 
 
 def find_drafters(target: Model, vocabulary: Mapping[str, int]) -> list[str]:
@@ -155,7 +182,7 @@ def choose_among_known(name: str, num_layers: int, hidden_size: int, vocabulary:
     return None
 
 
-def _size_ratio(num_layers: int, hidden_size: int, drafter: Sibling) -> float:
+def _size_ratio(num_layers: int, hidden_size: int, drafter: Sibling | LargerSibling) -> float:
     return num_layers / drafter.num_layers * (hidden_size / drafter.hidden_size) ** 2
 
 
@@ -206,14 +233,37 @@ def drafter_size(target: Model, choice: str) -> DrafterSize:
                 runtime, layers = named.runtime("cpu"), range(named.shape.num_layers)
                 bare, reserved = runtime.parts().size(), runtime.size(min(RESERVED_TOKENS, named.shape.max_positions))
                 return DrafterSize(bare.span_bytes(layers) - bare.buffers, reserved.span_bytes(layers))
+    return _automatic_size(target, vocabulary)
+
+
+def _automatic_size(target: Model, vocabulary: Mapping[str, int]) -> DrafterSize:
     name = _name_of(target)
     drafter = choose_among_known(name, target.shape.num_layers, target.shape.hidden_size, vocabulary)
     if drafter is None:
         return NO_DRAFTER
     is_gguf = find_drafter(target, vocabulary) == drafter.gguf
-    weights = int(1e9 * drafter.gguf_gigabytes) * (1 if is_gguf else CHECKPOINT_FACTOR)
+    is_general = drafter is not _sibling_in_family(name, vocabulary)
+    smallest = _draft_model(drafter, SMALL_ACCEPTANCE, 1 if is_gguf else CHECKPOINT_FACTOR)
+    larger = _larger_sizes(drafter, target) if is_gguf and not is_general else ()
+    return DrafterSize(smallest.weights, smallest.memory, is_general, (smallest, *larger))
+
+
+def drafter_family(target: Model, vocabulary: Mapping[str, int]) -> tuple[DraftModel, ...]:
+    """Return the target's automatic draft model and then its larger sizes, or none."""
+    return _automatic_size(target, vocabulary).family
+
+
+def _larger_sizes(sibling: Sibling, target: Model) -> tuple[DraftModel, ...]:
+    larger = LARGER_SIBLINGS.get(sibling.safetensors)
+    if larger is None or _size_ratio(target.shape.num_layers, target.shape.hidden_size, larger) < MIN_LARGER_SIZE_RATIO:
+        return ()
+    return (_draft_model(larger, LARGER_ACCEPTANCE),)
+
+
+def _draft_model(drafter: Sibling | LargerSibling, acceptance: Acceptance, size_factor: int = 1) -> DraftModel:
+    weights = int(1e9 * drafter.gguf_gigabytes) * size_factor
     memory = weights + RESERVED_TOKENS * drafter.token_bytes + BUFFER_BYTES
-    return DrafterSize(weights, memory, is_general=drafter is not _sibling_in_family(name, vocabulary))
+    return DraftModel(drafter.gguf, weights, memory, acceptance)
 
 
 def require_drafter(name: str, target: Model | None) -> None:

@@ -17,7 +17,7 @@ from dsd_node.commands.plan_options import PlanningHome
 from dsd_node.draft_head import AUTO, OFF
 from dsd_node.forecast.expert_cache import expected_cache
 from dsd_node.forecast.faster_context import plan_with_faster_setting, with_faster_setting
-from dsd_node.forecast.machines import SwarmMachine, parse_machines, this_machine
+from dsd_node.forecast.machines import SwarmMachine, at_distance, parse_machines, this_machine
 from dsd_node.forecast.outline import Outline
 from dsd_node.forecast.swarm_plan import SwarmPlan, outline_for
 from dsd_node.forecast.wording import LABEL_WIDTH, plan_lines, projector_place
@@ -101,6 +101,7 @@ def print_plan(
     *,
     as_json: bool,
     machines: str | None = None,
+    round_trip_ms: int | None = None,
     home: PlanningHome | None = None,
 ) -> None:
     """Print the report for a model. Raises UnsupportedModel, with the reason, if it cannot be served."""
@@ -108,16 +109,20 @@ def print_plan(
     under_dsd_up = replace(sizing, drafter=AUTO if home.wants_drafter else None)
     imagined = [] if machines is None else parse_machines(machines, under_dsd_up)
     if imagined and not as_json:
-        print(_text_for_imagined(_find(model), imagined, sizing, draft_head), flush=True)
+        print(_text_for_imagined(_find(model), _apart(imagined, round_trip_ms), sizing, draft_head), flush=True)
         return
     running = [] if imagined or home.typed_flags & DEVICE_FLAGS else home.running_machines()
     plan = _plan_beside_own_node(model, running, sizing) or plan_serving(model, device, dtype, memory, [], sizing=sizing)
     checks = check_model(plan.source, plan.runtime, sizing.options)
     running = [_with_flags(machine, sizing, home.typed_flags) for machine in running]
-    planned = imagined or running or [this_machine(device, memory, under_dsd_up)]
+    planned = _apart(imagined or running or [this_machine(device, memory, under_dsd_up)], round_trip_ms)
     summary = _summary(plan, checks, plan_with_faster_setting(plan.source, planned, draft_head), sizing)
     here = _machine_report(plan, sizing, draft_head)
     print(json.dumps(asdict(summary) | asdict(here)) if as_json else _text(summary, here, is_running=bool(running)), flush=True)
+
+
+def _apart(machines: list[SwarmMachine], round_trip_ms: int | None) -> list[SwarmMachine]:
+    return machines if round_trip_ms is None else at_distance(machines, round_trip_ms / 1000)
 
 
 def _find(model: str | None) -> Model:

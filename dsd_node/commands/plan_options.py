@@ -1,4 +1,4 @@
-"""The option `--machines` of `plan`, and what `dsd plan` tells that command about its home. This module imports quickly."""
+"""The options that only `plan` has, and what `dsd plan` tells that command about its home. This module imports quickly."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -8,6 +8,9 @@ import click
 
 if TYPE_CHECKING:
     from dsd_node.forecast.machines import SwarmMachine
+
+MAX_ROUND_TRIP_MS = 2000
+"""Twice that of a geostationary satellite link."""
 
 
 class _PerCall(click.Option):
@@ -21,6 +24,13 @@ MACHINES = _PerCall(
     metavar="GB+GB",
     help="Plan for PCs with GPUs of these sizes, such as 16+12. 24/64 is a PC with 64 GB of RAM, mac32 a Mac of 32 GB, and "
     "halo128 a Strix Halo. [default: the running swarm of dsd up, or else this machine]",
+)
+ROUND_TRIP = _PerCall(
+    ["--round-trip"],
+    type=click.IntRange(1, MAX_ROUND_TRIP_MS),
+    metavar="MS",
+    help="Plan for this round trip between the machines, in milliseconds. You are at the first of --machines, or this far from "
+    "a lone one. [default: as the running swarm measures it, or else a LAN]",
 )
 
 

@@ -4,10 +4,12 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from dsd_core.activations.choice import LAN_ROUND_TRIP
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.membership.record import REQUEST_SHARE, Holding, PeerRecord, Role, State
 from dsd_core.membership.resources import Resources
 from dsd_core.planning.memory.hardware import Gpu, Hardware
+from dsd_core.planning.partition.forecast import LAN_ROUND_TRIP_SECONDS
 from dsd_core.planning.partition.splits import MAX_SEARCHED
 from dsd_core.planning.switch.switch_leader import machine_name
 from dsd_core.sizes import GIB
@@ -47,6 +49,8 @@ class SwarmMachine:
     """Whether it is this machine, whose disk can be asked for stored layers."""
     round_trips: Mapping[str, float] = field(default_factory=dict, hash=False)
     """The measured seconds to other machines, by their names."""
+    user_round_trip: float = 0.0
+    """The seconds to the user's machine; 0 for that machine, and on a LAN."""
 
 
 def machines_in(records: Sequence[PeerRecord], own_peer: str | None = None) -> list[SwarmMachine]:
@@ -55,7 +59,7 @@ def machines_in(records: Sequence[PeerRecord], own_peer: str | None = None) -> l
     nodes = sorted((each for each in targets if each.machine.memory_bytes and not each.is_second), key=lambda each: each.peer)
     names = dict(zip((record.handle for record in nodes), _distinct(list(map(machine_name, nodes))), strict=True))
     has_founder = any(record.switch is not None for record in nodes)
-    return [
+    machines = [
         SwarmMachine(
             name=names[record.handle],
             resources=record.machine.resources or _assumed_resources(record),
@@ -72,6 +76,34 @@ def machines_in(records: Sequence[PeerRecord], own_peer: str | None = None) -> l
         )
         for record in nodes
     ]
+    user = next((each for each in machines if each.is_own and each.has_distant_peers), None)
+    return _seen_from(user, machines) if user else machines
+
+
+def at_distance(machines: Sequence[SwarmMachine], seconds: float) -> list[SwarmMachine]:
+    """Return the machines with a round trip of `seconds` between any two, and between a lone one and its user.
+
+    Among several, the user is at this machine, or else at the first. None is held to the layers that it has.
+    """
+    if len(machines) == 1:
+        return [replace(machines[0], user_round_trip=seconds)]
+
+    def moved(machine: SwarmMachine) -> SwarmMachine:
+        round_trips = {other.name: seconds for other in machines if other is not machine}
+        return replace(machine, round_trips=round_trips, has_distant_peers=seconds >= LAN_ROUND_TRIP, holding=None)
+
+    distant = list(map(moved, machines))
+    return _seen_from(next((each for each in distant if each.is_own), distant[0]), distant)
+
+
+def round_trip(one: SwarmMachine, other: SwarmMachine) -> float:
+    """Return the seconds of a round trip between two machines. Without a measurement, they count as being on a LAN."""
+    measured = [one.round_trips.get(other.name), other.round_trips.get(one.name)]
+    return min(filter(None, measured), default=LAN_ROUND_TRIP_SECONDS)
+
+
+def _seen_from(user: SwarmMachine, machines: Sequence[SwarmMachine]) -> list[SwarmMachine]:
+    return [replace(each, user_round_trip=0.0 if each is user else round_trip(user, each)) for each in machines]
 
 
 def this_machine(device: str, memory: int | None, sizing: Sizing) -> SwarmMachine:

@@ -63,10 +63,10 @@ class Outline:
         memory = hardware.gpus[0].budget if hardware.gpus and not is_gguf else hardware.fast_bytes
         size = runtime.size(workload.context_length, workload.min_sessions)
         plan = ServingPlan(self.source, runtime, size, memory or 0, sizing=sizing, drafter_bytes=drafts.memory)
-        plan = replace(plan, is_drafter_general=drafts.is_general)
+        plan = replace(plan, is_drafter_general=drafts.is_general, drafter_family=drafts.family)
         return plan.expecting_head(self.with_head if resources.wants_head else None)
 
 
 def has_drafter(serving: ServingPlan, stage: StagePlan) -> bool:
     """Return whether a stage has memory for its draft model, within its budget or beside `--memory`."""
-    return (stage.layout.reserved_bytes if serving.planner.workload.drafter_bytes else serving.drafter_bytes) > 0
+    return serving.drafter_memory(stage.layout) > 0

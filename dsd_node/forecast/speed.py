@@ -2,22 +2,24 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 
+from dsd_core.activations.choice import LAN_ROUND_TRIP
+from dsd_core.planning.drafter_choice import DraftModel, Round, draft_step_seconds, rejected_share
 from dsd_core.planning.memory.layout import GpuShare, MemoryLayout
 from dsd_core.planning.memory.objective import SNAPSHOT_PRICES
 from dsd_core.planning.memory.stage_plan import StagePlan
-from dsd_core.planning.partition.forecast import LAN_ROUND_TRIP_SECONDS
 from dsd_core.planning.token_rate import (
-    DRAFTER_STEP_SECONDS,
     HEAD_STEP_SECONDS,
     SHORT_CONVERSATION_TOKENS,
+    STAGE_SECONDS,
     StagePass,
     tokens_per_second,
 )
 from dsd_engine.loader.capabilities import drafted_vocabulary_share
 from dsd_engine.loader.stated_machine import machine_of
 from dsd_engine.model.interface import is_eager_on_gpus
-from dsd_node.forecast.machines import SwarmMachine
+from dsd_node.forecast.machines import SwarmMachine, round_trip
 from dsd_node.forecast.resources import hardware_of
 from dsd_node.placement.serving_plan import ServingPlan
 
@@ -27,8 +29,8 @@ class PlannedStage:
     machine: SwarmMachine
     serving: ServingPlan
     plan: StagePlan
-    drafter_weights: int
-    """The bytes of the draft model that the machine has memory for; 0 without one."""
+    drafter: DraftModel | None
+    """The draft model that the machine has memory for. One that its owner has named has no name here."""
 
     @property
     def layout(self) -> MemoryLayout:
@@ -54,19 +56,37 @@ class PlannedStage:
 def estimate_rate(pipeline: Sequence[PlannedStage]) -> float:
     """Return the tokens per second of one request, with the better of the draft head and the draft model."""
     passes, last = list(map(_pass_of, pipeline)), pipeline[-1]
-    ring = zip(pipeline, [*pipeline[1:], pipeline[0]], strict=True)
-    network_seconds = sum(_round_trip(one.machine, other.machine) / 2 for one, other in ring if one is not other)
-    steps = [_drafter_step(stage) for stage in pipeline if stage.drafter_weights]
-    if last.plan.has_head:
-        steps.append(_head_step(last))
-    drafting = tokens_per_second(passes, network_seconds, min(steps, default=None)) / max(map(_snapshot_price, pipeline))
-    return round(max(drafting, tokens_per_second(passes, network_seconds, None)), 1)
+    round_ = round_of(pipeline)
+    drafters = [(stage.drafter, _drafter_step(stage, stage.drafter)) for stage in _at_user(pipeline) if stage.drafter]
+    steps = [step for _, step in drafters] + ([_head_step(last)] if last.plan.has_head else [])
+    drafting = tokens_per_second(passes, round_.network_seconds, min(steps, default=None))
+    if round_.is_far:  # A draft model keeps the pipeline full, so only its wrong drafts wait for the network.
+        for drafter, step in drafters:
+            waiting = rejected_share(drafter.acceptance, can_branch=round_.can_branch) * round_.network_seconds
+            drafting = max(drafting, 1 / (1 / tokens_per_second(passes, 0.0, step) + waiting))
+    drafting /= max(map(_snapshot_price, pipeline))
+    return round(max(drafting, tokens_per_second(passes, round_.network_seconds, None)), 1)
+
+
+def _at_user(pipeline: Sequence[PlannedStage]) -> Sequence[PlannedStage]:
+    """Return the stages in the user's home. If there are none, all stand in for the user's machine."""
+    return [stage for stage in pipeline if stage.machine.user_round_trip < LAN_ROUND_TRIP] or pipeline
+
+
+def round_of(pipeline: Sequence[PlannedStage]) -> Round:
+    """Predict the round of a pipeline. On a LAN, the user counts as being at the first stage."""
+    machines = [stage.machine for stage in pipeline]
+    first, last = machines[0], machines[-1]
+    to_user = first.user_round_trip + last.user_round_trip
+    closing = to_user or (0.0 if first is last else round_trip(last, first))
+    network_seconds = (sum(round_trip(*ends) for ends in pairwise(machines)) + closing) / 2
+    pass_seconds = sum(STAGE_SECONDS + _pass_of(stage).seconds(1) for stage in pipeline)
+    return Round(network_seconds + pass_seconds, network_seconds, pipeline[0].serving.can_branch)
 
 
 def _snapshot_price(stage: PlannedStage) -> float:
     """Return the factor by which a stage's recurrent states slow rounds with drafts."""
-    has_states = any(layer.session_bytes for layer in stage.serving.stage_planner.parts.layers)
-    return SNAPSHOT_PRICES[stage.layout.snapshots] if has_states else 1.0
+    return 1.0 if stage.serving.can_branch else SNAPSHOT_PRICES[stage.layout.snapshots]
 
 
 def _pass_of(stage: PlannedStage) -> StagePass:
@@ -96,14 +116,9 @@ def _head_step(stage: PlannedStage) -> float:
     return HEAD_STEP_SECONDS + nbytes / stage.speed_of(stage.layout.gpus[-1] if stage.layout.gpus else None)
 
 
-def _drafter_step(stage: PlannedStage) -> float:
-    return DRAFTER_STEP_SECONDS + stage.drafter_weights / stage.speed_of(next(iter(stage.layout.gpus), None))
+def _drafter_step(stage: PlannedStage, drafter: DraftModel) -> float:
+    return draft_step_seconds(drafter.weights, stage.speed_of(next(iter(stage.layout.gpus), None)))
 
 
 def _layer_bytes(stage: PlannedStage) -> float:
     return stage.serving.stage_planner.parts.read_bytes
-
-
-def _round_trip(one: SwarmMachine, other: SwarmMachine) -> float:
-    measured = [one.round_trips.get(other.name), other.round_trips.get(one.name)]
-    return min(filter(None, measured), default=LAN_ROUND_TRIP_SECONDS)

@@ -7,6 +7,7 @@ from statistics import median
 
 from dsd_core.membership.record import is_same_model
 from dsd_core.membership.resources import Resources
+from dsd_core.planning.drafter_choice import DraftModel, Round, choose_draft_model
 from dsd_core.planning.memory.stage_plan import StagePlan
 from dsd_core.planning.partition.forecast import LAN_ROUND_TRIP_SECONDS, Machine, forecast, nominal_speed
 from dsd_core.planning.partition.members import SpanHolder, Speed
@@ -21,7 +22,7 @@ from dsd_node.forecast.expert_cache import expected_cache
 from dsd_node.forecast.machines import SwarmMachine
 from dsd_node.forecast.outline import Outline, has_drafter
 from dsd_node.forecast.resources import hardware_of
-from dsd_node.forecast.speed import PlannedStage, estimate_rate
+from dsd_node.forecast.speed import PlannedStage, estimate_rate, round_of
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.placement.shortfall_message import describe_shortfall
 
@@ -56,6 +57,8 @@ class StageReport:
     sequences: int = 0
     """The sequences that have `snapshots`; 0 without any."""
     pass_rows: int = 0
+    drafter: str = ""
+    """The automatic draft model that suits the pipeline and fits the machine, or ""."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +114,8 @@ class SwarmPlan:
     """What q8_0 KV caches add to a round, in a conversation that fills the context."""
     faster: FasterSetting | None = None
     """Only `dsd plan` looks for one (`faster_context.py`), and only if weights spill for the default context."""
+    round_trip_seconds: float = 0.0
+    """The longest round trip between the user and a stage; 0 on a LAN, unless one was stated."""
 
 
 def plan_swarm(
@@ -159,6 +164,7 @@ def plan_outline(outline: Outline, machines: Sequence[SwarmMachine]) -> SwarmPla
         download_bytes=sum(stage.download_bytes for stage in stages),
         tokens_per_second=estimate_rate(pipeline),
         kv_conversion_seconds=sum(stage.conversion_seconds(context_length) for stage in pipeline),
+        round_trip_seconds=max(stage.machine.user_round_trip for stage in pipeline),
     )
     return _with_best_single_machine(planned, pipeline, outline, plans)
 
@@ -175,10 +181,21 @@ def plan_same_split(outline: Outline, machines: Sequence[SwarmMachine], planned:
 
 
 def _settled(outline: Outline, pipeline: list[PlannedStage]) -> list[PlannedStage]:
-    """Return the stages once all know whether the last one loads a head."""
-    if pipeline[-1].plan.has_head:
-        return pipeline
-    return [*(_without_head(outline, stage) for stage in pipeline[:-1]), pipeline[-1]]
+    """Return the stages once all know whether the last one loads a head, and how long a round takes."""
+    if not pipeline[-1].plan.has_head:
+        pipeline = [*(_without_head(outline, stage) for stage in pipeline[:-1]), pipeline[-1]]
+    round_ = round_of(pipeline)
+    return [stage if stage.machine.user_round_trip else _with_sized_drafter(stage, round_) for stage in pipeline]
+
+
+def _with_sized_drafter(stage: PlannedStage, round_: Round) -> PlannedStage:
+    """Plan a stage at the user's with the size of draft model that its node would choose."""
+    serving = stage.serving.for_round(round_)
+    if not (stage.drafter and serving.drafter_family):
+        return stage
+    plan = serving.stage_planner.plan(stage.layout.span) or stage.plan
+    speed, memory = serving.planner.hardware.bytes_per_second, serving.drafter_memory(plan.layout)
+    return PlannedStage(stage.machine, serving, plan, choose_draft_model(serving.drafter_family, round_, speed, memory))
 
 
 def _taking_part(outline: Outline, machines: Sequence[SwarmMachine]) -> list[SwarmMachine]:
@@ -260,7 +277,9 @@ def _held_span(outline: Outline, machine: SwarmMachine) -> range | None:
 
 
 def _stage(outline: Outline, machine: SwarmMachine, serving: ServingPlan, plan: StagePlan) -> PlannedStage:
-    return PlannedStage(machine, serving, plan, outline.drafts_for(machine.resources).weights * has_drafter(serving, plan))
+    drafts = outline.drafts_for(machine.resources)
+    drafter = drafts.family[0] if drafts.family else DraftModel("", drafts.weights, drafts.memory)
+    return PlannedStage(machine, serving, plan, drafter if drafter.weights and has_drafter(serving, plan) else None)
 
 
 def _without_head(outline: Outline, stage: PlannedStage) -> PlannedStage:
@@ -286,7 +305,7 @@ def _report(outline: Outline, stage: PlannedStage) -> StageReport:
         expert_layers=max(0, layout.host_experts - layout.cpu_layers),
         spilled_bytes=layout.spilled_bytes,
         download_bytes=0 if is_stored else runtime.download_bytes(span),
-        has_drafter=stage.drafter_weights > 0,
+        has_drafter=stage.drafter is not None,
         expert_cache_bytes=layout.expert_cache_bytes,
         expert_cache_problem=cache.problem,
         ffn_layers=max(0, layout.host_ffn - layout.cpu_layers),
@@ -295,6 +314,7 @@ def _report(outline: Outline, stage: PlannedStage) -> StageReport:
         cells=layout.tokens,
         sequences=layout.sequences if layout.snapshots else 0,
         pass_rows=layout.pass_rows,
+        drafter=stage.drafter.name if stage.drafter else "",
     )
 
 

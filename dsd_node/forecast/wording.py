@@ -2,6 +2,7 @@
 
 from dsd_core.planning.partition.splits import MAX_SEARCHED
 from dsd_core.sizes import format_bytes
+from dsd_engine.loader.siblings import short_title
 from dsd_node.forecast.swarm_plan import StageReport, SwarmPlan
 
 LABEL_WIDTH = 12
@@ -24,7 +25,7 @@ def plan_rows(plan: SwarmPlan) -> dict[str, list[str]]:
             "split": [*(f"{stage.machine}: {stage.layout}" for stage in plan.stages), *_unused(unused)],
             "spills": [_spills(plan)],
             **_expert_caches(plan),
-            "drafts": [_drafts(plan)],
+            "drafts": [_drafts(plan), *_drafter_sizes(plan)],
             "context": [f"{plan.context_length:,} tokens", *_quantised_caches(plan)],
             "download": [_download(plan), *_downloads_of_spares(plan, unused)],
             "estimate": [_speed(plan), *_verdict(plan)],
@@ -108,6 +109,14 @@ def _drafts(plan: SwarmPlan) -> str:
     if plan.head_problem:
         return f"{drafts}; the model's head is left out of this plan, because {plan.head_problem}"
     return f"{drafts}; the model's head does not fit" if plan.lacks_memory_for_head else drafts
+
+
+def _drafter_sizes(plan: SwarmPlan) -> list[str]:
+    """Name the draft models of a plan for a distance, on which their sizes depend."""
+    sizes = [f"{short_title(stage.drafter)} on {stage.machine}" for stage in plan.stages if stage.drafter]
+    if not (sizes and plan.round_trip_seconds):
+        return []
+    return [f"at a round trip of {1000 * plan.round_trip_seconds:.0f} ms: {' and '.join(sizes)}"]
 
 
 def _download(plan: SwarmPlan) -> str:

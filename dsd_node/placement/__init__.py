@@ -2,7 +2,7 @@
 
 Start at `serving_plan.py`, which makes that choice by the rules in `dsd_core/planning/`. `speed_test.py` and `speed_watch.py`
 measure the node's speed. `second_model.py` leaves memory for a second model, and `hand_over.py` lets a stopping node serve
-until others have its layers.
+until others have its layers. `user_round.py` predicts the round by which the draft model is sized.
 
 In a move, running nodes change their spans, for example to give layers to a new machine:
 

@@ -24,6 +24,7 @@ from dsd_node.placement.last_stage import expects_head
 from dsd_node.placement.layer_choice import LayerChoice
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.placement.speed_watch import SpeedWatch
+from dsd_node.placement.user_round import user_round
 from dsd_node.stage.pass_costs import PassCosts
 
 log = logging.getLogger(__name__)
@@ -85,12 +86,15 @@ class Mover:
     @property
     def plan_to_load(self) -> ServingPlan:
         """The plan for the last stage and the links that the swarm has now. Only the draft model's memory differs."""
-        if self.plan.with_head is None:
-            return self.plan
-        is_last = self._current.layers.stop == len(self.plan.all_layers)
-        if not is_last and not expects_head(self.plan, self._choice.known_records):
-            return self.plan.expecting_head(None)
-        return self.plan.across_homes() if self._choice.has_distant_peers else self.plan
+        plan, records = self.plan, self._choice.known_records
+        if len(plan.drafter_family) > 1 and (round_ := user_round(plan, self._choice.peer, records)):
+            plan = plan.for_round(round_)
+        if plan.with_head is None:
+            return plan
+        is_last = self._current.layers.stop == len(plan.all_layers)
+        if not is_last and not expects_head(plan, records):
+            return plan.expecting_head(None)
+        return plan.across_homes() if self._choice.has_distant_peers else plan
 
     def _forget_plan(self) -> None:
         """Forget all that was learnt about placing an earlier plan."""

@@ -14,6 +14,7 @@ from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State, i
 from dsd_core.membership.releases import set_aside_with_missing_layers
 from dsd_core.membership.traffic import Traffic
 from dsd_core.network.banned_peers import BannedPeers
+from dsd_core.planning.drafter_choice import DraftModel, Round, choose_draft_model
 from dsd_core.planning.memory.layout import MemoryLayout
 from dsd_core.planning.memory.memory_plan import MemoryPlanner
 from dsd_core.planning.memory.model_parts import ModelSize
@@ -76,6 +77,8 @@ class ServingPlan:
     drafter_bytes: int = 0
     """The memory of the draft model that `sizing` names."""
     is_drafter_general: bool = False
+    drafter_family: tuple[DraftModel, ...] = ()
+    """The automatic draft model and its larger sizes."""
     draft_layers: float = 0.0
     with_head: Runtime | None = field(default=None, repr=False)
     """A runtime with the draft head that placement leaves memory for. Only its head counts."""
@@ -92,6 +95,11 @@ class ServingPlan:
     @property
     def all_layers(self) -> range:
         return range(self.source.shape.num_layers)
+
+    @property
+    def can_branch(self) -> bool:
+        """Whether the model verifies trees of drafts. Recurrent layers verify only chains."""
+        return not any(layer.session_bytes for layer in self.planner.parts.layers)
 
     @cached_property
     def planner(self) -> MemoryPlanner:
@@ -116,6 +124,20 @@ class ServingPlan:
         """Return the plan for a swarm that has distant members. Only the draft model's memory differs."""
         return replace(self, runtime=with_workload(self.runtime, replace(self.planner.workload, is_distant=True)))
 
+    def for_round(self, round_: Round) -> "ServingPlan":
+        """Return the plan that leaves spare memory to the size of draft model that suits the user's pipeline."""
+        family, workload = self.drafter_family, self.planner.workload
+        if not (family and workload.drafter_bytes):
+            return self
+        wanted = choose_draft_model(family, round_, self.planner.hardware.bytes_per_second)
+        if wanted == family[0]:
+            return self
+        return replace(self, runtime=with_workload(self.runtime, replace(workload, larger_drafter_bytes=wanted.memory)))
+
+    def drafter_memory(self, layout: MemoryLayout) -> int:
+        """Return the bytes that a layout leaves for the draft model, within the budget or beside `--memory`."""
+        return layout.reserved_bytes if self.planner.workload.drafter_bytes else self.drafter_bytes
+
     def fits(self, span: range) -> bool:
         """Return whether the node can serve `span` in any way."""
         return self.planner.fits(span)
@@ -134,11 +156,10 @@ class ServingPlan:
         if (layout := self.layout_of(span)) is None:
             where = f"{span.layers.start}:{span.layers.stop} on {self.runtime.device}"
             return {"layout": where, "context_tokens": 0, "drafter_bytes": 0, "spilled_bytes": 0}
-        reserved = layout.reserved_bytes if self.planner.workload.drafter_bytes else self.drafter_bytes
         return {
             "layout": layout.describe(),
             "context_tokens": self.planner.context_tokens(layout),
-            "drafter_bytes": reserved,
+            "drafter_bytes": self.drafter_memory(layout),
             "spilled_bytes": layout.spilled_bytes,
         }
 
@@ -297,7 +318,8 @@ def plan_runtime(source: Model, runtime: Runtime, sizing: Sizing) -> ServingPlan
     budget = next(each for each in (memory, usable, enough) if each is not None)
     weights = bare.span_bytes(whole) - bare.buffers
     plan = ServingPlan(source, runtime, size, budget, weight_bytes=weights, sizing=sizing, drafter_bytes=drafter)
-    return replace(plan, is_drafter_general=drafts.is_general, draft_layers=_draft_layers(runtime, drafts.weights))
+    plan = replace(plan, is_drafter_general=drafts.is_general, drafter_family=drafts.family)
+    return replace(plan, draft_layers=_draft_layers(runtime, drafts.weights))
 
 
 def _draft_layers(runtime: Runtime, drafter_weights: int) -> float:

@@ -2,9 +2,13 @@
 
 The node does this because it knows which memory is left, and because only nodes send weights to peers. Each step is a
 `drafter` event, from which `dsd up` tells the user and the gateway.
+
+A far pipeline may gain from a larger size of the automatic drafter. That is fetched while the smallest drafts. Peers are
+offered only the smallest, since their pipelines and their memory differ.
 """
 
 import asyncio
+import logging
 import math
 import threading
 import time
@@ -33,7 +37,10 @@ from dsd_engine.weights.retention.in_use import FileClaim, LastServed
 from dsd_engine.weights.sharing.fetcher import result_of
 from dsd_engine.weights.sharing.peer_files import cache_path
 from dsd_node.sharing.drafter_cancellation import last_cancellation
+from dsd_node.sharing.drafter_sizes import Sizes, SizeWatch
 from dsd_node.sharing.offers import Offers
+
+log = logging.getLogger(__name__)
 
 POLL_SECONDS = 1.0
 """The interval at which the founder's record is read."""
@@ -66,6 +73,7 @@ class Request:
     """The bytes that the node has left for it."""
     loan: str = ""
     """The directory through which the node reclaims them, or ""."""
+    sizes: Sizes | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +136,8 @@ class GatewayDrafter:
         """What peers are told: a drafter that is being fetched, and then also its root."""
         self._claim = FileClaim()
         """Keeps the drafter on the disk, whether or not a gateway has loaded it."""
+        self._ready: dict[str, FetchedDrafter] = {}
+        """The drafters that `_claim` keeps, by title: one, or several sizes of the automatic one."""
         self.last_served: LastServed | None = None
         self.is_fetching = False
 
@@ -158,10 +168,13 @@ class GatewayDrafter:
 
     async def _keep(self, claim: FileClaim) -> None:
         """Keep these files on the disk, also after the node has stopped, and release those of the earlier drafter."""
-        earlier, self._claim = self._claim, claim
+        earlier, self._claim, self._ready = self._claim, claim, {}
         earlier.close()
+        await self._note_claim()
+
+    async def _note_claim(self) -> None:
         if self.last_served:
-            await asyncio.to_thread(self.last_served.note, "drafter", claim)
+            await asyncio.to_thread(self.last_served.note, "drafter", self._claim)
 
     async def _supply_and_wait(self) -> None:
         if request := self._request:
@@ -179,6 +192,7 @@ class GatewayDrafter:
             raise OutOfCapacity(f"the model needs the {format_bytes(request.lacking_bytes)} of memory that one would take")
         if request.choice != AUTO and await self._fetch_named(request):
             return
+        sizing = SizeWatch(request.sizes, request.memory) if request.sizes and len(request.sizes.family) > 1 else None
         own = await asyncio.to_thread(_own_pick, request.target, recommended_drafter(self._records(), request.target.shape))
         held: Candidate | None = None
         self._shared = Candidate(own) if own and self._offers else None
@@ -198,7 +212,41 @@ class GatewayDrafter:
                     retry_at[candidate] = time.monotonic() + RETRY_SECONDS
                 if isinstance(error, OutOfCapacity) and candidate == Candidate(own):  # The node has planned for its own.
                     own = await asyncio.to_thread(drafter_for, request.target) or own
+            if sizing and not await self._resize(request, sizing, retry_at):
+                sizing = None
             await asyncio.sleep(POLL_SECONDS)
+
+    async def _resize(self, request: Request, sizing: SizeWatch, retry_at: dict[Candidate, float]) -> bool:
+        """Give the gateway the size that suits its pipeline. Return False if the owner has cancelled that download."""
+        if sizing.smallest.name not in self._ready:  # None drafts yet, or the founder or the swarm has chosen another.
+            sizing.held = sizing.smallest
+            return True
+        wanted = await asyncio.to_thread(sizing.observe, self._records())
+        if wanted == sizing.held:
+            return True
+        candidate = Candidate(wanted.name)
+        if wanted.name not in self._ready and time.monotonic() >= retry_at.get(candidate, 0.0):
+            if isinstance(await self._fetch_larger(request, candidate), _Cancelled):
+                return False
+            retry_at[candidate] = time.monotonic() + RETRY_SECONDS
+        if fetched := self._ready.get(wanted.name):
+            sizing.held = wanted
+            self._events.emit("drafter", state="ready", drafter=fetched.encode())
+        return True
+
+    async def _fetch_larger(self, request: Request, candidate: Candidate) -> Exception | None:
+        """Add a size to those that are ready. A failure is returned, and is no warning, since the smallest still drafts."""
+        try:
+            _, fetched, claim = await self._fetch_in_thread(request, candidate)
+        except (DsdError, OSError, ImportError) as error:
+            log.info("cannot use the larger draft model %s: %s", candidate.title, cause_of(error))
+            smallest = next(iter(self._ready.values()))
+            self._events.emit("drafter", state="ready", drafter=smallest.encode())  # It ends the report of the download.
+            return error
+        self._claim.take_over(claim)
+        self._ready[candidate.title] = fetched
+        await self._note_claim()
+        return None
 
     async def _fetch_named(self, request: Request) -> bool:
         """Fetch the drafter that the user named. Return False if it shares too few tokens with the model."""
@@ -226,25 +274,30 @@ class GatewayDrafter:
         return error
 
     async def _try_once(self, request: Request, candidate: Candidate, *, is_quiet: bool) -> Exception | None:
-        cancelled, shared = threading.Event(), self._shared
-        self._shared, self.is_fetching = Candidate(candidate.name) if self._offers else None, True
+        shared = self._shared
+        self._shared = Candidate(candidate.name) if self._offers else None
         try:
-            fetch = partial(self._fetch, request, candidate, cancelled, may_download=self._may_download())
-            model, fetched, claim = await asyncio.to_thread(fetch)
+            model, fetched, claim = await self._fetch_in_thread(request, candidate)
         except (DsdError, OSError, ImportError) as error:
             self._shared = shared if shared and shared.root else None
             if not is_quiet or isinstance(error, _Cancelled):
                 cause = cause_of(error)
                 self._events.emit("drafter", state="failed", message=f"cannot use {candidate.title}: {cause}")
             return error
-        finally:
-            cancelled.set()
-            self.is_fetching = False
         await self._keep(claim)
+        self._ready[candidate.title] = fetched
         self._events.emit("drafter", state="ready", drafter=fetched.encode())
         root = await asyncio.shield(asyncio.wrap_future(self._offers.add(model))) if self._offers else ""
         self._shared = Candidate(candidate.name, root) if root else None
         return None
+
+    async def _fetch_in_thread(self, request: Request, candidate: Candidate) -> tuple[Model, FetchedDrafter, FileClaim]:
+        cancelled, self.is_fetching = threading.Event(), True
+        try:
+            return await asyncio.to_thread(self._fetch, request, candidate, cancelled, may_download=self._may_download())
+        finally:
+            cancelled.set()
+            self.is_fetching = False
 
     def _fetch(
         self, request: Request, candidate: Candidate, cancelled: threading.Event, *, may_download: bool

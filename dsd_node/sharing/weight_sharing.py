@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 
 from dsd_core.cli.events import Events
 from dsd_core.errors import ModelNotFound
@@ -35,9 +36,11 @@ from dsd_engine.weights.sharing.peer_weights import PeerWeights
 from dsd_node.node_config import NodeConfig
 from dsd_node.placement.last_stage import expects_head
 from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.placement.user_round import user_round
 from dsd_node.rpc.late_services import LateServices
 from dsd_node.serving_history import read_root, served_before, write_root
 from dsd_node.sharing.copy_check import CopyCheck
+from dsd_node.sharing.drafter_sizes import Sizes
 from dsd_node.sharing.gateway_drafter import GatewayDrafter, Request
 from dsd_node.sharing.offers import Offers
 from dsd_node.sharing.service import WeightService
@@ -71,7 +74,7 @@ class WeightSharing:
         """Whether all seeds run on this machine. The paths that its peers serve are then this node's too."""
         self._has_owners_names = config.model is not None or config.role is not Role.TARGET
         """Otherwise `find` gets the name of the model that was served last, which a stranger may have chosen."""
-        self._records, self._is_busy = records, is_busy
+        self._peer, self._records, self._is_busy = transport.peer_id, records, is_busy
         self.is_outdated: Callable[[], bool] = lambda: False
         """Whether the founder may have replaced the weights that this node has from it. Set if the node then renews them."""
         self._was_busy, self._checked_at = False, -math.inf
@@ -179,7 +182,8 @@ class WeightSharing:
         if not choice or is_left_to_head:
             self.drafter.follow(None)
         else:
-            self.drafter.follow(Request(plan.source, choice, device, lacking, left, loan))
+            sizes = Sizes(plan.drafter_family, plan.planner.hardware.bytes_per_second, partial(user_round, plan, self._peer))
+            self.drafter.follow(Request(plan.source, choice, device, lacking, left, loan, sizes))
 
     def withhold(self, *, is_withheld: bool) -> None:
         """Stop or resume sending weights to peers."""

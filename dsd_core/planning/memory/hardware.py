@@ -53,6 +53,11 @@ class Hardware:
         return replace(self, gpus=tuple(replace(gpu, budget=budget) for gpu, budget in zip(self.gpus, budgets, strict=True)))
 
     @property
+    def bytes_per_second(self) -> float:
+        """The rate at which the fastest device reads weights."""
+        return self.gpus[0].bytes_per_second if self.gpus else self.host_bytes_per_second
+
+    @property
     def fast_bytes(self) -> int | None:
         """The budget of the GPUs together, or without any that of the host."""
         if not self.gpus:

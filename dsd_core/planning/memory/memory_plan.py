@@ -102,7 +102,9 @@ class MemoryPlanner:
         if (best := self.best(span)) is None:
             return None
         alone = self._filled(best.layout, self.hardware)
-        return (self._beside_drafter(alone) or alone) if self.workload.drafter_bytes else alone
+        if not self.workload.drafter_bytes:
+            return alone
+        return self._beside_larger_drafter(alone) or self._beside_drafter(alone) or alone
 
     def attempts(self, span: range) -> Iterator[MemoryLayout]:
         """Yield the span's layout, and then ever smaller ones, for as long as loading runs out of memory."""
@@ -159,6 +161,14 @@ class MemoryPlanner:
         layout = self.search.with_upload_passes(layout, hardware)
         return self._with_all_memory(self._with_free_large_passes(layout, hardware), hardware)
 
+    def _beside_larger_drafter(self, alone: MemoryLayout) -> MemoryLayout | None:
+        """Return the layout that leaves memory for the larger draft model, or None unless that memory is spare."""
+        workload = self.workload
+        if not workload.larger_drafter_bytes or alone.spills:
+            return None
+        larger = MemoryPlanner(self.parts, self.hardware, replace(workload, drafter_bytes=workload.larger_drafter_bytes))
+        return larger._in_spare_memory(alone, workload.context_beside_drafter)
+
     def _beside_drafter(self, alone: MemoryLayout) -> MemoryLayout | None:
         """Return the layout that leaves memory for the draft model, or None if that is not worth it. `alone` leaves none."""
         workload = self.workload
@@ -167,8 +177,7 @@ class MemoryPlanner:
             return None if alone.spills else self._in_spare_memory(alone, AGENT_CONTEXT)
         if alone.spills and not workload.drafter_may_spill:
             return None
-        usual = TARGET_CONTEXT if workload.drafter_gives_way else AGENT_CONTEXT
-        if shared := self._in_spare_memory(alone, workload.given_context or usual):
+        if shared := self._in_spare_memory(alone, workload.context_beside_drafter):
             return shared
         shared = self._in_reserved_memory(alone, objective.SURPLUS_SLOWDOWN if is_beside_head else objective.DRAFTER_GAIN)
         if shared and (workload.drafter_may_spill or not shared.spills):

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from dsd_core.membership.record import REQUEST_SHARE
 from dsd_core.planning.memory.layout import CACHE_STEP
+from dsd_core.planning.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT
 from dsd_core.planning.memory.packing import INITIAL_CACHE_TOKENS
 
 
@@ -21,6 +22,8 @@ class Workload:
     """The model's own limit."""
     drafter_bytes: int = 0
     """The memory to leave free on the fastest device for a draft model, if the span can spare it."""
+    larger_drafter_bytes: int = 0
+    """The same for a larger draft model that a far pipeline would gain from. It gets only spare memory."""
     drafter_gives_way: bool = False
     """Whether the draft model can be unloaded while the KV cache needs its memory."""
     drafter_spares_context: bool = False
@@ -48,6 +51,11 @@ class Workload:
     def given_context(self) -> int:
         """The context that the user has chosen, or 0."""
         return self.context_length if self.is_context_given else 0
+
+    @property
+    def context_beside_drafter(self) -> int:
+        """The context beyond which memory is spare for a draft model."""
+        return self.given_context or (TARGET_CONTEXT if self.drafter_gives_way else AGENT_CONTEXT)
 
     @property
     def least_cells(self) -> int:

@@ -56,8 +56,7 @@ class Forecast:
 
 def nominal_speed(parts: ModelParts, hardware: Hardware, head_layers: float) -> Speed:
     """Return the speed at which the fastest device reads a token's weights. `head_layers` is the LM head's cost, in layers."""
-    bytes_per_second = hardware.gpus[0].bytes_per_second if hardware.gpus else hardware.host_bytes_per_second
-    return Speed(1.0, head_layers).scaled(parts.read_bytes / bytes_per_second)
+    return Speed(1.0, head_layers).scaled(parts.read_bytes / hardware.bytes_per_second)
 
 
 def forecast(machines: Sequence[Machine], round_trip: float = LAN_ROUND_TRIP_SECONDS) -> Forecast | None:

@@ -43,6 +43,11 @@ class FileClaim:
     def add(self, lease: Lease | None) -> None:
         self._leases += [lease] if lease else []
 
+    def take_over(self, other: "FileClaim") -> None:
+        """Keep the files of `other` too, which no longer does."""
+        self._leases += other._leases
+        other._leases.clear()
+
     @property
     def spans(self) -> list[Path]:
         return [path for lease in self._leases for path in lease.paths]

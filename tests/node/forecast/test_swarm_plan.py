@@ -14,11 +14,13 @@ from dsd_core.planning.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT
 from dsd_core.planning.partition.forecast import LAN_ROUND_TRIP_SECONDS
 from dsd_core.planning.token_rate import HOST_TIMES
 from dsd_engine.loader.find import find_model
+from dsd_engine.loader.siblings import short_title
 from dsd_engine.weights.hub.catalogue import CATALOGUE
 from dsd_launcher.__main__ import cli
+from dsd_node.__main__ import cli as node_cli
 from dsd_node.commands.plan import print_plan
 from dsd_node.commands.plan_options import PlanningHome
-from dsd_node.forecast.machines import parse_machines
+from dsd_node.forecast.machines import at_distance, parse_machines
 from dsd_node.forecast.swarm_plan import plan_swarm
 from dsd_node.forecast.wording import plan_rows, plan_summary
 from dsd_node.sizing import Sizing
@@ -183,6 +185,31 @@ def test_imagined_machines_ask_no_swarm_and_the_projector_has_a_stated_place(cap
     home = PlanningHome(running_machines=Mock(side_effect=AssertionError("the swarm is asked")))
     print_plan("qwen3.6-35b", "auto", "auto", None, Sizing(), "auto", as_json=False, machines="16+12", home=home)
     assert "\nprojector   in the GPU memory that the KV cache leaves, or else on the CPU" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("cards", "seconds", "drafter"),
+    [("8+12", 0.002, "Qwen3-0.6B"), ("8+12", 0.140, "Qwen3-1.7B"), ("5.5+5.5", 0.140, "Qwen3-0.6B")],
+    ids=["LAN", "ocean", "no spare memory"],
+)
+def test_the_users_machine_gets_the_larger_draft_model_only_far_away_and_in_spare_memory(cards, seconds, drafter):
+    source = model_named("qwen3-8b")
+    machines = holding(source, at_distance(pcs(cards), seconds), 8)
+    plan = plan_swarm(source, machines)
+    near, far = (short_title(stage.drafter) for stage in plan.stages)
+    assert (near, far in ("Qwen3-0.6B", "")) == (drafter, True)
+    assert plan.context_length == plan_swarm(source, holding(source, pcs(cards), 8)).context_length
+
+
+def test_the_plan_for_a_round_trip_names_the_draft_model(tmp_path):
+    printed = dsd(tmp_path, "plan", "llama3.3-70b", "--machines=36+36", "--round-trip=140")
+    assert "at a round trip of 140 ms: Llama-3.2-3B on 36 GB PC #1" in printed
+
+
+@pytest.mark.parametrize("text", ["0", "-5", "nan", "far", "1000000"])
+def test_a_round_trip_that_no_link_has_is_refused(text):
+    result = CliRunner().invoke(node_cli, ["plan", "--machines=8+12", f"--round-trip={text}"])
+    assert (result.exit_code, "--round-trip" in result.output) == (2, True)
 
 
 def test_the_served_model_keeps_its_split_and_needs_no_download():

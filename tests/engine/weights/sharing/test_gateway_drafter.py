@@ -3,6 +3,8 @@
 import asyncio
 import json
 from dataclasses import replace
+from itertools import cycle
+from types import SimpleNamespace
 
 import pytest
 import pytest_asyncio
@@ -12,6 +14,7 @@ from dsd_core.local_state.fetched_drafter import FetchedDrafter
 from dsd_core.membership.record import SharingInfo, State
 from dsd_core.network.access.founder import sign_order, verified_order
 from dsd_core.network.identity import Identity
+from dsd_core.planning.drafter_choice import LARGER_ACCEPTANCE, DraftModel, Round
 from dsd_engine.llama_cpp.model import GgufModel
 from dsd_engine.loader import siblings
 from dsd_engine.loader.find import find_model
@@ -19,6 +22,7 @@ from dsd_engine.weights.disk.stored_models import last_served, remove_model
 from dsd_engine.weights.gguf.weights import Weights
 from dsd_node.sharing import gateway_drafter
 from dsd_node.sharing.drafter_cancellation import cancel_drafter_download
+from dsd_node.sharing.drafter_sizes import SIZING_POLLS, Sizes
 from dsd_node.sharing.gateway_drafter import Candidate, Request, next_candidate
 from tests.conftest import eventually
 from tests.core.membership.conftest import HOLDING, record_of
@@ -243,3 +247,72 @@ async def test_a_drafter_beyond_the_nodes_plan_gives_way_to_the_sibling(swarm, t
     [refusal] = [event["message"] for event in events if event.get("state") == "failed"]
     assert refusal.startswith("cannot use large.gguf: it needs")
     assert FetchedDrafter.decode(events[-1]["drafter"]).title == "sibling.gguf"
+
+
+SMALL, LARGER = f"{REPOSITORY}:Q8_0", f"{REPOSITORY}:Q4_0"
+FAMILY = DraftModel(SMALL, 680_000_000, 1 << 30), DraftModel(LARGER, 1_120_000_000, 2 << 30, LARGER_ACCEPTANCE)
+LAN, OCEAN = Round(0.04, 0.002), Round(0.18, 0.14)
+
+
+@pytest.fixture
+def sized(hub, swarm, capsys, monkeypatch):
+    """A founder whose family has two sizes. `rounds` are what its polls see, and `titles` what its gateway was given."""
+    write_model(hub.directory / "larger-Q4_0.gguf", seed=2)
+    monkeypatch.setattr(gateway_drafter, "_own_pick", lambda *_: SMALL)
+    founder, events = swarm.machines[0], []
+    state = SimpleNamespace(rounds=cycle([OCEAN]), polls=0, founder=founder, events=events)
+
+    def round_in(_):
+        state.polls += 1
+        return next(state.rounds)
+
+    def titles():
+        events.extend(map(json.loads, capsys.readouterr().out.splitlines()))
+        return [FetchedDrafter.decode(event["drafter"]).title for event in events if event.get("state") == "ready"]
+
+    async def start(choice="auto", memory=2 << 30):
+        await founder.run(lambda: None)  # selects its cache
+        founder.sharing.drafter.follow(Request(founder.model, choice, "cpu", 0, memory, sizes=Sizes(FAMILY, 300e9, round_in)))
+        await eventually(titles)
+
+    state.titles, state.start = titles, start
+    return state
+
+
+@pytest.mark.faults("weights")
+async def test_a_far_pipeline_gets_the_larger_size_after_the_small_one_and_neither_is_fetched_twice(sized, hub):
+    await sized.start()
+    await eventually(lambda: sized.titles() == [SMALL, LARGER])
+    assert sized.founder.record().sharing.drafter == SMALL
+    requests = hub.lookups + hub.requests
+    for round_, count in ((LAN, 3), (OCEAN, 4)):
+        sized.rounds = cycle([round_])
+        await eventually(lambda count=count: len(sized.titles()) == count)
+    assert (sized.titles(), hub.lookups + hub.requests) == ([SMALL, LARGER] * 2, requests)
+
+
+@pytest.mark.faults("weights")
+@pytest.mark.parametrize(
+    ("rounds", "memory"), [([LAN, *[OCEAN] * (SIZING_POLLS - 1)], 2 << 30), ([OCEAN], 1 << 30)], ids=["late answers", "memory"]
+)
+async def test_the_small_size_stays_through_late_answers_and_without_memory(sized, rounds, memory):
+    sized.rounds = cycle(rounds)
+    await sized.start(memory=memory)
+    await eventually(lambda: sized.polls > 3 * SIZING_POLLS)
+    assert sized.titles() == [SMALL]
+
+
+@pytest.mark.faults("weights")
+async def test_a_named_drafter_keeps_its_size(sized):
+    await sized.start(SMALL)
+    await asyncio.sleep(3 * SIZING_POLLS * gateway_drafter.POLL_SECONDS)
+    assert (sized.titles(), sized.polls) == ([SMALL], 0)
+
+
+@pytest.mark.faults("weights")
+async def test_a_larger_size_that_cannot_be_fetched_is_no_warning_and_leaves_the_small_one(sized, hub):
+    (hub.directory / "larger-Q4_0.gguf").write_bytes(b"<html>" * 100)
+    await sized.start()
+    await eventually(lambda: sized.polls > 3 * SIZING_POLLS)
+    assert sized.titles() == [SMALL, SMALL]
+    assert "failed" not in [event["state"] for event in sized.events]

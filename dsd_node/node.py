@@ -51,6 +51,7 @@ from dsd_node.model_warnings import warn_about_model
 from dsd_node.node_config import NodeConfig, parse_layers
 from dsd_node.node_status import NodeStatus
 from dsd_node.outdated_options import require_current_options
+from dsd_node.own_drafter import supply_draft_model
 from dsd_node.pauses import Pauses, release_memory
 from dsd_node.phase import NodePhase
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
@@ -423,6 +424,7 @@ class Node:
                 watch_dropped_relays(loaded.service.channels, self._presence.records, every=1.0),
                 recalibrate_when_idle(scheduler),
                 self._loader.remove_copies(),
+                self._supply_draft_model(loaded),
             ]
             watching = [tasks.create_task(job) for job in jobs]
             stop = stop_signal()
@@ -452,6 +454,12 @@ class Node:
         if isinstance(change, DsdError):
             raise change
         self._go_on(NodePhase.MOVING, stop)
+
+    async def _supply_draft_model(self, loaded: Loaded) -> None:
+        sharing, config = self._presence.sharing, self._current.config
+        if config.role is Role.TARGET and sharing is not None:
+            records, kv_budget = self._presence.records(), self._quotas.total_bytes
+            await supply_draft_model(loaded, lambda: sharing.drafter.fetched, records, kv_budget, config.memory)
 
     async def _until_failed(self, scheduler: Scheduler) -> DsdError:
         """Wait until the GPU has disappeared, or has failed under PyTorch, which can use it again only in a new process."""

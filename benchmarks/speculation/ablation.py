@@ -21,7 +21,6 @@ docs/SPECULATION.md describes the five schedules. The other names mean:
     growing frames   frames stay small until their cost has been measured
     calibration      a drafter's confidences are corrected by the target's choices
     hop costs        the plan counts the CPU time of receiving and forwarding a frame
-    run-ahead        the plan knows that a lone stage can decode without waiting for the client
     other sessions   the plan counts the other sessions that wait at a stage
     floor            a draft must be likely enough to repay the delay that it causes
     due verdicts     the client predicts when the next verdicts arrive
@@ -142,9 +141,6 @@ MECHANISMS = SCHEDULES | {
     "growing frames": Mechanism({"cost_model.FIRST_ROWS": 64}, ("rows said to be free", "own CPUs")),
     "calibration": Mechanism({"reliability.Reliability.belief": lambda _, draft: draft.confidence}, LYING),
     "hop costs": Mechanism({"estimates.HOP_SECONDS": 0.0}, ON_SHARED),
-    "run-ahead": Mechanism(
-        {"estimates.PipelineCosts.runs_ahead": False}, ("one node, wrong drafter", "one node, weak drafter")
-    ),
     "other sessions": Mechanism({"estimates.MAX_OTHER_SESSIONS": 0}, ("own CPUs, four sessions",)),
     "floor": Mechanism({"plan.HARM_WEIGHT": 0.0}, (*ON_SHARED, "shared host, not said", "own CPUs, four sessions")),
     "due verdicts": Mechanism({"in_flight.StageQueue.next_due": lambda *_: math.inf}, ON_OWN),

@@ -18,9 +18,8 @@ from testbed.emulation.head_world import GpuHeadWorld
 from testbed.emulation.hybrid_world import hybrid_rig
 from testbed.emulation.recorded import SMOLLM2_REQUESTS, Trace, read_recording
 from testbed.emulation.replay_world import ONE_CORE, TWO_CPUS, CpuRigWorld, ReplayWorld
-from testbed.emulation.replica_world import ReplicaWorld
 from testbed.emulation.simulated_turns import HYBRID_SEQUENCES
-from testbed.emulation.virtual_time import Acceptance, Cell, acceptance
+from testbed.emulation.virtual_time import Acceptance, Cell, World, acceptance
 
 TEXT_TOKENS = 200
 """The part of a long simulated text that each seed gets."""
@@ -149,7 +148,7 @@ class Replicas:
         flat = CostCurve(tuple((rows, REPLICA_PASS_MS / 1000) for rows in (1, 64)))
         costs = PipelineCosts((flat,), network_seconds=2 * trial.delay / 1000)
         text = _with_wrong_drafts(trial.text(), TEXT_TOKENS * self.is_drafter_wrong)
-        return ReplicaWorld(Streaming(), cell, text, lanes=4, costs=costs).run(trial.tokens).milliseconds
+        return World(Streaming(), cell, text, lanes=4, costs=costs).run(trial.tokens).milliseconds
 
 
 def _with_wrong_drafts(text: Acceptance, tokens: int) -> Acceptance:

@@ -25,6 +25,7 @@ from dsd_client.conversation_options import AcceptanceMode, ConversationOptions,
 from dsd_client.emulation.linked_swarm import linked_swarm
 from dsd_client.session.relaxation import AcceptanceOptions
 from dsd_core.errors import DsdError, UsageError
+from dsd_core.local_state.fetched_drafter import needs_fetching
 from dsd_engine.weights import toy_model
 
 BASELINE_RULES: tuple[AcceptanceMode, ...] = ("late", "fixed")
@@ -134,7 +135,13 @@ class _Run:
             raise UsageError(cause, "lower --nodes or --lanes")
         cell = f"{delay_ms:g} ms, emulated"
         say(f"starting {lanes * stages} nodes, {delay_ms:g} ms apart")
-        async with linked_swarm(model, stages, lanes=lanes, delay=delay_ms / 1e3, start_seconds=NODE_START_SECONDS) as linked:
+        drafter = self._options.client.get("drafter")
+        # A node with the whole model decodes ahead, and should then draft with the model that is being measured.
+        shares_drafter = stages == 1 and isinstance(drafter, str) and bool(drafter) and needs_fetching(drafter)
+        options = [f"--reserve-for-drafter={drafter}"] if shares_drafter else []
+        async with linked_swarm(
+            model, stages, lanes=lanes, delay=delay_ms / 1e3, options=options, start_seconds=NODE_START_SECONDS
+        ) as linked:
             # Without a data directory, this swarm does not become the one that later commands join.
             own = {"join": linked.swarm.joins, "trust": linked.swarm.peers, "data_dir": None, "insecure_loopback": False}
             comparison = await self.measure(cell, {**self._options.client, **own}, say)

@@ -28,6 +28,7 @@ from dsd_client.session.setup import (
     branch_slack,
     choice_rule,
     draft_share,
+    may_decode_ahead,
     may_use_head,
     new_session,
     rule_beside_head,
@@ -139,7 +140,7 @@ class SessionOpener:
         session = new_session(
             given, self.target, link.stages, drafter, learnt,
             positions=positions, capacity=source.capacity, round_seconds=self.timeout, acceptance=relaxation.rule, guide=guide,
-            uses_head=uses_head,
+            uses_head=uses_head, allows_runs=may_decode_ahead(given, drafts),
         )  # fmt: skip
         if images and drafter is not None:
             drafter = BlindDrafter(drafter, self.target.tokenizer)

@@ -83,6 +83,11 @@ def may_use_head(given: ConversationOptions, drafts: DrafterSource | None) -> bo
     return fixed_length(given) is None or (isinstance(drafts, RecallSource) and drafts.is_alone)
 
 
+def may_decode_ahead(given: ConversationOptions, drafts: DrafterSource | None) -> bool:
+    """Return whether a node may decode ahead. It may not if the caller has asked to see, or to time, the client's drafts."""
+    return given["schedule"] == "auto" and not given["record_drafts"] and not isinstance(drafts, PluginSource)
+
+
 def branch_slack(given: ConversationOptions, drafts: DrafterSource | None) -> int:
     """Return the extra KV tokens to reserve for draft branches.
 
@@ -125,6 +130,7 @@ def new_session(
     acceptance: Acceptance,
     guide: Guide | None,
     uses_head: bool = False,
+    allows_runs: bool = False,
 ) -> Session:
     """Create a session with a context length of `positions` tokens, on stages that have reserved `capacity` KV tokens."""
     recalls = drafter if isinstance(drafter, RecallDrafter) else None
@@ -139,6 +145,7 @@ def new_session(
         near_tie_nats=NEAR_TIE_NATS[target.arithmetic or coarsest_dtype(stages).value],
         asks_drafter=asks_drafter,
         records_drafts=given["record_drafts"],
+        may_decode_ahead=allows_runs,
     )
     policy = new_policy(given, learnt, has_drafts=drafter is not None, uses_head=uses_head)
     return Session(policy, config, acceptance, recalls.recall if recalls else None, guide)

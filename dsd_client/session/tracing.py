@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from dsd_client.results import Result
 from dsd_core.speculation.events import FinishReason, VerdictsArrived
 from dsd_core.speculation.frames import Frame
-from dsd_core.speculation.ids import LaneId, TreeTokenId
+from dsd_core.speculation.ids import ROOT, LaneId, TreeTokenId
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span, Tracer
@@ -46,17 +46,27 @@ class RequestTrace:
     tracer: "Tracer"
     span: "Span"
     _waiting: dict[tuple[LaneId, TreeTokenId], _Round] = field(default_factory=dict)
+    """The rounds by the rows that await verdicts. A lane's run is listed under the root."""
 
     def sent(self, lane: LaneId, frame: Frame, route: Sequence[str]) -> None:
-        """Start a round's span if the frame requests verdicts."""
+        """Start a round's span if the frame requests verdicts. A run of a node that decodes ahead is one more round."""
         keys = [(lane, node.id) for node in frame.nodes if node.wants_verdict]
         if keys:
             attributes: dict[str, Any] = {"dsd.lane": lane, "dsd.nodes": len(frame.nodes), "dsd.route": list(route)}
             begun = _Round(self.tracer.start_span("dsd.round", _child_context(self.span), attributes=attributes), keys)
             self._waiting.update(dict.fromkeys(keys, begun))
+        if keys and frame.grant:
+            if earlier := self._waiting.get((lane, ROOT)):
+                self._end(earlier, "unneeded")
+            attributes = {"dsd.lane": lane, "dsd.decodes_ahead": True, "dsd.route": list(route)}
+            span = self.tracer.start_span("dsd.round", _child_context(self.span), attributes=attributes)
+            self._waiting[lane, ROOT] = _Round(span, [(lane, ROOT)])
 
     def answered(self, event: VerdictsArrived) -> None:
         """End the rounds that these verdicts belong to. A stage answers a frame in one message, omitting pruned tokens."""
+        if event.run and event.run.is_last and (run := self._waiting.get((event.lane, ROOT))):
+            run.span.set_attribute("dsd.verdicts", event.run.offset + len(event.verdicts))
+            self._end(run, "answered")
         for verdict in event.verdicts:
             if found := self._waiting.get((event.lane, verdict.node)):
                 found.span.set_attribute("dsd.verdicts", len(event.verdicts))

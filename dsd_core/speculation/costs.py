@@ -80,11 +80,6 @@ class PipelineCosts:
         return self.on_gpus and not self.drafter_on_cpu
 
     @property
-    def runs_ahead(self) -> bool:
-        """Whether one node has the whole model, and so computes the next token before a client without drafts sends it."""
-        return len(self.stages) == 1
-
-    @property
     def tap_seconds(self) -> float:
         """The transfer time that taps add to each row, over all links."""
         return max(0.0, sum(self.tapped_link_row_seconds) - sum(self.link_row_seconds))

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from copy import copy
 from dataclasses import dataclass, field
 
-from dsd_core.speculation.events import DraftKind
+from dsd_core.speculation.events import DraftKind, RunProgress
 from dsd_core.speculation.schedules.schedule import Choice, Reason, Schedule
 from dsd_core.speculation.tree import TreeToken
 
@@ -54,6 +54,16 @@ class Counts:
         """Record a token that was committed under this choice of schedule."""
         self.scheduled[choice.schedule, choice.reason] += 1
         self.predicted_seconds += choice.token_seconds
+
+    def add_run(self, run: RunProgress) -> None:
+        """Add what a node that decodes ahead reports of its own frames and drafts."""
+        self.frames += run.frames
+        self.drafted += run.drafted
+        self.wasted += run.wasted
+        for source in run.sources:
+            self.judged[source.kind] += source.judged
+            self.right[source.kind] += source.right
+            self.brought[source.kind] += source.brought
 
     def main_choice(self) -> Choice | None:
         """Return the schedule and the reason of the most tokens, with the mean time that was predicted for all tokens."""

@@ -164,6 +164,33 @@ class LanePrefilled:
 
 
 @dataclass(frozen=True, slots=True)
+class SourceCounts:
+    """The drafts of one source, as in `Counts`."""
+
+    kind: DraftKind
+    judged: int
+    right: int
+    brought: int
+
+
+@dataclass(frozen=True, slots=True)
+class RunProgress:
+    """Where streamed verdicts stand in their run (`ahead/`), and how the node has speculated since its previous message."""
+
+    after: TreeTokenId
+    """The run's `Grant.after`."""
+    offset: int
+    """The verdicts that the run has streamed before these."""
+    origins: tuple[Origin, ...]
+    """The origin of each verdict's choice on the node."""
+    is_last: bool = False
+    frames: int = 0
+    drafted: int = 0
+    wasted: int = 0
+    sources: tuple[SourceCounts, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class VerdictsArrived:
     """Verdicts have arrived, with lane-local ids. Any order and duplicates are allowed; those of a lost lane are ignored."""
 
@@ -178,6 +205,8 @@ class VerdictsArrived:
     """The frame's other rows, which were computed but not sampled (`Frame.skips_refuted`)."""
     drafts_follow: bool = field(default=False, repr=False)
     """Whether the lane's next event is the `HeadDrafted` of this frame."""
+    run: RunProgress | None = field(default=None, repr=False)
+    """Set if the node has decoded ahead. These verdicts must come in order and once: each is for the choice before it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,14 @@ MAX_HEAD_CANDIDATES = 4
 """The maximum number of candidates that a draft head proposes for one position."""
 MAX_GROUPS = 64
 """The maximum number of groups into which a stage divides its sessions."""
+MAX_TREE_TOKEN_ID = (1 << 32) - 1
+"""The highest id that a frame, or a message on the workers' link, can hold."""
+MAX_END_TOKENS = 64
+"""Maximum end tokens per grammar or grant. Models have only a handful."""
+MAX_AHEAD_TOKENS = 256
+"""The most tokens that a node decodes ahead of its client. That hides a round trip of 250 ms at 750 tokens/s."""
+IDS_PER_GRANTED_TOKEN = 64
+"""The ids that a node may use for each token of a grant. Its drafts take ids too, but seldom ten per token."""
 
 Node = TypeVar("Node")
 
@@ -51,6 +59,28 @@ class Frame:
     """Whether the last stage should send its last choice and its head's drafts to the first, as the next frame's tokens."""
     following: "FrameAhead | None" = field(default=None, repr=False)
     """The next frame, if its inputs come late. A frame without rows may announce it."""
+    grant: "Grant | None" = field(default=None, repr=False)
+    """With rows, it begins a run after the last one. Without, it renews or ends that run. Any other frame ends the run too."""
+
+
+@dataclass(frozen=True, slots=True)
+class Grant:
+    """Lets a node with the whole model decode ahead (`ahead/`). A renewal states only the first two fields."""
+
+    after: TreeTokenId
+    """The committed token that the run follows. It gets an ordinary verdict."""
+    tokens: int
+    """The verdicts that the node may stream in this run so far; 0 ends the run."""
+    max_tokens: int = 0
+    """The verdicts after which the run ends."""
+    end_tokens: tuple[TokenId, ...] = ()
+    may_draft: bool = False
+    """Whether the node may draft with its draft model or with lookups. It uses its head if the session does."""
+
+    @property
+    def last_id(self) -> TreeTokenId:
+        """The highest id that the node may use. The client's next frame has higher ones."""
+        return TreeTokenId(self.after + IDS_PER_GRANTED_TOKEN * self.tokens)
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,11 +2,15 @@
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from itertools import takewhile
 
 from dsd_core.errors import ProtocolError
+from dsd_core.speculation.ahead.granted_run import GrantedRun, window_tokens
 from dsd_core.speculation.compact_tree import index_in
-from dsd_core.speculation.frames import Frame, FrameRow
+from dsd_core.speculation.costs import UNKNOWN_COSTS, PipelineCosts
+from dsd_core.speculation.events import RunProgress
+from dsd_core.speculation.frames import MAX_TREE_TOKEN_ID, Frame, FrameRow, Grant, Verdict
 from dsd_core.speculation.ids import ROOT, LaneId, TokenId, TreeTokenId
 from dsd_core.speculation.images import is_image_token
 from dsd_core.speculation.prefix import common_prefix
@@ -16,6 +20,8 @@ from dsd_core.speculation.tree import TokenTree, TreeToken
 
 CATCH_UP_LAG = 16
 """The lag in committed tokens at which a standby lane is updated. With less, it would work as hard as a serving lane."""
+MAX_GRANTED_ID = MAX_TREE_TOKEN_ID // 4
+"""The id from which a lane gets no further grant. Runs skip many ids, and the rest must last for the client's own frames."""
 
 
 class Lane:
@@ -32,11 +38,18 @@ class Lane:
         held: Sequence[TokenId] = (),
         highest: TreeTokenId = ROOT,
         capacity: int | None = None,
+        costs: PipelineCosts = UNKNOWN_COSTS,
     ) -> None:
         """Create a lane whose stages have cached the prefix `held` and use no id above `highest` (see LaneOpened)."""
         self.id = lane
         self.clock = clock
         self.ahead = SendAhead()
+        self._costs = costs
+        self.decodes_ahead = costs.decodes_ahead
+        self.run: GrantedRun | None = None
+        """Set while its node decodes ahead."""
+        self._late_verdicts = 0
+        """How many verdicts may still arrive from runs that the client has ended."""
         self._held = held
         self.capacity = capacity
         self._latest = ROOT
@@ -170,7 +183,7 @@ class Lane:
 
     def has_pending_verdict(self, tree: TokenTree) -> bool:
         """Return whether a verdict is pending from this lane, for the tip or for a catch-up frame, or else awaited drafts."""
-        return self.fed is not None or self.has_seen(tree.tip.id) or self.ahead.awaits_drafts
+        return self.fed is not None or self.run is not None or self.has_seen(tree.tip.id) or self.ahead.awaits_drafts
 
     def announce(self, tip: TreeToken, max_rows: int, head_depth: int | None) -> Frame | None:
         """Return the announcement of a frame with the tip and the awaited drafts, or None if there is to be none."""
@@ -192,6 +205,8 @@ class Lane:
     ) -> Frame:
         """Build a frame from (tree token, wants verdict) pairs, parents first, and assign their lane-local ids."""
         self.ahead.on_frame()
+        if self.run is not None:
+            self.end_run()  # Any frame with rows tells the node so.
         numbered = []
         for row, wants_verdict in rows:
             number, self._next = self._next, TreeTokenId(self._next + 1)
@@ -200,6 +215,53 @@ class Lane:
         self.clock.allow_transfer(self._next - 1 - max(self._latest, self._prefilled, self.read_before))
         kept = self._known_number(keep.id)
         return Frame(tuple(numbered), kept, head_depth, groups, wanted_rows, defers_drafts, skips_refuted)
+
+    @property
+    def has_ids_to_grant(self) -> bool:
+        return self._next < MAX_GRANTED_ID
+
+    def begin_run(self, frame: Frame, tip: TreeToken, max_tokens: int, end_tokens: Iterable[TokenId], may_draft: bool) -> Frame:
+        """Return `frame`, which ends with the tip, with a grant to decode up to `max_tokens` after the tip's verdict."""
+        window = window_tokens(self._costs)
+        grant = Grant(frame.keep, min(window, max_tokens), max_tokens, tuple(sorted(end_tokens)), may_draft)
+        self.run = GrantedRun(grant, tip.position + 1, window)
+        self._next = TreeTokenId(grant.last_id + 1)
+        return replace(frame, grant=grant)
+
+    def renew_run(self) -> Frame | None:
+        """Return the frame that renews the run's grant, or None if that is not due."""
+        grant = self.run.renewal() if self.run else None
+        if grant is None:
+            return None
+        self._next = TreeTokenId(grant.last_id + 1)
+        return Frame((), ROOT, grant=grant)
+
+    def end_run(self) -> Frame | None:
+        """End the run, and return the frame that tells the node so, or None if there is no run."""
+        run, self.run = self.run, None
+        if run is None:
+            return None
+        self._late_verdicts += run.outstanding + 1  # Its last message may have no verdict.
+        return Frame((), ROOT, grant=Grant(run.grant.after, 0))
+
+    def run_of(self, verdicts: Sequence[Verdict], progress: RunProgress, now: float) -> GrantedRun | None:
+        """Return the run that streamed verdicts continue, or None if the client has ended it. Raises ProtocolError."""
+        run = self.run
+        if run is None or progress.after != run.grant.after:
+            self._late_verdicts -= max(1, len(verdicts))
+            if self._late_verdicts < 0:
+                raise ProtocolError("a node has streamed verdicts without a grant")
+            return None
+        run.check(verdicts, progress)
+        self._late_verdicts = 0  # The stream is in order, so earlier runs have nothing in flight.
+        self.clock.on_streamed(now - run.heard_at + (self._costs.network_seconds or 0.0), now)
+        run.heard_at = now
+        return run
+
+    def adopt(self, row: TreeToken, verdict: Verdict, now: float) -> None:
+        """Record that the node has computed the committed token `row` by itself, under the id of its `verdict`."""
+        self._numbers[row.id], self._rows[verdict.node] = verdict.node, row.id
+        self.note_verdict(verdict.node, now, is_committed=True)
 
     def forget_dropped(self, tree: TokenTree) -> None:
         """Discard the ids of tokens that the tree has dropped, once they make up most of the mapping."""

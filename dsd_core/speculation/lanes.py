@@ -16,7 +16,7 @@ frames. One that is needed again prefills what it lacks. If a stage ends its idl
 from collections.abc import Iterable, Sequence
 from itertools import islice
 
-from dsd_core.speculation.events import Action, CloseLane, LaneOpened, LanePrefilled, OpenLane, Prune
+from dsd_core.speculation.events import Action, CloseLane, LaneOpened, LanePrefilled, OpenLane, Prune, Send
 from dsd_core.speculation.ids import LaneId, TreeTokenId
 from dsd_core.speculation.lane import Lane
 from dsd_core.speculation.round_clock import RoundClock, round_timeout
@@ -73,7 +73,7 @@ class Lanes:
             first_timeout = self._margin * round_timeout(compute_seconds + (costs.network_seconds or 0.0))
         row_seconds = costs.transfer_seconds(1) + costs.tap_seconds
         clock = RoundClock(self._round_seconds, row_seconds=row_seconds, first_timeout=first_timeout)
-        lane = self._lanes[event.lane] = Lane(event.lane, clock, event.held, event.highest, event.capacity)
+        lane = self._lanes[event.lane] = Lane(event.lane, clock, event.held, event.highest, event.capacity, costs)
         lane.match_cached_prefix(self._tree)
         lane.ahead.on_advertised(costs)
         self._opening = max(0, self._opening - 1)
@@ -117,6 +117,10 @@ class Lanes:
                 actions.append(Prune(lane.id, tuple(lane.refuted)))
                 lane.refuted.clear()
         return actions
+
+    def end_runs(self, but: Lane | None = None) -> list[Action]:
+        """Return the frames that stop all other lanes from decoding ahead."""
+        return [Send(lane.id, frame) for lane in self._lanes.values() if lane is not but and (frame := lane.end_run())]
 
     def clear_in_flight(self) -> None:
         """Forget everything in flight, at the start or end of a request."""

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from dsd_core.speculation.ids import TreeTokenId
+from dsd_core.speculation.ids import ROOT, TreeTokenId
 
 MIN_ROUND_TIMEOUT_SECONDS = 2.0
 """The minimum adaptive timeout of a lane, in seconds. A brief network or OS pause should not cause a failover."""
@@ -113,6 +113,12 @@ class RoundClock:
         seconds = now - flight.sent_at
         self._smoothed = seconds if self._smoothed is None else self._smoothed + SMOOTHING * (seconds - self._smoothed)
         return seconds if flight.is_round else None
+
+    def on_streamed(self, round_seconds: float, now: float) -> None:
+        """Count streamed verdicts like those of a frame that took so long, and set the deadline for the next ones."""
+        self.sent(ROOT, now - round_seconds)
+        self.measure(ROOT, now)
+        self.wait(now)
 
     def forget_flights(self) -> None:
         self._flights.clear()

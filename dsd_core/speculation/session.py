@@ -14,9 +14,11 @@ Invariants:
 1. A draft token commits if and only if it equals the target's own choice at its position, or relaxed acceptance,
    which is opt-in, tolerates the difference. The late rule makes the tip
    wait for verdicts below it: nothing is committed meanwhile, so nothing is ever retracted.
-2. Verdicts may arrive in any order, from any lane and more than once; tokens commit in order.
+2. Verdicts may arrive in any order, from any lane and more than once; tokens commit in order. Only those that a node
+   streams ahead must arrive in order.
 3. The tip, once unsent, goes out with the next frame. A policy may delay it only to put drafts behind it.
    The tip and every draft request a verdict from each lane that receives them, so any remaining lane can continue.
+   While the leading lane decodes ahead (`ahead/`), it supplies each tip itself, and the policy rests.
 4. For the same state, the same event gives the same actions. Nothing here reads a clock, draws a number or logs.
 """
 
@@ -49,6 +51,7 @@ from dsd_core.speculation.events import (
     LanePrefilled,
     LaneWaiting,
     Origin,
+    RunProgress,
     Send,
     Stop,
     Tick,
@@ -151,6 +154,8 @@ class Session:
     def deadline(self) -> float | None:
         if not self._is_timed:
             return None
+        if not self.config.has_timeouts:
+            return self._wake_at
         return min((time for time in (self._lanes.deadline, self._wake_at) if time is not None), default=None)
 
     @property
@@ -204,6 +209,8 @@ class Session:
             self.settle()
         actions: list[Action] = []
         match event:
+            case VerdictsArrived(run=RunProgress() as progress):
+                actions += self._take_streamed(event, progress, now)
             case VerdictsArrived():
                 self._take_verdicts(event, now)
             case Drafted():
@@ -237,7 +244,7 @@ class Session:
             case Stop():
                 return self._finish(event.reason)
             case Tick():
-                actions += self._lanes.mark_overdue(now) if self._is_timed else []
+                actions += self._lanes.mark_overdue(now) if self._is_timed and self.config.has_timeouts else []
         return actions + self._proceed(now)
 
     # -- events --------------------------------------------------------------------------------------------------------
@@ -263,6 +270,8 @@ class Session:
             lane.match_cached_prefix(self.tree)
         self._lanes.clear_in_flight()
         self._completion = Completion(ask.max_new_tokens, ask.end_tokens, cached=len(ask.tokens))
+        if ask.max_new_tokens == 0:
+            self._completion.finish_reason = FinishReason.LENGTH
         self._builder.last_position = self.tree.tip.position + ask.max_new_tokens
         if self.acceptance is not None and not ask.is_exact:
             self._completion.relaxed = LateRule(
@@ -328,6 +337,8 @@ class Session:
             if (draft := self.tree.objects.get(computed)) is not None and draft.verdict is None:
                 draft.judge = lane.id  # A computed draft needs no Prune.
         for verdict, token_id in zip(arrived.verdicts, rows, strict=True):
+            if lane.run is not None:
+                lane.run.note_first(verdict, now)
             if token_id is None:
                 continue  # The draft was dropped while its verdict was in flight.
             if lane.fed == token_id:
@@ -339,6 +350,26 @@ class Session:
                 row.verdict, row.judge = verdict, lane.id
                 if self._recall is not None:
                     self._recall.learn(self.tree, row, verdict)
+
+    def _take_streamed(self, arrived: VerdictsArrived, progress: RunProgress, now: float) -> list[Action]:
+        """Commit the choices of a node that decodes ahead. End its run if another lane has committed another token."""
+        lane = self._lanes.get(arrived.lane)
+        run = lane.run_of(arrived.verdicts, progress, now) if lane is not None else None
+        completion = self._completion
+        if lane is None or run is None or completion is None:
+            return []
+        self.counts.add_run(progress)
+        for verdict, origin in zip(arrived.verdicts, progress.origins, strict=True):
+            if completion.finish_reason or self.tree.tokens[run.position] != run.choice:
+                return [Send(lane.id, frame)] if (frame := lane.end_run()) else []
+            row = self.tree.at(run.position)
+            lane.adopt(row, verdict, now)
+            run.advance(verdict)
+            if row is self.tree.tip:
+                self._commit_streamed(completion, lane, verdict, origin)
+        if progress.is_last:
+            lane.run = None
+        return []
 
     def _take_head_drafts(self, lane: Lane, drafts: HeadDrafts) -> None:
         after = lane.node(drafts.node) if drafts.steps else None
@@ -355,7 +386,7 @@ class Session:
             self._recall.end(self.tree.tokens)
         self.counts.wasted += self._lanes.refute(self.tree.drafts())
         self._lanes.clear_in_flight()
-        return [Finish(reason)]
+        return [*self._lanes.end_runs(), Finish(reason)]
 
     # -- consequences --------------------------------------------------------------------------------------------------
 
@@ -387,16 +418,14 @@ class Session:
     def _commit_decided(self, completion: Completion) -> FinishReason | None:
         """Follow the verdicts down from the tip: the cascade of DSI's Algorithm 1, line 13."""
         relaxed = completion.relaxed
-        while (verdict := self.tree.tip.verdict) is not None and completion.remaining > 0:
+        while (verdict := self.tree.tip.verdict) is not None and not completion.finish_reason:
             correction = relaxed.correction if relaxed is not None else None
             drafts = [self.tree.objects[child] for child in self.tree.tip.children if child != correction]
             tolerated = relaxed.forgive(verdict, drafts) if relaxed is not None and not self.is_relaxing_suspended else None
             if tolerated is After.AWAITED:
                 return None
             self._commit(completion, verdict, drafts, tolerated)
-            if self.tree.tip.token in completion.end_tokens:
-                return FinishReason.STOP
-        return FinishReason.LENGTH if completion.remaining == 0 else None
+        return completion.finish_reason
 
     def _commit(
         self, completion: Completion, verdict: Verdict, drafts: Sequence[TreeToken], tolerated: RelaxedDraft | None
@@ -417,17 +446,35 @@ class Session:
             kl_bound = completion.relaxed.committed(committed.token, verdict)
             self._gain.committed(forgiven=tolerated is not None, missed=not self._lanes.is_verifying(committed.id))
         self._decided.append((drafts, committed))
+        emitted = CommittedToken(committed.token, origin, verdict, tip.judge, drift, kl_bound, drafts=fates)
+        self._advance(completion, committed, emitted)
+
+    def _commit_streamed(self, completion: Completion, lane: Lane, verdict: Verdict, origin: Origin) -> None:
+        """Commit a choice that was made without this session's drafts, so that its policy has nothing to learn."""
+        tip = self.tree.tip
+        if self._recall is not None:
+            self._recall.learn(self.tree, tip, verdict)
+        committed = self.tree.child(tip.id, verdict.choice) or self.tree.add(tip.id, verdict.choice)
+        self._advance(completion, committed, CommittedToken(committed.token, origin, verdict, lane.id))
+
+    def _advance(self, completion: Completion, committed: TreeToken, emitted: CommittedToken) -> None:
+        """Move the tip to its child `committed`."""
+        tip = self.tree.tip
         if self._recall is not None:
             self._recall.decide(tip, committed.token)
         if len(tip.children) > 1:
             self.counts.wasted += self._lanes.refute(self.tree.drafts(beside=committed.id))
         self.tree.commit(committed)
-        self.counts.near_ties += verdict.margin < self.config.near_tie_nats
+        self.counts.near_ties += emitted.verdict.margin < self.config.near_tie_nats
         if completion.begun:
             self.counts.follow(self._policy.choice)
         completion.remaining -= 1
         completion.begun = True
-        completion.emitted.append(CommittedToken(committed.token, origin, verdict, tip.judge, drift, kl_bound, drafts=fates))
+        if committed.token in completion.end_tokens:
+            completion.finish_reason = FinishReason.STOP
+        elif completion.remaining == 0:
+            completion.finish_reason = FinishReason.LENGTH
+        completion.emitted.append(emitted)
 
     def _judge_drafts(self) -> None:
         for drafts, committed in self._decided:
@@ -451,9 +498,13 @@ class Session:
             return actions
         if lanes != self._serving:
             self._serve_with(lanes)
+            actions += self._lanes.end_runs(but=lanes[0])
+        if lanes[0].run is not None:
+            renewal = lanes[0].renew_run()
+            return actions if renewal is None else [*actions, Send(lanes[0].id, renewal)]
         ahead = lanes[0].ahead
         if ahead.awaits_drafts:
-            return self._announce(lanes[0], completion)
+            return actions + self._announce(lanes[0], completion)
         sources = self._policy.sources(lanes[0].id, has_drafter=self.config.asks_drafter)
         guided = self._builder.add_guided if self._guide and sources.asks_drafter else None
         view = self._unsettled = View(
@@ -471,6 +522,7 @@ class Session:
             builder=self._builder,
             has_replicas=self._lanes.has_replicas,
             may_send_ahead=self._may_send_ahead(lanes[0], completion),
+            may_decode_ahead=lanes[0].decodes_ahead and self._may_decode_ahead(lanes[0], completion),
             promised=ahead.promised_drafts(self.tree, self._builder),
         )
         for move in self._policy.moves(view):
@@ -486,6 +538,11 @@ class Session:
         """Whether the next tip is sure to be this lane's own choice."""
         is_only_lane = self.config.lanes + self.config.standby == 1 and len(self._lanes.all) == 1 and not lane.is_leaving
         return lane.ahead.is_offered and is_only_lane and completion.begun and completion.relaxed is None
+
+    def _may_decode_ahead(self, lane: Lane, completion: Completion) -> bool:
+        """Whether the lane's own choices are all that this session needs. Replicas and relaxed acceptance need its drafts."""
+        is_allowed = lane.has_ids_to_grant and self.config.may_decode_ahead and self.config.lanes == 1
+        return is_allowed and completion.relaxed is None and completion.remaining > 1
 
     def _announce(self, lane: Lane, completion: Completion) -> list[Action]:
         """Send the shape of the next frame while the head drafts its tokens."""
@@ -530,6 +587,9 @@ class Session:
             frame = lane.frame(part, keep, depth, *grouping, defers_drafts=defers_drafts, skips_refuted=skips_refuted)
             if move.next_drafts is not None and is_round and len(part) == len(rows):
                 frame = self._feeding(lane, frame, move.next_drafts, completion)
+            if move.ahead_tokens and last.id == tip.id and not drafts:
+                may_draft = self.config.asks_drafter or self._recall is not None
+                frame = lane.begin_run(frame, tip, move.ahead_tokens, completion.end_tokens, may_draft)
             sends.append(Send(lane.id, frame))
         if path:
             lane.clock.wait(now, frames_to_catch_up=len(sends) if is_prompt or len(path) >= CATCH_UP_LAG else 0)

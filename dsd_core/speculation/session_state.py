@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from dsd_core.speculation.acceptance.evidence import LateRule
 from dsd_core.speculation.acceptance.fates import DecidedDraft, fate_of
 from dsd_core.speculation.acceptance.protocols import VerifiedDraft
-from dsd_core.speculation.events import CommittedToken
+from dsd_core.speculation.events import CommittedToken, FinishReason
 from dsd_core.speculation.frames import Verdict
 from dsd_core.speculation.ids import DraftId, TokenId, TreeTokenId
 from dsd_core.speculation.tree import TreeToken
@@ -36,6 +36,10 @@ class SessionConfig:
     """The margin below which a choice counts as a near tie, which another summation order might decide differently."""
     records_drafts: bool = False
     """Whether each committed token lists the drafts for its position."""
+    may_decode_ahead: bool = True
+    """Whether the policy may let a node with the whole model decode ahead, which then uses none of this session's drafts."""
+    has_timeouts: bool = True
+    """Whether a lane can become overdue. A node's own stage has no replacement, and its client times it."""
 
 
 @dataclass(slots=True)
@@ -61,6 +65,8 @@ class Completion:
     """The minimum number of cached prompt tokens among the lanes that led while tokens were emitted."""
     begun: bool = False
     """Whether the first completion token has been committed."""
+    finish_reason: FinishReason | None = None
+    """Set once the last token is committed."""
     relaxed: LateRule | None = None
     """The state of relaxed acceptance; None in exact mode."""
     paused_at: float | None = None

@@ -11,9 +11,11 @@ from typing import Any
 
 from dsd_core.errors import ErrorText, ProtocolError, UsageError
 from dsd_core.speculation.frames import (
+    MAX_END_TOKENS,
     MAX_GROUPS,
     MAX_HEAD_DEPTH,
     MAX_TOP_COUNT,
+    MAX_TREE_TOKEN_ID,
     MAX_VERDICT_ROWS,
     Candidate,
     ComputeTime,
@@ -29,20 +31,17 @@ from dsd_core.speculation.images import is_image_token
 from dsd_core.speculation.prefix_hashes import BLOCK, HASH_BYTES, MAX_BOUNDARIES, PrefixHashes
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.sampling.target import MAX_GRAMMAR_CHARS, ChoiceRule, Grammar
+from dsd_core.wire.ahead import grant_from_wire, grant_to_wire
 from dsd_core.wire.v1 import stage_pb2
 
 MAX_FRAME_ROWS = 512
 """Maximum rows per frame. Longer prompts use chunked prefill, and other sessions are scheduled between the chunks."""
-MAX_TREE_TOKEN_ID = (1 << 32) - 1
-"""The highest id that a frame, or a message on the workers' link, can hold."""
 JUDGED_TOP_COUNT = 8
 """The top tokens per verdict by which audits and adaptive acceptance judge it. Their thresholds were measured with it."""
 MAX_BIASES = 1024
 """Maximum logit bias entries per session."""
 MAX_SCORED_TOKENS = 1 << 18
 """Maximum length of a prompt whose log-probabilities are reported."""
-MAX_END_TOKENS = 64
-"""Maximum end tokens per grammar. Models have only a handful."""
 SESSION_ID_BYTES = 16
 """Length of a session id in bytes. Peers refuse any other length."""
 MAX_TAG_BYTES = 64
@@ -101,6 +100,7 @@ def frame_to_wire(
         wanted_rows=frame.wanted_rows,
         feeds_next=frame.feeds_next,
         following=_ahead_to_wire(frame.following) if frame.following else None,
+        grant=grant_to_wire(frame.grant) if frame.grant else None,
         lateness=_WIRE_LATENESS[time.lateness],
         hidden=hidden,
         compute_micros=_micros(time.total),
@@ -147,6 +147,7 @@ def frame_from_wire(message: stage_pb2.Frame, *, vocab_size: int, has_images: bo
         message.skips_refuted,
         message.feeds_next,
         _ahead_from_wire(message.following) if message.HasField("following") else None,
+        grant_from_wire(message.grant) if message.HasField("grant") else None,
     )
 
 

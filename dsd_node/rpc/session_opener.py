@@ -18,6 +18,7 @@ from dsd_node.metrics import Metrics
 from dsd_node.rpc.promised_sessions import Opening
 from dsd_node.stage.disk.cache import is_worth_loading
 from dsd_node.stage.downstream import Downstream
+from dsd_node.stage.draft_sources import DraftSources
 from dsd_node.stage.kv_allocator import KvClaim, KvRequest
 from dsd_node.stage.prefix_cache import CachedPrefix
 from dsd_node.stage.scheduler import Scheduler
@@ -31,13 +32,14 @@ from dsd_node.uplink.links import Uplink
 class SessionOpener:
     def __init__(
         self, source: Model, scheduler: Scheduler, table: SessionTable, channels: SharedChannels, uplink: Uplink,
-        metrics: Metrics, links: WorkerLinks,
+        metrics: Metrics, links: WorkerLinks, drafts: DraftSources,
     ) -> None:  # fmt: skip
         self._scheduler = scheduler
         self._table, self._kv_allocator = table, table.allocator
         self._channels, self._uplink = channels, uplink
         self._metrics = metrics
         self._links = links
+        self._drafts = drafts
         self.grammars = Grammars(source.tokenizer, scheduler.span.vocab_size)
 
     async def unlock_disk(self, wanted: KvRequest) -> None:
@@ -87,6 +89,7 @@ class SessionOpener:
             cached_tokens=claim.tokens,
             grow=partial(allocator.grow, claim, kv_cache),
             links=self._links,
+            drafts=self._drafts,
         )
         self._table.add(session_id, session)
         return stage_pb2.OpenSessionResponse(reserved_bytes=kv_cache.nbytes, kept=claim.cached_tokens)

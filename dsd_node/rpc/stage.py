@@ -40,6 +40,7 @@ from dsd_node.rpc.promised_sessions import Opening, PromisedSessions
 from dsd_node.rpc.session_opener import SessionOpener
 from dsd_node.stage.bandwidth import BandwidthMeter
 from dsd_node.stage.disk.cache import DISK_KEY_BYTES, DiskPrefixCache
+from dsd_node.stage.draft_sources import DraftSources
 from dsd_node.stage.known_chats import KnownChats
 from dsd_node.stage.kv_allocator import KvRequest
 from dsd_node.stage.prefix_cache import Caller
@@ -99,8 +100,9 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
         self.worker_links = WorkerLinks(linking_worker(scheduler.span), self.channels, transport)
         self.sessions = SessionTable(scheduler, quotas, keep_seconds, disk)
         self._kv_allocator, self._admission = self.sessions.allocator, self.sessions.admission
+        self.drafts = DraftSources(scheduler)
         self._opener = SessionOpener(
-            source, scheduler, self.sessions, self.channels, self.uplink, metrics or Metrics(), self.worker_links
+            source, scheduler, self.sessions, self.channels, self.uplink, metrics or Metrics(), self.worker_links, self.drafts
         )
         self._early_streams = EarlyStreams()
         self._promised = PromisedSessions(self._early_streams.notify_opened)
@@ -138,6 +140,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             platform=self._platform,
             load=self.sessions.load(),
             late_inputs=self.worker_links.report(),
+            draft_micros=math.ceil(1e6 * (self.drafts.draft_seconds or 0.0)),
         )
         description.MergeFrom(service)
         description.MergeFrom(describe_formats(self._source, self._scheduler, self._activations(), self._is_deterministic))
@@ -307,6 +310,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
             self._admission.phase = AdmissionPhase.CLOSED
         await self._promised.close()
         await self.sessions.close_all()
+        await self.drafts.close()
         await self.worker_links.close()
         await self.uplink.close()
         await self.channels.close()

@@ -140,6 +140,8 @@ class GatewayDrafter:
         """The drafters that `_claim` keeps, by title: one, or several sizes of the automatic one."""
         self.last_served: LastServed | None = None
         self.is_fetching = False
+        self.fetched: Model | None = None
+        """The drafter of the present model, once it is on the disk."""
 
     def follow(self, request: Request | None) -> None:
         """Supply a drafter for a model that has just been loaded, or none. A move matters only if it leaves other memory."""
@@ -147,6 +149,7 @@ class GatewayDrafter:
             # Peers must learn with this node's first serving record that a drafter may come, or they would ask the hub.
             may_come = request and self._offers and not request.lacking_bytes
             self._request, self._shared = request, Candidate(AUTO) if may_come else None
+            self.fetched = None
             self._changed.set()
 
     def stated_in(self, info: SharingInfo, model: ModelIdentity) -> SharingInfo:
@@ -286,6 +289,7 @@ class GatewayDrafter:
             return error
         await self._keep(claim)
         self._ready[candidate.title] = fetched
+        self.fetched = model
         self._events.emit("drafter", state="ready", drafter=fetched.encode())
         root = await asyncio.shield(asyncio.wrap_future(self._offers.add(model))) if self._offers else ""
         self._shared = Candidate(candidate.name, root) if root else None

@@ -6,7 +6,8 @@ shortest prompt first, in the chunks of `chunk_sizes.py`, from each `inbox.py`.
 
 `kv_allocator.py` allocates the KV cache, and `prefix_cache.py` and `disk/` keep it for later turns. `swaps.py` and
 `idle_prefixes.py` do the swapping to host memory, and `replay.py` rebuilds recurrent states. `outbox.py` and `downstream.py`
-send to the next stage, and `bandwidth.py` measures that link.
+send to the next stage, and `bandwidth.py` measures that link. A stage with the whole model makes its own frames in
+`decode_ahead.py`, with the drafts of `draft_sources.py`.
 
 A GPU is idle while a frame travels. So each process first does what the next pass needs, and everything else while a GPU
 computes. A stage's node schedules, and its worker process runs llama.cpp:

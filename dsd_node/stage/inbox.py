@@ -50,6 +50,8 @@ class InboundFrame:
     """Whether it is a non-causal image, which is neither split nor merged."""
     ready_rows: int | None = None
     """The rows that its sender sends right after it; None if the sender does not say."""
+    is_own: bool = False
+    """Whether the node has made it while decoding ahead, so that its verdicts do not go straight to the client."""
 
     @property
     def nbytes(self) -> int:
@@ -111,8 +113,15 @@ class Inbox:
             self._producer = asyncio.Future()
             _wake(self._consumer)
             await self._producer
+        self._append(entry)
+
+    def put_own(self, arrived: InboundFrame) -> None:
+        """Queue one of the node's own frames at once. The session's KV capacity bounds those."""
+        self._append(_Entry(arrived, arrived.nbytes, arrived.is_open_ended, False))
+
+    def _append(self, entry: _Entry) -> None:
         if self._entries and self._entries[-1].is_open_ended:
-            entry.joins_previous = arrived.continues(self._entries[-1].arrived)
+            entry.joins_previous = entry.arrived.continues(self._entries[-1].arrived)
         self._entries.append(entry)
         self._account(entry, +1)
         _wake(self._consumer)

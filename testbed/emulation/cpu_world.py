@@ -11,7 +11,6 @@ from dsd_core.speculation.frames import ComputeTime, Frame
 from dsd_core.speculation.ids import LaneId
 from dsd_core.speculation.schedules.policy import Lookahead
 from testbed.emulation.cores import Cores
-from testbed.emulation.run_ahead import RunAhead
 from testbed.emulation.virtual_time import CALM, RIGHT, Acceptance, Cell, Weather, World
 
 STAGES, PROMPT = 3, 60
@@ -67,7 +66,6 @@ class CpuWorld(World):
         super().__init__(policy, cell, text, costs=costs, weather=machines.weather, seed=seed)
         self._machines, self._prefill_steps = machines, PREFILL_STEPS
         self._cores = Cores(1 if shared else stages + 1, self)
-        self._run_ahead = RunAhead(machines.real.seconds(1))
 
     def answer(self, tokens: int = 64) -> "CpuWorld":
         """Generate `tokens` tokens, and check that they are the target's."""
@@ -100,11 +98,8 @@ class CpuWorld(World):
         milliseconds = self._noisy(1000 * self._machines.real.seconds(len(frame.nodes)))
         if number == 1 and slow_from is not None and len(self.committed) >= slow_from:
             milliseconds *= SLOWDOWN
-        if self._cell.stages == 1:
-            milliseconds = 1000 * self._run_ahead.seconds_left(frame, milliseconds / 1000, self.now)
 
         def computed() -> None:
-            self._run_ahead.answered_at = self.now
             self._pass_on(lane, number, frame, time.plus(self.now - began))
 
         self._cores.run(milliseconds, computed)

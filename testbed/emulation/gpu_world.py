@@ -23,7 +23,6 @@ from dsd_node.stage.groups import Groups
 from dsd_node.stage.pass_costs import PassCosts
 from testbed.emulation.cores import Cores
 from testbed.emulation.gpu_profiles import ATTENTION_CELLS, PassTimes, Profile
-from testbed.emulation.run_ahead import RunAhead
 from testbed.emulation.virtual_time import RIGHT, Acceptance, Cell, World
 
 BUSY_SLOWDOWN, SPELL_SECONDS = 3.0, 0.5
@@ -188,7 +187,6 @@ class SimulatedStage:
         self.delay = self._link_free_at = 0.0
         """The seconds by which drafts have lengthened its passes."""
         self._groups, self._costs = Groups(is_first=number == 0), PassCosts()
-        self._run_ahead = RunAhead(self.advertised.seconds(1))
         self._waiting: dict[GpuWorld, tuple[Frame, ComputeTime]] = {}
         self._is_busy = False
 
@@ -214,8 +212,6 @@ class SimulatedStage:
         host = rig.jittered(rig.gpus.host.around_pass + rig.gpus.host.row * (rows - 1))
         ms = self._layers_ms([(each, frame) for each, frame, _ in batch]) + host
         ms += self._share * rig.gpus.attention_of_pass(frames, len(rig.sessions))
-        if len(rig.stages) == len(rig.sessions) == 1:
-            ms = 1000 * self._run_ahead.seconds_left(batch[0][1], ms / 1000, rig.now)
         self.gpu.run(max(0.0, ms - host), partial(rig.call_in, host / 1000, partial(self._deliver, batch, rig.now, ms / 1000)))
 
     def _layers_ms(self, batch: Sequence[tuple["GpuWorld", Frame]]) -> float:
@@ -233,7 +229,7 @@ class SimulatedStage:
         rows = sum(len(frame.nodes) for _, frame, _ in alive)
         if alive:
             self._costs.add_pass(rows, seconds)
-            self._run_ahead.answered_at, self.delay = rig.now, self.delay + max(0.0, seconds - undisturbed)
+            self.delay += max(0.0, seconds - undisturbed)
         for each, _, _ in batch:
             self._groups.on_result(each, rig.now, rig.gpus.depth if rig.gpus.has_kv_rows else 0)
         head_seconds = sum(each.run_head(frame) for each, frame, _ in alive) if self is rig.stages[-1] else 0.0

@@ -20,7 +20,7 @@ def test_every_setup_is_used_and_answers():
 
 @pytest.mark.faults("benchmarks")
 async def test_answers_take_longer_without_a_schedule_or_a_mechanism(capsys):
-    await ablation.main(["--mechanisms", "plain,run-ahead", "--seeds", "1", "--tokens", "48"])
+    await ablation.main(["--mechanisms", "plain,floor", "--seeds", "1", "--tokens", "48"])
     rows = [line.split("│")[1:-1] for line in capsys.readouterr().out.splitlines() if line.startswith("│")]
-    assert [row[0].strip() for row in rows] == ["plain", "run-ahead"]
+    assert [row[0].strip() for row in rows] == ["plain", "floor"]
     assert all(float(row[1]) > 1.03 for row in rows)

@@ -11,8 +11,8 @@ import pytest_asyncio
 
 from dsd_client.client import Client
 from dsd_client.peers import stage
-from dsd_core.speculation.costs import PipelineCosts
 from dsd_core.speculation.schedules import schedule
+from dsd_core.speculation.schedules.ahead_choice import AheadChoice
 from dsd_core.speculation.schedules.estimates import Estimates
 from tests.conftest import InProcessSwarm, TinyModel
 
@@ -51,7 +51,7 @@ def far(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stage, "NEAR_SECONDS", 0.0)
     # Whether drafts pay with tiny models depends on the machine's load, which must not decide what a test covers.
     monkeypatch.setattr(Estimates, "_shared", (False, False))
-    monkeypatch.setattr(PipelineCosts, "runs_ahead", False)
+    monkeypatch.setattr(AheadChoice, "choose", lambda self, view, own: own)
     monkeypatch.setattr(schedule, "_reason_for_rounds", lambda plans, situation: None)
 
 

@@ -14,7 +14,6 @@ from tests.client.session import test_failover as failover
 from tests.client.session.test_failover import replicas  # noqa: F401  # a fixture
 from tests.conftest import InProcessSwarm
 from tests.engine.weights.gguf.twin import Twin
-from tests.node.stage import test_run_ahead as run_ahead
 
 
 @pytest.mark.faults("gguf")
@@ -42,17 +41,6 @@ async def test_a_remote_drafter_gives_the_same_output_as_a_local_one(
     start_drafter: Any, one_stage: InProcessSwarm, target: Twin, drafter: Twin  # noqa: F811
 ) -> None:
     await drafting.test_a_remote_drafter_gives_the_same_output_as_a_local_one(start_drafter, one_stage, target, drafter, None)
-
-
-async def test_an_unpredicted_token_gets_the_correct_verdict_during_run_ahead(one_stage: InProcessSwarm, target: Twin) -> None:
-    await run_ahead.test_an_unpredicted_token_gets_the_correct_verdict(one_stage, target)
-
-
-async def test_a_superseded_run_ahead_row_does_not_change_the_verdict(
-    one_stage: InProcessSwarm, target: Twin, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    test = in_real_time(run_ahead.test_a_pending_run_ahead_is_dropped_when_a_different_token_arrives)
-    await test(one_stage, target, monkeypatch)
 
 
 async def test_a_client_with_different_weights_is_refused(one_stage: InProcessSwarm, target: Twin, drafter: Twin) -> None:

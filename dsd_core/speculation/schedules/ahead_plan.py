@@ -30,7 +30,7 @@ def ahead_token_seconds(
 
 def seconds_on_node(measured: Measurements, draft_seconds: float | None, *, has_head: bool) -> float:
     """Return the same from a client's measurements of that node, at their acceptance rate."""
-    local = replace(measured, network_seconds=NODE_ROUND_SECONDS, request_seconds=0.0, late_seconds=0.0, runs_ahead=False)
+    local = replace(measured, network_seconds=NODE_ROUND_SECONDS, request_seconds=0.0, late_seconds=0.0)
     head_seconds = HEAD_PASS_SHARE * measured.curve[0] if has_head else None
     steps = [seconds for seconds in (draft_seconds, head_seconds) if seconds is not None]
     if not steps:

@@ -244,7 +244,6 @@ class Estimates:
             bottleneck_share=self._bottleneck_share,
             stage_sharing=self.target.exponents[0],
             other_sessions=self._other_sessions,
-            runs_ahead=self.costs.runs_ahead,
             device_share=self.device_share if has_drafter else 0.0,
             first_share=self._share_of(0),
             new_graph_seconds=self.target.new_graph_seconds,
@@ -267,7 +266,7 @@ class Estimates:
             measured = replace(measured, acceptance=max(measured.acceptance, PRIOR_ACCEPTANCE))
         replays = not sessions % groups and not (self.costs.prefers_chains and groups > 1)
         graph = replays * size * measured.new_graph_seconds  # Neither unequal groups nor a hybrid's replay a graph.
-        measured = replace(measured, other_sessions=0.0, runs_ahead=False, late_seconds=0.0)
+        measured = replace(measured, other_sessions=0.0, late_seconds=0.0)
         return replace(measured, curve=curve, new_graph_seconds=graph, groups=groups)
 
     @property

@@ -15,8 +15,6 @@ from dsd_core.speculation.schedules.policy import View
 
 LATENESS = 0.02
 """How late verdicts may be and still be expected, as a share of the frame's service time."""
-PLAIN_FRAMES_TO_RUN_AHEAD = 2
-"""After so many frames without drafts in a row, a lone node runs ahead, and reports only the rest of each pass."""
 
 
 @dataclass(slots=True)
@@ -47,8 +45,6 @@ class StageQueue:
     def __init__(self) -> None:
         self.passages: deque[Passage] = deque()
         self.free_at = 0.0
-        self.plain_frames = 0
-        """The latest frames in a row that held only the tip."""
 
     def send(self, passage: Passage) -> None:
         passage.start = max(passage.sent_at, self.free_at)
@@ -112,8 +108,6 @@ class InFlight:
         self._lanes: tuple[Lane, ...] = ()
         self._timings: list[Callable[[], None]] = []
         """The calls that report answered frames to `estimates`."""
-        self.is_running_ahead = False
-        """Whether the latest frame went to a lone node that had begun its pass already, so that it cannot be timed."""
         self._now = self._frame_seconds = self._draft_seconds = 0.0
 
     def observe(self, view: View) -> None:
@@ -147,9 +141,6 @@ class InFlight:
         rows = [token.id for token in (*path, *missing)]
         is_usual = len(path) <= 1 and not view.is_prompt and not (self.is_drafting and self.is_disturbed)
         stage = self.stages[lane.id]
-        stage.plain_frames = stage.plain_frames + 1 if len(path) == len(rows) == 1 else 0
-        self.is_running_ahead = estimates.costs.runs_ahead and stage.plain_frames > PLAIN_FRAMES_TO_RUN_AHEAD
-        is_usual &= not self.is_running_ahead
         service, trip = estimates.service(len(rows)), estimates.round_trip(len(rows))
         last = frozenset(split_into_frames(rows, 1 + len(missing), view.chunk)[-1])
         load, work = estimates.target.seconds(len(rows)) / trip, (self._frame_seconds, self._draft_seconds)

@@ -61,7 +61,6 @@ class Planner:
             self._use = DrafterUse()
             self._prefill.begin_request(view, self.estimates.unread)
         is_new = self._starts_cold and self.estimates.target.passes.total() < FIRST_PASSES and not view.tip_sent
-        is_new &= not self.in_flight.is_running_ahead  # No further pass is measured, so there is no news to wait for.
         if is_new or view.is_prompt or self._was_prompt or view.asks != self._has_drafter:
             self._was_prompt = view.is_prompt
             self._replanning.expire()

@@ -58,6 +58,8 @@ class View:
     """Further lanes serve, or would if the policy had a use for them."""
     may_send_ahead: bool = False
     """Whether a `Verify` may state `next_drafts`."""
+    may_decode_ahead: bool = False
+    """Whether a `Verify` may state `ahead_tokens`."""
     promised: tuple[TreeTokenId, ...] | None = None
     """If the leading lane's next frame has been announced: its drafts. It must leave as soon as there is a new tip."""
     tip_sent: bool = field(init=False)
@@ -129,6 +131,8 @@ class Verify:
     """Whether drafts may follow the next tip in a frame of their own. The verdicts then need not wait for a head."""
     next_drafts: int | None = None
     """If the next frame is to be sent ahead of its inputs (`send_ahead.py`): the length of its chain of a head's drafts."""
+    ahead_tokens: int = 0
+    """The most tokens that the lane is to decode by itself after the tip's verdict (`ahead/`). It then gets no drafts."""
 
 
 Move = Propose | Verify
@@ -188,8 +192,16 @@ class Lookahead:
         return ""
 
 
+PLAIN_ON_NODE = Choice(Schedule.AHEAD, 0.0, Reason.OFF)
+
+
 class Plain(Lookahead):
-    """`off`: one token per round trip."""
+    """`off`: one token per round trip, or per pass of a node that decodes ahead."""
 
     def moves(self, view: View) -> Sequence[Move]:
-        return () if view.tip_sent else (Verify(view.lanes[0].id, next_drafts=0 if view.may_send_ahead else None),)
+        if view.tip_sent:
+            return ()
+        self.choice = PLAIN_ON_NODE if view.may_decode_ahead else Lookahead.choice
+        if view.may_decode_ahead:
+            return (Verify(view.lanes[0].id, ahead_tokens=view.remaining - 1),)
+        return (Verify(view.lanes[0].id, next_drafts=0 if view.may_send_ahead else None),)

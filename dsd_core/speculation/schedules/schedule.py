@@ -33,6 +33,8 @@ class Schedule(StrEnum):
     """Small frames in flight, whose passes take turns with draft steps (`taking_turns.py`)."""
     TREES = "pipelined trees"
     """A tree of drafts in flight (`pipelined_trees.py`)."""
+    AHEAD = "decoding ahead"
+    """A node with the whole model decodes by itself, and streams its verdicts (`ahead_choice.py`)."""
 
 
 PIPELINED = frozenset({Schedule.TURNS, Schedule.TREES})

@@ -11,6 +11,7 @@ from dsd_core.speculation.costs import PipelineCosts
 from dsd_core.speculation.drafting.contexts import CANDIDATES as CANDIDATES
 from dsd_core.speculation.frames import ComputeTime
 from dsd_core.speculation.ids import LaneId, TokenId, TreeTokenId
+from dsd_core.speculation.schedules.ahead_choice import AheadChoice
 from dsd_core.speculation.schedules.blocking import OneAtATime
 from dsd_core.speculation.schedules.cost_model import MAX_ROWS
 from dsd_core.speculation.schedules.estimates import Estimates
@@ -67,6 +68,7 @@ class Streaming(Lookahead):
         self._planner.is_forced = forced is not None
         self._idle = IdleDrafting(self._rounds, candidates, lookahead or MAX_ROWS)
         self._trees = PipelinedTrees(self._planner, candidates, lookahead)
+        self._ahead = AheadChoice(self._planner)
         self._policies: Mapping[Schedule, Lookahead] = {
             Schedule.PLAIN: self._rounds,
             Schedule.ROUNDS: self._rounds,
@@ -89,9 +91,15 @@ class Streaming(Lookahead):
         self._rounds.observe(view)
         self._choose(view)
         self.choice, self._has_replicas = self._next_choice, view.has_replicas
+        if view.may_decode_ahead and self._forced is None:
+            self.choice = self._ahead.choose(view, self.choice)
         self._is_pipelined = self.choice.schedule in PIPELINED
         self.uses_replicas = self._forced is Schedule.TREES if self._forced else replicas.pays and not guard.engaged
         self._trees.distrusts_clock = guard.has_lost
+        if self.choice.schedule is Schedule.AHEAD:
+            self._trees.rest(view)
+            self.wake_at = None
+            return self._ahead.moves(view, self.choice)
         policy = self._policies[self.choice.schedule]
         view.may_send_ahead &= policy is self._rounds
         if view.promised is not None:

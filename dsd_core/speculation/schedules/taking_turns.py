@@ -100,7 +100,11 @@ class TakingTurns(Lookahead):
             run.append(child)
             beliefs.append(belief(child))
         can_grow = self._planner.stalls_target and not run[-1].expanded and self._planner.may_draft(view)
-        return run, best_turn(measured, beliefs, first.probability, max(1, most if can_grow else min(most, len(run))))[1]
+        most = max(1, most if can_grow else min(most, len(run)))
+        rows = best_turn(measured, beliefs, first.probability, most)[1]
+        if self._planner.is_forced and measured.device_share == 1 and len(self._estimates.costs.stages) == 1:
+            rows = max(rows, min(most, 2))  # A lone stage leaves the drafter no turn, unless its frame waits for a draft.
+        return run, rows
 
     def _draft(self, view: View, parent: TreeToken, levels: int, *, is_awaited: bool = False) -> list[Propose]:
         """Ask for drafts once the drafter's device is idle, or at once if the tip waits for them."""

@@ -1480,8 +1480,7 @@ class Grant(google.protobuf.message.Message):
     TOKENS_FIELD_NUMBER: builtins.int
     MAX_TOKENS_FIELD_NUMBER: builtins.int
     END_TOKENS_FIELD_NUMBER: builtins.int
-    USES_LOOKUPS_FIELD_NUMBER: builtins.int
-    USES_DRAFT_MODEL_FIELD_NUMBER: builtins.int
+    MAY_DRAFT_FIELD_NUMBER: builtins.int
     after: builtins.int
     """The tree token that the run follows, which is the `keep` of the run's first frame. It gets an ordinary verdict."""
     tokens: builtins.int
@@ -1492,9 +1491,8 @@ class Grant(google.protobuf.message.Message):
     """The other fields are read only in the run's first frame. The run ends after this many verdicts, or with one of at most
     64 end tokens.
     """
-    uses_lookups: builtins.bool
-    """The stage may speculate: with prompt lookup, with its draft model, and with its head if the session uses that."""
-    uses_draft_model: builtins.bool
+    may_draft: builtins.bool
+    """The stage may draft with its draft model or with prompt lookup. It uses its head if the session does."""
     @property
     def end_tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     def __init__(
@@ -1504,10 +1502,9 @@ class Grant(google.protobuf.message.Message):
         tokens: builtins.int = ...,
         max_tokens: builtins.int = ...,
         end_tokens: collections.abc.Iterable[builtins.int] | None = ...,
-        uses_lookups: builtins.bool = ...,
-        uses_draft_model: builtins.bool = ...,
+        may_draft: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["after", b"after", "end_tokens", b"end_tokens", "max_tokens", b"max_tokens", "tokens", b"tokens", "uses_draft_model", b"uses_draft_model", "uses_lookups", b"uses_lookups"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["after", b"after", "end_tokens", b"end_tokens", "max_tokens", b"max_tokens", "may_draft", b"may_draft", "tokens", b"tokens"]) -> None: ...
 
 global___Grant = Grant
 

@@ -90,7 +90,7 @@ async def test_audits_ban_a_liar_and_pass_honest_nodes(
         assert audits.strikes(auditor, nodes[1:]) == [0, 0]
 
 
-async def test_run_ahead_keeps_the_recurrent_state_in_the_prefix_cache(new_swarm: InProcessSwarm, hybrid: TinyHybrid) -> None:
+async def test_decoding_ahead_leaves_the_recurrent_state_cached(new_swarm: InProcessSwarm, hybrid: TinyHybrid) -> None:
     await new_swarm.start(hybrid, hybrid.layers, keep_seconds=600.0)
     async with Client(new_swarm.addresses, str(hybrid), "none") as client:
         first = await client.generate(TEXT[:20], max_new_tokens=20)

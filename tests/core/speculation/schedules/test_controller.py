@@ -122,10 +122,10 @@ def test_the_real_pairs_costs_give_the_published_speedups(delay, rival, speedup)
 
 @pytest.mark.sampled("core")
 @pytest.mark.parametrize("delay", [0.5, 10, 50])
-def test_a_wrong_drafter_leaves_a_lone_node_running_ahead(delay):
+def test_a_wrong_drafter_costs_a_lone_node_almost_nothing(delay):
     machines, wrong = Machines(curve(5.25, 5.5, 6, 7, 13, stages=1), 2, stages=1), Acceptance([0] * 400, [0.9] * 400, [0.9])
     default, off = (CpuWorld(policy, wrong, delay, machines).answer(256).tpot() for policy in (Streaming(), Plain()))
-    assert off == pytest.approx(max(2 * delay, 5.25), rel=0.01)
+    assert off == pytest.approx(2 * delay + 5.25, rel=0.01)
     assert off / default >= 0.97
 
 

@@ -43,11 +43,6 @@ def test_a_better_drafter_raises_the_threshold_and_the_blocking_length():
     assert lengths == sorted(set(lengths))
 
 
-def test_run_ahead_makes_a_weak_drafter_useless():
-    lone = pipeline(p=0.3, stages=1, network=0.02)
-    assert best_blocking(replace(lone, runs_ahead=True)).lookahead == 0 < best_blocking(lone).lookahead
-
-
 @pytest.mark.parametrize(("beliefs", "rows"), [([], 1), ([0.3] * 8, 1), ([0.97] * 8, 4), ([0.97] * 2, 4)])
 def test_a_frame_has_several_rows_only_at_a_step_of_the_curve_and_for_a_likely_run(beliefs, rows):
     curve = 0.142, 0.232, 0.302, 0.220, 0.320, 0.400, 0.480, 0.457

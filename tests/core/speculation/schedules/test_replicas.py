@@ -14,7 +14,6 @@ from dsd_core.speculation.schedules.policy import Plain
 from dsd_core.speculation.schedules.replica_account import ReplicaAccount
 from dsd_core.speculation.schedules.streaming import Streaming, WarmState
 from dsd_core.speculation.session import Session
-from testbed.emulation.replica_world import ReplicaWorld
 from testbed.emulation.virtual_time import CALM, RIGHT, Acceptance, Cell, Weather, World
 
 PASS_SECONDS = 0.0206
@@ -36,7 +35,7 @@ USELESS, GOOD = text((400, 0.0)), text((400, 0.93))
 BAD_DRAFTERS = pytest.mark.parametrize(("cell", "drafts"), [(FAST, USELESS), (SLOW, GOOD)], ids=["useless", "slow"])
 
 
-class Replicas(ReplicaWorld):
+class Replicas(World):
     """It records the frames. `events` happen once their key's number of tokens is committed."""
 
     def __init__(self, policy, cell, drafts, lanes, *, standby=0, costs=APART, weather=CALM, events=None):
@@ -101,7 +100,7 @@ def test_no_wrong_draft_blocks_the_last_lane_after_a_late_verdict_while_the_repl
 
 
 @pytest.mark.parametrize("lanes", [1, 7])
-def test_a_node_that_runs_ahead_does_not_make_the_client_plan_for_every_token(lanes, monkeypatch):
+def test_lone_nodes_do_not_make_the_client_plan_for_every_token(lanes, monkeypatch):
     plans, make_plan = [], plan.plan
     monkeypatch.setattr(plan, "plan", lambda measured: plans.append(measured) or make_plan(measured))
     Replicas(Streaming(), SLOW, GOOD, lanes).run(TOKENS)

@@ -13,7 +13,8 @@ from functools import partial
 
 from dsd_client.drafters.recall import RecallSource
 from dsd_client.drafters.stored import stored_drafter
-from dsd_client.peers.pipeline_costs import round_of
+from dsd_client.peers.pipeline_choice import RouteConstraints
+from dsd_client.peers.pipeline_costs import WITH_DRAFT_MODEL, round_of
 from dsd_client.peers.swarm import Swarm
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import DsdError, PeerLost, cause_of
@@ -96,7 +97,7 @@ class DrafterSizing:
         """Return the model for the present pipeline, or `held` if there is none."""
         with suppress(DsdError, TimeoutError):  # The next request reports what the swarm lacks.
             async with asyncio.timeout(PROBE_SECONDS):
-                stages = await self._swarm.pipeline(self._target.shape)
+                stages = await self._swarm.pipeline(self._target.shape, RouteConstraints(decoding=WITH_DRAFT_MODEL))
             # Asking for the devices starts a process, so a usual GPU with ample memory first tells whether that could matter.
             hoped_for = choose_draft_model(self._family, round_of(stages), GPU_BYTES_PER_SECOND, held=held)
             if hoped_for == held:

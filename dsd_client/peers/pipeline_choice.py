@@ -1,12 +1,12 @@
 """Selects a pipeline from the stages that responded to a probe."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TypeGuard, TypeVar
 
 from dsd_client.failover.health import Route
 from dsd_client.peers.contact import Contact, PeerName
-from dsd_client.peers.stage import Stage, is_pipeline, names_of
+from dsd_client.peers.stage import Decoding, Stage, is_pipeline, names_of
 from dsd_client.peers.transfer import prefill_seconds, slow_links
 from dsd_core.errors import Code, DsdError, NoPeers, NotCovered, OutOfCapacity, Refused
 from dsd_core.planning.routes.load import ROUNDS
@@ -48,6 +48,8 @@ class RouteConstraints:
     """Whether every stage must say that it computes in fp32."""
     is_audit: bool = False
     """Whether every stage must be drawn from the whole swarm. Accomplices of a cheat could all claim to be near."""
+    decoding: Decoding = field(default=Decoding(), compare=False)
+    """It rules out no stage, so requests that differ only in it share their probes."""
 
     @classmethod
     def of(cls, rule: ChoiceRule, images: ImageSupport | None = None) -> "RouteConstraints":
@@ -85,7 +87,7 @@ class RouteConstraints:
         return ""
 
     def offer(self, stage: Stage) -> Offer:
-        return replace(stage.offer, is_taken=stage.name in self.serving)
+        return replace(stage.offer_for(self.decoding), is_taken=stage.name in self.serving)
 
     def strikes_among(self, stages: Collection[Stage]) -> dict[tuple[Stage, ...], int]:
         by_name: dict[object, Stage] = {stage.name: stage for stage in stages}

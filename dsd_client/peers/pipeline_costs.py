@@ -4,14 +4,16 @@ from collections.abc import Sequence
 from itertools import chain, pairwise, repeat
 
 from dsd_client.peers.pipeline_choice import links_of
-from dsd_client.peers.stage import CPU_SALT, Stage
+from dsd_client.peers.stage import CPU_SALT, Decoding, Stage
 from dsd_client.peers.transfer import hop_formats, row_seconds
 from dsd_core.network.cpu_tag import TAG_BYTES, cpu_tag, gpu_tags
-from dsd_core.planning.drafter_choice import Round
+from dsd_core.planning.drafter_choice import LOCAL_ROUND, Round
 from dsd_core.planning.routes.ways import stage_seconds
 from dsd_core.planning.token_rate import STAGE_SECONDS
 from dsd_core.speculation.costs import PipelineCosts
 from dsd_core.wire.costs import draft_seconds_from_wire
+
+WITH_DRAFT_MODEL = Decoding(has_draft_model=True)
 
 
 def pipeline_costs(
@@ -41,7 +43,9 @@ def pipeline_costs(
 
 
 def round_of(stages: Sequence[Stage]) -> Round:
-    """Predict the round of a pipeline, for the choice of a draft model."""
+    """Predict the round of a pipeline, for the choice of a draft model. A node that would decode ahead needs none."""
+    if stages[0].offer_for(WITH_DRAFT_MODEL).is_faster_ahead(stages[0].round_trip):
+        return LOCAL_ROUND
     network_seconds = _network_seconds(stages)
     pass_seconds = sum(STAGE_SECONDS + stage_seconds(stage.record) for stage in stages if stage.record)
     can_branch = not any(stage.description.prefers_chains for stage in stages)

@@ -25,7 +25,7 @@ from dsd_client.peers.pipeline_choice import (
     one_per_peer,
     select_pipeline,
 )
-from dsd_client.peers.stage import Stage, names_of
+from dsd_client.peers.stage import Decoding, Stage, names_of
 from dsd_core.errors import DsdError, NoPeers, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.channels import wait_for_disconnect
@@ -46,6 +46,8 @@ class Selection:
 
     pipeline: tuple[Stage, ...]
     candidates: tuple[Stage, ...]
+    decoding: Decoding
+    """That of the request for which `pipeline` is the fastest."""
 
 
 class PipelineFinder:
@@ -129,7 +131,7 @@ class PipelineFinder:
                 is_usual = isinstance(failure, Refused) and (failure.serves_another_model or failure.is_drafter)
                 log.log(logging.DEBUG if is_usual else logging.INFO, "left out: %s", reason)
                 self._left_out.add(reason)
-        return Selection(route, tuple(stages))
+        return Selection(route, tuple(stages), wishes.decoding)
 
     def _blocking_dispute(self, described: Sequence[Stage], wishes: RouteConstraints) -> DsdError | None:
         """Return the error of a dispute without which there would be a pipeline, whichever other peers have failed."""
@@ -159,16 +161,20 @@ class PipelineFinder:
         """
         usable = (stage for stage in self._stages.present() if not stage.channel.is_closed)
         allowed = {stage.name: stage for stage in usable if wishes.allow(stage)}
-        return cache_aware_pipeline(soonest, known, allowed, lambda stages: self.traversal_seconds(stages) + delay(stages))
 
-    def traversal_seconds(self, stages: Sequence[Stage]) -> float:
+        def seconds(stages: Sequence[Stage]) -> float:
+            return self.traversal_seconds(stages, wishes.decoding) + delay(stages)
+
+        return cache_aware_pipeline(soonest, known, allowed, seconds)
+
+    def traversal_seconds(self, stages: Sequence[Stage], decoding: Decoding) -> float:
         """Predict a frame's latency through a pipeline from the latest measurements, in seconds."""
         own = self._dialler.round_trips
         fresh = [
             replace(stage, round_trip=own.get(stage.contact, stage.round_trip), record=self._directory.serving.get(stage.peer))
             for stage in stages
         ]
-        return traversal_seconds(fresh, {stage: stage.offer for stage in fresh}, links_of(fresh))
+        return traversal_seconds(fresh, {stage: stage.offer_for(decoding) for stage in fresh}, links_of(fresh))
 
     async def remeasure(self, stages: Sequence[Stage], times: int) -> list[Stage]:
         """Probe each stage `times` more times and return the updated stages. An unresponsive one keeps its last values."""

@@ -19,12 +19,13 @@ from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of, unreachable
 from dsd_core.planning.model_mismatch import has_same_dimensions
+from dsd_core.planning.routes.decode_ahead import Ahead
 from dsd_core.planning.routes.load import ROUNDS
 from dsd_core.planning.routes.routing import Offer
 from dsd_core.planning.routes.ways import stage_seconds
 from dsd_core.speculation.costs import CostCurve
 from dsd_core.system.install_command import torch_install_command
-from dsd_core.wire.costs import costs_from_wire
+from dsd_core.wire.costs import ahead_seconds_from_wire, costs_from_wire
 from dsd_core.wire.hidden import DType, dtype_from_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_core.wire.versions import describe_request, require_same_protocol
@@ -45,6 +46,15 @@ DEFAULT_ROW_SECONDS = 0.001
 """The assumed cost of one more token in a frame, in seconds, for a stage that advertises no measurement."""
 CPU_SALT = secrets.token_bytes(TAG_BYTES)
 """The salt sent to every stage, so that this process can compare their CPU tags."""
+
+
+@dataclass(frozen=True, slots=True)
+class Decoding:
+    """How a request decodes, as far as that changes which pipeline is fastest."""
+
+    allows_ahead: bool = True
+    """False if it needs the client's own drafts, as relaxed acceptance does."""
+    has_draft_model: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +154,16 @@ class Stage:
         waking = max(0.0, self.wake_seconds - WAKE_WAIT_SECONDS) / ROUNDS
         computing = stage_seconds(self.record) if self.record else 0.0
         return Offer(self.span, seconds=computing + waking)
+
+    def offer_for(self, decoding: Decoding) -> Offer:
+        """Return `offer` with what the stage gains by decoding ahead, if it holds the whole model and the request allows it."""
+        offer, curve = self.offer, self.costs
+        is_whole = len(self.span) == self.description.num_layers
+        if not (decoding.allows_ahead and is_whole and offer.seconds):  # An untimed pass would make any distance free.
+            return offer
+        if curve is None or (token_seconds := ahead_seconds_from_wire(self.description)) is None:
+            return offer
+        return replace(offer, ahead=Ahead(min(1.0, token_seconds / curve.seconds(1)), decoding.has_draft_model))
 
     @property
     def wake_seconds(self) -> float:

@@ -20,7 +20,7 @@ from dsd_client.peers.peer_list import FOR_STATUS
 from dsd_client.peers.pipeline_choice import ANY, RouteConstraints, select_pipeline
 from dsd_client.peers.pipeline_finder import PipelineFinder, Selection
 from dsd_client.peers.roster import Roster, is_recent
-from dsd_client.peers.stage import Stage
+from dsd_client.peers.stage import Decoding, Stage
 from dsd_core.address import Address
 from dsd_core.errors import Code, DsdError, NoPeers, NotCovered, ProtocolError, Refused, TimedOut
 from dsd_core.membership.ids import PeerId
@@ -101,7 +101,11 @@ class Swarm:
         """
         found = await self._select(model, wishes)
         usable = [stage for stage in found.candidates if stage.peer not in self._excluded and not stage.channel.is_closed]
-        pipeline = self.load.choose(found.pipeline, usable, wishes, reserved_tokens)
+        fastest = found.pipeline
+        if found.decoding != wishes.decoding and any(stage.description.decodes_ahead for stage in usable):
+            with suppress(DsdError):  # It was selected for another request.
+                fastest = select_pipeline(usable, wishes=wishes)
+        pipeline = self.load.choose(fastest, usable, wishes, reserved_tokens)
         self._channels.keep_warm()
         self.roster.note_used([stage.peer for stage in pipeline])
         return pipeline
@@ -263,9 +267,9 @@ class Swarm:
         """
         return self._finder.cache_aware_pipeline(soonest, known, wishes, lambda stages: self.load.delay_seconds(stages, tokens))
 
-    def traversal_seconds(self, stages: Sequence[Stage]) -> float:
+    def traversal_seconds(self, stages: Sequence[Stage], decoding: Decoding) -> float:
         """Predict a frame's latency through a pipeline from the latest measurements, in seconds."""
-        return self._finder.traversal_seconds(stages)
+        return self._finder.traversal_seconds(stages, decoding)
 
     async def remeasure(self, stages: Sequence[Stage], times: int) -> list[Stage]:
         """Probe each stage `times` more times and return the updated stages. An unresponsive one keeps its last values."""

@@ -32,8 +32,8 @@ from dsd_client.failover.timers import BLIP_SECONDS
 from dsd_client.peers.contact import PeerName
 from dsd_client.peers.draft_head import usable_head
 from dsd_client.peers.drafter_peer import DrafterPeer
-from dsd_client.peers.pipeline_choice import RouteConstraints
-from dsd_client.peers.stage import Names, Stage, is_pipeline, names_of
+from dsd_client.peers.pipeline_choice import ANY, RouteConstraints
+from dsd_client.peers.stage import Decoding, Names, Stage, is_pipeline, names_of
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.transfer import prefill_seconds
 from dsd_client.session.first_session import run_first_session
@@ -104,6 +104,7 @@ class LaneSource:
         on_queue: Callable[[int | None], None] | None = None,
         is_tool_step: bool = False,
         boundaries: Sequence[int] = (),
+        decoding: Decoding = ANY.decoding,
     ) -> None:
         """Create a source of lanes with a context length of `positions` tokens.
 
@@ -114,7 +115,7 @@ class LaneSource:
         self._model = model
         self._rule = rule
         self.images = images
-        self._required = RouteConstraints.of(rule, images.needs)
+        self._required = replace(RouteConstraints.of(rule, images.needs), decoding=decoding)
         self._positions = min(positions, model.max_positions)
         self._prompt_tokens = prompt_tokens
         self.capacity = self._positions
@@ -388,7 +389,7 @@ class LaneSource:
             return False
         if names_of(stages) == names_of(link.stages):
             return False  # The same peers at other addresses would hold the session twice.
-        there, here = self._swarm.traversal_seconds(stages), self._swarm.traversal_seconds(link.stages)
+        there, here = (self._swarm.traversal_seconds(each, self._required.decoding) for each in (stages, link.stages))
         there += prefill_seconds(stages, tokens) / ROUNDS
         delay_there, delay_here = (self._swarm.load.delay_seconds(each, 0) for each in (stages, link.stages))
         # Load alone moves nobody: all sessions of a busy stage would move together.

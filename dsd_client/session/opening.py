@@ -27,6 +27,7 @@ from dsd_client.session.relaxation import AcceptanceOptions, Relaxer
 from dsd_client.session.setup import (
     branch_slack,
     choice_rule,
+    decoding_of,
     draft_share,
     may_decode_ahead,
     may_use_head,
@@ -111,6 +112,7 @@ class SessionOpener:
         source = LaneSource(
             self.swarm, self.target.shape, rule, positions, wait, kept, head_rule=head_rule, prompt_tokens=answer_at,
             images=images, on_queue=given["on_queue"], is_tool_step=given["is_tool_step"], boundaries=given["boundaries"],
+            decoding=decoding_of(given, drafts),
         )  # fmt: skip
         await source.fit(branch_slack(given, drafts))
         if images:  # Only now, since encoding may take minutes that a refusal would waste.

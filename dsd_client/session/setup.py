@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from dsd_client.conversation_options import ConversationOptions
 from dsd_client.drafters.recall import RecallDrafter, RecallSource
-from dsd_client.peers.stage import Stage, coarsest_dtype, names_of
+from dsd_client.peers.stage import Decoding, Stage, coarsest_dtype, names_of
 from dsd_client.plugins.drafter import PluginSource
 from dsd_client.session.relaxation import AcceptanceOptions
 from dsd_client.session.speculation import fixed_length, new_policy
@@ -109,6 +109,13 @@ def warm_start_key(given: ConversationOptions, stages: Sequence[Stage], guide: G
     """
     policy = given["speculation"], given["schedule"], given["candidates"], given["head_drafts"]
     return (*names_of(stages), *(stage.span for stage in stages), *policy, _lanes(given), guide is not None)
+
+
+def decoding_of(given: ConversationOptions, drafts: DrafterSource | None) -> Decoding:
+    """Describe a request for routing."""
+    model = drafts.beside if isinstance(drafts, RecallSource) else drafts
+    allows_ahead = may_decode_ahead(given, drafts) and _lanes(given) == 1 and not AcceptanceOptions.of(given).is_lossy
+    return Decoding(allows_ahead, has_draft_model=isinstance(model, DraftModelSource))
 
 
 def draft_share(drafts: DrafterSource | None, target: TargetModel) -> float:

@@ -200,6 +200,8 @@ class PlacementInfo:
     """Too few requests have been timed on the node's span, so its speed may be far off."""
     draft_layers: float = 0.0
     """The time of a step of its gateway's draft model, in multiples of `layer_seconds`; 0 without one, and on a GPU."""
+    has_drafter: bool = False
+    """The node plans its memory for a draft model, on any device."""
     better_split: BetterSplit | None = None
     """Set while the node would move to other layers if an owner ordered it."""
     orders_rebalance: bool = False

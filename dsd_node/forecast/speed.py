@@ -74,11 +74,14 @@ def _at_user(pipeline: Sequence[PlannedStage]) -> Sequence[PlannedStage]:
 
 
 def round_of(pipeline: Sequence[PlannedStage]) -> Round:
-    """Predict the round of a pipeline. On a LAN, the user counts as being at the first stage."""
+    """Predict the round of a pipeline. On a LAN, the user counts as being at the first stage.
+
+    A lone stage decodes ahead, so its tokens wait for no network.
+    """
     machines = [stage.machine for stage in pipeline]
     first, last = machines[0], machines[-1]
     to_user = first.user_round_trip + last.user_round_trip
-    closing = to_user or (0.0 if first is last else round_trip(last, first))
+    closing = 0.0 if first is last else to_user or round_trip(last, first)
     network_seconds = (sum(round_trip(*ends) for ends in pairwise(machines)) + closing) / 2
     pass_seconds = sum(STAGE_SECONDS + _pass_of(stage).seconds(1) for stage in pipeline)
     return Round(network_seconds + pass_seconds, network_seconds, pipeline[0].serving.can_branch)

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from functools import cache
 from statistics import median
 
+from dsd_core.activations.choice import HOME_BANDWIDTH, LAN_ROUND_TRIP, link_row_bytes
 from dsd_core.membership.record import is_same_model
 from dsd_core.membership.resources import Resources
 from dsd_core.planning.drafter_choice import DraftModel, Round, choose_draft_model
@@ -259,11 +260,21 @@ def _new_pipeline(outline: Outline, plans: Mapping[SwarmMachine, ServingPlan]) -
     candidates = []
     for name, machine in largest.items():
         plan = plans[machine]
-        candidates.append(Machine(name, plan.stage_planner, _speed(outline, machine, plan), machine.gpu))
+        candidate = Machine(name, plan.stage_planner, _speed(outline, machine, plan), machine.gpu)
+        candidates.append(_with_links(candidate, machine, largest, outline) if machine.has_distant_peers else candidate)
     round_trips = [seconds for each in largest.values() for name, seconds in each.round_trips.items() if name in largest]
     found = forecast(candidates, median(round_trips or [LAN_ROUND_TRIP_SECONDS]))
     stages = ((largest[stage.machine], stage.plan) for stage in (found.stages if found else ()))
     return [_stage(outline, machine, plans[machine], plan) for machine, plan in stages]
+
+
+def _with_links(candidate: Machine, machine: SwarmMachine, others: Mapping[str, SwarmMachine], outline: Outline) -> Machine:
+    """Add the links of a machine with peers in other homes. They count as a node's do before it has measured them."""
+    shape = outline.source.shape
+    row_bytes = link_row_bytes(shape.hidden_size, shape.quantisation, None, LAN_ROUND_TRIP, 0.0)
+    round_trips = {name: seconds for name, seconds in machine.round_trips.items() if name in others}
+    row_seconds = {name: row_bytes / HOME_BANDWIDTH for name, seconds in round_trips.items() if seconds >= LAN_ROUND_TRIP}
+    return replace(candidate, row_seconds=row_seconds, round_trips=round_trips, has_user=not machine.user_round_trip)
 
 
 def _speed(outline: Outline, machine: SwarmMachine, plan: ServingPlan) -> Speed:

@@ -224,6 +224,7 @@ class ServingPlan:
             reach=offer.reach,
             profile=offer.profile,
             draft_layers=offer.draft_layers,
+            has_drafter=offer.has_drafter,
             gpu=clean_name(describe_gpus(self.runtime.gpus)),
             is_estimated=True,
         )
@@ -259,7 +260,8 @@ class ServingPlan:
         speed, planner = self.speed or Speed(0.0), self.stage_planner
         reach, profile = (planner.reach, planner.profile) if len(self.all_layers) <= MAX_REACH_LAYERS else (b"", None)
         times = speed.layer_seconds, speed.head_seconds
-        return PlacementInfo(*times, reach, profile=profile, is_estimated=True, draft_layers=self.draft_layers)
+        offer = PlacementInfo(*times, reach, profile=profile, is_estimated=True)
+        return replace(offer, draft_layers=self.draft_layers, has_drafter=self.drafter_bytes > 0)
 
 
 class PeerSource(Protocol):

@@ -1,11 +1,12 @@
 """The split and the stages' plans that some machines would agree on for a model, before any of them has loaded it."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from dsd_core.planning.memory.hardware import Hardware
 from dsd_core.planning.memory.model_parts import ModelParts
 from dsd_core.planning.memory.stage_plan import StagePlan, StagePlanner
+from dsd_core.planning.partition.hops import with_traffic
 from dsd_core.planning.partition.members import SpanHolder, Speed, without_speed_noise
 from dsd_core.planning.partition.split_choice import SplitChoice
 
@@ -21,6 +22,11 @@ class Machine:
     """The name of its GPUs. Machines of one name count as equal, and split evenly."""
     span: range = range(0)
     """The layers that it serves already, if any. It keeps them unless a move would pay."""
+    row_seconds: Mapping[str, float] = field(default_factory=dict, hash=False)
+    """The time to send a row of hidden states to each machine in another home."""
+    round_trips: Mapping[str, float] = field(default_factory=dict, hash=False)
+    """Its own round trips to other machines, where they are known."""
+    has_user: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,10 +71,13 @@ def forecast(machines: Sequence[Machine], round_trip: float = LAN_ROUND_TRIP_SEC
     links = dict.fromkeys(by_name, round_trip)
     members = []
     for name, machine in by_name.items():
-        member = SpanHolder(name, machine.span, machine.speed, machine.planner.reach, bool(machine.span), round_trips=links)
+        member = SpanHolder(name, machine.span, machine.speed, machine.planner.reach, bool(machine.span))
+        member = replace(member, round_trips={**links, **machine.round_trips}, row_seconds=machine.row_seconds)
+        member = replace(member, has_user=machine.has_user, has_drafter=machine.planner.workload.drafter_bytes > 0)
         profile = machine.planner.profile if len(machines) > 2 else machine.planner.profile_with(has_middle=False)
         members.append(replace(member, profile=profile, gpu=machine.gpu))
-    if (split := SplitChoice(len(parts.layers), parts.refused).choose(without_speed_noise(members))) is None:
+    members = without_speed_noise(with_traffic(members))
+    if (split := SplitChoice(len(parts.layers), parts.refused).choose(members)) is None:
         return None
     stages, seconds = [], 0.0
     for name, span in split.spans.items():

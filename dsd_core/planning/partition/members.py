@@ -82,8 +82,11 @@ class SpanHolder:
     has_user: bool = False
     user_seconds: float | None = None
     """The mean one-way delay to the members that have users; None on a LAN. `hops.with_traffic` sets it."""
+    user_drafts: bool = False
+    """Whether a user has a draft model. `hops.with_traffic` sets it."""
     draft_layers: float = 0.0
-    """See `PlacementInfo`."""
+    has_drafter: bool = False
+    """For both, see `PlacementInfo`."""
     overlaps: bool = False
     """Whether splits are planned for stages that work on one answer at once. `overlap.with_overlap` sets it."""
     awaits_order: bool = field(default=False, compare=False)
@@ -157,6 +160,7 @@ def _member_of(record: PeerRecord, speed: Speed, peers: Mapping[Handle, str]) ->
         layer_bytes=record.placement.model_bytes / record.holding.num_layers,
         bytes_per_second=_download_rate(record),
         draft_layers=record.placement.draft_layers,
+        has_drafter=record.placement.has_drafter,
         awaits_order=record.placement.better_split is not None,
         loaded_share=record.machine.loaded_share,
     ).carrying(record.placement.traffic, peers)

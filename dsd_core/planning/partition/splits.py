@@ -138,7 +138,7 @@ class SplitSearch:
         """Return the split with the shortest round and lowest prices, after its time per token plus those prices."""
         if not (members := list(priced)):
             return math.inf, None
-        network = Hops.among(members)
+        network = Hops.among(members, self.num_layers)
         hops, closing = network.delays + network.transfers, network.closing + WAY_IN_WEIGHT * network.way_in
         stages = [self._stage_costs(member, bounds, price) for member, price in priced.items()]
         path = cheapest_chain(stages, hops) if in_order else cheapest_order(stages, hops, closing, uses_all=uses_all)

@@ -4,6 +4,7 @@
 
 A session enters a stage at its first layer and leaves after its last, so a pipeline is a path over layer boundaries.
 A hop between stages also takes the time to transmit hidden states. The client sends and receives only token ids.
+A node that holds the whole model may decode ahead instead, and then counts as a shorter round (`decode_ahead.py`).
 """
 
 import math
@@ -14,6 +15,7 @@ from itertools import pairwise
 from typing import Generic, TypeVar
 
 from dsd_core.errors import NotCovered
+from dsd_core.planning.routes.decode_ahead import Ahead
 
 Peer = TypeVar("Peer", bound=Hashable)
 
@@ -39,6 +41,15 @@ class Offer:
     """The stage's compute time per frame, in seconds."""
     is_taken: bool = False
     """The stage already serves this request. A pipeline has as few taken stages as its strikes allow."""
+    ahead: Ahead | None = None
+    """Set if the stage holds the whole model, and this request lets it decode ahead."""
+
+    def hidden_seconds(self, round_trip: float) -> float:
+        """Return by how much decoding ahead shortens the round that the stage counts as."""
+        return self.seconds + round_trip - self.ahead.round_seconds(self.seconds, round_trip) if self.ahead else 0.0
+
+    def is_faster_ahead(self, round_trip: float) -> bool:
+        return self.hidden_seconds(round_trip) > 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,12 +132,21 @@ def fastest_pipeline(
         )
         error.layers_to_add = range(furthest, num_layers)
         raise error
-    return min(routes[num_layers], key=lambda route: route.rank(links.to(route.peers[-1]) / 2)).peers
+
+    def rank(route: _Route[Peer]) -> tuple[int, int, int, float]:
+        last = route.peers[-1]
+        return route.rank(links.to(last) / 2 - offers[last].hidden_seconds(links.to(last)))
+
+    return min(routes[num_layers], key=rank).peers
 
 
 def traversal_seconds(peers: Sequence[Peer], offers: Mapping[Peer, Offer], links: Links[Peer]) -> float:
-    """Return the predicted seconds for a frame to travel from the client through a pipeline and back."""
-    return sum(_hop_seconds(peers, links)) + sum(offers[peer].seconds for peer in peers)
+    """Return the predicted seconds for a frame to travel from the client through a pipeline and back.
+
+    For a node that decodes ahead, it is the round that the node counts as.
+    """
+    hidden = offers[peers[-1]].hidden_seconds(links.to(peers[-1]))
+    return sum(_hop_seconds(peers, links)) + sum(offers[peer].seconds for peer in peers) - hidden
 
 
 def _hop_seconds(peers: Sequence[Peer], links: Links[Peer]) -> list[float]:

@@ -7,6 +7,7 @@ import pytest
 
 from dsd_client.peers.peer_list import FOR_ROUTING
 from dsd_client.peers.pipeline_finder import Selection
+from dsd_client.peers.stage import Decoding
 from dsd_client.peers.swarm import Swarm
 from dsd_core.address import Address
 from dsd_core.errors import NotCovered
@@ -65,7 +66,7 @@ async def test_a_sample_without_a_usable_pipeline_is_widened_once(monkeypatch):
             sizes.append(len(swarm.roster.listed.alive))
             if len(sizes) != 2:
                 raise NotCovered("none of them answers")
-            return Selection((), ())
+            return Selection((), (), Decoding())
 
         # The others do not exist.
         monkeypatch.setattr(swarm.roster.informants, "_sample_contacts", lambda **_: swarm.roster.directory.named)

@@ -10,7 +10,7 @@ import pytest
 from dsd_client.client import Client
 from dsd_client.emulation.link import Link
 from dsd_client.peers.pipeline_choice import RouteConstraints, links_of
-from dsd_client.peers.stage import Stage
+from dsd_client.peers.stage import Decoding, Stage
 from dsd_client.peers.swarm import Swarm
 from dsd_client.session import driver
 from dsd_client.session.lane_source import LaneSource
@@ -44,7 +44,8 @@ async def behind_links(stack: AsyncExitStack, swarm: InProcessSwarm) -> list[Lin
 
 
 async def route(client: Client, prompt: list[int]) -> list[str]:
-    taken = [chunk.route async for chunk in client.stream(prompt, max_new_tokens=2)]
+    """Return the route of a request whose tokens each take a round trip. A node that decodes ahead would hide its link."""
+    taken = [chunk.route async for chunk in client.stream(prompt, max_new_tokens=2, schedule="plain")]
     assert len(set(taken)) == 1
     return list(taken[0])
 
@@ -109,7 +110,7 @@ async def test_a_running_conversation_moves_to_a_clearly_faster_pipeline(
         other.delay = FAR
         client = await stack.enter_async_context(Client([str(one.address), str(other.address)], str(target), "none"))
         routes, token_ids = [], []
-        async for chunk in client.stream(prompt, max_new_tokens=60, speculation="off"):
+        async for chunk in client.stream(prompt, max_new_tokens=60, schedule="plain"):
             routes.append(chunk.route)
             token_ids += chunk.token_ids
             if len(routes) == 2:
@@ -126,7 +127,7 @@ async def test_a_long_conversation_stays_where_it_is_cached(target: TinyModel, n
         other.delay = FAR
         peers = Swarm(Seeds.parse([str(one.address), str(other.address)]), CALLER)
         stack.push_async_callback(peers.close)
-        source = LaneSource(peers, target.source.shape, ChoiceRule(SamplingParams()), 16)
+        source = LaneSource(peers, target.source.shape, ChoiceRule(SamplingParams()), 16, decoding=Decoding(allows_ahead=False))
         lane = await source.open_first()
         stack.push_async_callback(lane.close)
         one.delay, other.delay = FAR, 0.0

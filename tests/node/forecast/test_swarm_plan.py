@@ -201,6 +201,20 @@ def test_the_users_machine_gets_the_larger_draft_model_only_far_away_and_in_spar
     assert plan.context_length == plan_swarm(source, holding(source, pcs(cards), 8)).context_length
 
 
+def test_a_far_card_that_holds_the_model_is_planned_alone_and_as_fast_as_nearby():
+    source, (small, large) = model_named("qwen3-8b"), pcs("6+12")
+    quick = replace(small.resources.gpus[0], bytes_per_second=900 * 10**9)
+    machines = [replace(small, resources=replace(small.resources, gpus=(quick,))), large]
+    near, far = (plan_swarm(source, at_distance(machines, seconds)) for seconds in (0.001, 0.14))
+    assert (len(near.stages), [stage.machine for stage in far.stages]) == (2, [large.name])
+    assert far.tokens_per_second == plan_swarm(source, [large]).tokens_per_second
+
+
+def test_a_far_card_that_would_spill_much_shares_the_model():
+    plan = plan_swarm(model_named("llama3.3-70b"), at_distance(pcs("32+32"), 0.14))
+    assert (len(plan.stages), plan.tokens_per_second > 2 * plan.alone_tokens_per_second) == (2, True)
+
+
 def test_the_plan_for_a_round_trip_names_the_draft_model(tmp_path):
     printed = dsd(tmp_path, "plan", "llama3.3-70b", "--machines=36+36", "--round-trip=140")
     assert "at a round trip of 140 ms: Llama-3.2-3B on 36 GB PC #1" in printed

@@ -163,7 +163,8 @@ class Stats:
     """Why the drafter was asked for few of the tokens or none, or "" if it drafted most of them."""
 
     schedule: str = field(default="", kw_only=True)
-    """How most tokens after the first were decoded: "plain", "rounds", "idle drafting", "taking turns" or "pipelined trees"."""
+    """How most tokens after the first were decoded: "plain", "rounds", "idle drafting", "taking turns", "pipelined trees"
+    or "decoding ahead"."""
 
     schedule_reason: str = field(default="", kw_only=True)
     """Why that schedule was chosen, in words."""

@@ -27,10 +27,18 @@ class SpeedCheck:
         self._frames_left = SLOW_FRAMES if all(stage.costs for stage in stages) else 0
         self._timed: tuple[TreeTokenId, int, float] | None = None
         """The last row of the frame that is being timed, its number of rows, and when it was sent."""
+        self._is_streaming = False
 
     def on_sent(self, frame: Frame, now: float) -> None:
+        if self._is_streaming and (frame.nodes or (frame.grant and not frame.grant.tokens)):  # That ends the run.
+            self._timed, self._is_streaming = None, False
         if self._frames_left and self._timed is None and 0 < len(frame.nodes) <= MAX_ROWS and frame.nodes[-1].wants_verdict:
             self._timed = frame.nodes[-1].id, len(frame.nodes), now
+
+    def on_streamed(self, row: TreeTokenId, now: float) -> None:
+        """Time the next round of a node that decodes ahead, and has streamed verdicts up to `row`."""
+        if self._frames_left:
+            self._timed, self._is_streaming = (TreeTokenId(row + 1), 1, now), True
 
     def on_answered(self, row: TreeTokenId, now: float) -> None:
         """Note that verdicts have arrived up to `row`."""

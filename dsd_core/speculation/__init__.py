@@ -9,6 +9,8 @@ The papers' three ideas are in these files:
 Start at `frames.py`, which has the two messages. Then read `tree.py`, and `session.py`, whose `step(event, now)` returns
 actions. `dsd_client/session/driver.py` performs them. `drafting/` supplies the drafts, and `sampling/` the verdicts.
 
+`ahead/` lets a node with the whole model decode without waiting for its client.
+
 `lane.py` sends a prompt in chunks, and `lanes.py` has replicas, standby and failover. `send_ahead.py` is the client's side of
 asynchronous scheduling (late inputs). `stage_tree.py` is a stage's copy of the tree, and `compact_tree.py` keeps host work from
 growing with the conversation. `prefix_hashes.py` and `prefix_tree.py` serve prefix caching, `costs.py` has the cost curves,

@@ -73,6 +73,8 @@ class Lane:
         self._numbers: dict[TreeTokenId, TreeTokenId] = {ROOT: ROOT}
         self._rows: dict[TreeTokenId, TreeTokenId] = {ROOT: ROOT}
         self._next = TreeTokenId(max(highest, len(held)) + 1)
+        self._last_sent = TreeTokenId(self._next - 1)
+        """The highest id that a frame of the client has had. A run's ids lie between this and `_next`."""
 
     @property
     def answered(self) -> bool:
@@ -143,7 +145,7 @@ class Lane:
 
     def node(self, number: TreeTokenId) -> TreeTokenId | None:
         """Return the tree's id for the lane-local id `number`, or None if that token has been dropped."""
-        if number >= self._next:
+        if number > self._last_sent:
             raise ProtocolError(f"a verdict came for tree token {number}, which was never sent")
         return self._row(number)
 
@@ -212,6 +214,7 @@ class Lane:
             number, self._next = self._next, TreeTokenId(self._next + 1)
             self._numbers[row.id], self._rows[number] = number, row.id
             numbered.append(FrameRow(number, self._known_number(row.parent), row.token, wants_verdict))
+            self._last_sent = number
         self.clock.allow_transfer(self._next - 1 - max(self._latest, self._prefilled, self.read_before))
         kept = self._known_number(keep.id)
         return Frame(tuple(numbered), kept, head_depth, groups, wanted_rows, defers_drafts, skips_refuted)

@@ -73,8 +73,8 @@ class DecodeAhead:
 
     async def close(self) -> None:
         self._end_run()
+        self._drafts.close()
         await cancel_all(list(self._drafting))
-        await self._drafts.close()
 
     def _renew(self, grant: Grant) -> None:
         """A renewal may cross the end of its run on the way, and then has no effect."""

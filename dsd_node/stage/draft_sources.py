@@ -21,6 +21,7 @@ from dsd_core.speculation.frames import Grant
 from dsd_core.speculation.schedules.estimates import DRAFT_SHARE, MIN_STEP_SHARE, Estimates
 from dsd_core.speculation.schedules.streaming import WarmState
 from dsd_core.speculation.schedules.warm_start import PipelineKey, WarmStartCache
+from dsd_core.system.tasks import TaskSet
 from dsd_core.wire.heads import BLOCK_KINDS
 from dsd_engine.drafters.local import DraftModelSource, SessionDrafter
 from dsd_engine.model.compute_thread import ComputeThread
@@ -53,6 +54,8 @@ class DraftSources:
         """It is set at most once, and withdrawn if it does not load."""
         self.warm_starts = WarmStartCache()
         self.measured_draft_seconds = 0.0
+        self.closing = TaskSet()
+        """The drafters of ended sessions. A busy worker must not delay the caching of their prefixes."""
         self._thread: ComputeThread | None = None
         self._loading: asyncio.Task[DraftModelSource | None] | None = None
 
@@ -76,6 +79,7 @@ class DraftSources:
     async def close(self) -> None:
         """Unload the draft model. No session may be using it."""
         self.model = None
+        await asyncio.gather(*self.closing)
         source = await self._loading if self._loading else None
         if source is not None:
             source.close()
@@ -130,13 +134,13 @@ class SessionDrafts:
             return tuple(() for _ in contexts.tails)
         return await self._drafter.propose(contexts, steps=draft.steps, candidates=draft.candidates, least=draft.least)
 
-    async def close(self) -> None:
+    def close(self) -> None:
         self._give_back()
         if self._drafter is None:
             return
         if self._state is not None and self._state.estimates.drafter.passes and self._drafter.device:
             self._shared.measured_draft_seconds = self._state.estimates.draft_seconds
-        await self._drafter.close()
+        self._shared.closing.start(self._drafter.close())
 
     def _warm_state(self, key: PipelineKey) -> WarmState:
         """Return what the caller's earlier runs have learnt. Without a known caller, only the timings are shared."""

@@ -21,12 +21,12 @@ from testbed.simulation.loop import PROCESS
 @click.option("--mix", metavar="NAME", help="Take only the kinds of step that test one promise.")
 @click.option("--log", "level", type=click.Choice(["info", "debug"]), help="Print the steps, and the logs of all machines.")
 def main(first: int, seeds: int, steps: int, kinds: tuple[str, ...], mix: str | None, level: str | None) -> None:
-    from tests.simulation.random_run import ABSENCE, MIXES, WEIGHTS, run_seed
+    from tests.simulation.random_run import ABSENCE, MIXES, WEIGHTS, WHOLE_MODELS, run_seed
 
     if mix and mix not in MIXES:
         raise click.UsageError(f"--mix takes one of {', '.join(MIXES)}")
     kinds += MIXES.get(mix, ())
-    if not set(kinds) <= set(names := [*(step.__name__ for step in WEIGHTS), ABSENCE]):
+    if not set(kinds) <= set(names := [*(step.__name__ for step in WEIGHTS), ABSENCE, WHOLE_MODELS]):
         raise click.UsageError(f"--only takes one of {', '.join(names)}")
     _configure_logs(level)
     taken, counts, violations, started = Counter[str](), Counter[str](), 0, time.process_time()

@@ -38,16 +38,20 @@ RECOVERY_SECONDS = 120.0
 """How long after a fault the swarm may lack a pipeline."""
 AWAITED_SECONDS = MAX_ABSENCE_SECONDS - 30.0
 """How long a request must wait for an absent stage. The client may date the absence a little early."""
+FAR_PLACE = 0.07 + 0j
+"""Where the nodes with a whole model are, so that a client gains by letting them decode ahead."""
 SURE_KV_SHARE = 0.5
 """The share of a node's free memory that even a stranger's session may take."""
 
 
 class Household:
-    def __init__(self, world: World, random: Random, *, is_private: bool = False) -> None:
+    def __init__(self, world: World, random: Random, *, is_private: bool = False, has_whole_models: bool = False) -> None:
         self.world, self.random = world, random
         self.is_private = random.random() < 0.7 or is_private
         has_homes = random.random() < 0.25
         computers = [self._computer(has_homes) for _ in range(random.choice((2, 2, 2, 3, 3, 3, 4)))]
+        if has_whole_models:
+            computers = [replace(computer, memory=MEMORIES[-1], place=computer.place + FAR_PLACE) for computer in computers]
         self.machines = list(map(world.add, NAMES, computers))
         self.founder = self.machines[0]
         self.model = MODELS[0]

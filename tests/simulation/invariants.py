@@ -9,8 +9,11 @@ from weakref import WeakKeyDictionary
 
 from dsd_client.session.lane_source import LaneSource
 from dsd_core.errors import DsdError
+from dsd_core.speculation.frames import Frame, Grant
 from dsd_node.placement.current_model import Cause, Move
 from dsd_node.placement.moves import Mover
+from dsd_node.stage.decode_ahead import DecodeAhead
+from dsd_node.stage.session import ServedSession
 from dsd_node.stage.session_table import SessionTable
 from dsd_node.switching.requests import read_report
 from testbed.simulation.loop import PROCESS
@@ -65,6 +68,7 @@ class Invariants:
         home.world.patches.function(SessionTable, "__init__", create_and_note)
         home.world.patches.function(Mover, "begin", begin_and_count)
         self._bound_lanes()
+        self._bound_runs()
         forbid_unordered_pauses(home.world, lambda: home.is_disturbed or home.healthy != home.machines)
 
     def _bound_lanes(self) -> None:
@@ -77,6 +81,27 @@ class Invariants:
             return begin(source, *given, **options)
 
         self._home.world.patches.function(LaneSource, "_begin", begin_and_count)
+
+    def _bound_runs(self) -> None:
+        """Watch the frames that a node makes itself: none may begin beyond what its client has granted."""
+        accept, submit = DecodeAhead.on_frame, ServedSession._submit_own
+        grants, starts = WeakKeyDictionary[DecodeAhead, Grant | None](), WeakKeyDictionary[DecodeAhead, int]()
+
+        def accept_and_note(ahead: DecodeAhead, frame: Frame) -> None:
+            grants[ahead] = frame.grant
+            if frame.nodes:
+                starts.pop(ahead, None)
+            accept(ahead, frame)
+
+        def submit_and_check(session: ServedSession, frame: Frame) -> None:
+            submit(session, frame)
+            grant, tip = grants[session._ahead], session._tree[frame.keep].position
+            decoded = tip - starts.setdefault(session._ahead, tip)
+            self._require(grant is not None and decoded < grant.tokens, "a node decodes beyond its client's grant")
+            self._home.counts["frames decoded ahead"] += 1
+
+        self._home.world.patches.function(DecodeAhead, "on_frame", accept_and_note)
+        self._home.world.patches.function(ServedSession, "_submit_own", submit_and_check)
 
     async def watch(self) -> None:
         while True:

@@ -29,6 +29,8 @@ STEPS_PER_MIX = 100
 CALM_SECONDS = 60.0
 ABSENCE = "absence"
 """The kind of step that needs a swarm of its own, and so mixes with no other."""
+WHOLE_MODELS = "whole models"
+"""No step, but a swarm in which every machine holds the whole model, and so decodes ahead."""
 MIXES = {
     "switches": ("switch_in_answer",),
     "preemption": ("crowd_out",),
@@ -37,6 +39,7 @@ MIXES = {
     "revoked_guests": ("intrude",),
     "speed": ("fault_in_answer", "fall_back_in_answer"),
     "late_inputs": ("fault_with_late_inputs",),
+    "decoding_ahead": (WHOLE_MODELS, "fault_in_answer", "next_turn", "chat", "cancel"),
     "absences": (ABSENCE,),
 }
 """Kinds of step that test one promise within a few steps. Among all kinds, its case would be rare."""
@@ -62,12 +65,12 @@ def run_seed(seed: int, steps: int, kinds: Collection[str] = ()) -> Outcome:
 
     async def in_household(world: World) -> None:
         world.links_workers = True
-        home = Household(world, Random(seed), is_private=bool(kinds))
+        home = Household(world, Random(seed), is_private=bool(kinds), has_whole_models=WHOLE_MODELS in kinds)
         outcome.counts, home.pace = home.counts, Pace(home)
         invariants = Invariants(home)
         await home.start()
         home.users += [
-            User(home, "owner", home.machines, drafter="ngram"),
+            User(home, "owner", home.machines, drafter="recall" if WHOLE_MODELS in kinds else "ngram"),
             User(home, "guest", home.machines, drafter="none", keep=False),
             User(home, "wary", home.machines[: max(2, len(home.machines) - 1)], drafter="none"),
         ]

@@ -15,6 +15,8 @@ from dsd_client.failover.search import PipelineSearch
 from dsd_core.errors import Refused
 from dsd_core.network.access.control import AccessControl
 from dsd_core.planning.absence import patience_seconds
+from dsd_core.speculation.ahead.granted_run import GrantedRun
+from dsd_core.speculation.ahead.node_decoder import NodeDecoder
 from dsd_core.speculation.schedules.estimates import Estimates
 from dsd_core.system.tasks import in_background
 from dsd_node.limits.admission import SessionAdmission
@@ -54,6 +56,12 @@ def test_a_stage_that_keeps_a_pass_with_wrong_late_inputs_is_noticed(monkeypatch
     assert not outcome.violation
     monkeypatch.setattr("dsd_node.stage.late_frames._are_equal", lambda *_: True)
     assert "is not the model's" in first_violation("late_inputs")
+
+
+def test_a_node_that_decodes_beyond_its_grant_is_noticed(monkeypatch):
+    monkeypatch.setattr(NodeDecoder, "_is_paused", False)
+    monkeypatch.setattr(GrantedRun, "renewal", lambda _: None)  # as if the client had stalled
+    assert "beyond its client's grant" in first_violation("decoding_ahead")
 
 
 def test_a_leaked_kv_cache_is_noticed(monkeypatch):

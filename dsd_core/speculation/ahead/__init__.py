@@ -6,6 +6,6 @@
 The seed fixes the target's choices, so the text is that of any other schedule. The client still commits, stops, audits and
 fails over. A grant is credit-based flow control: a client that stalls renews nothing, and the node then pauses.
 
-`node_decoder.py` is the node's side, which runs an ordinary `Session` against its own stage. `granted_run.py` is the client's
-side. `schedules/ahead_choice.py` decides when to decode ahead, by the prediction of `schedules/ahead_plan.py`.
+Start at `node_decoder.py`, the node's side, which runs an ordinary `Session` against its own stage. `granted_run.py` is the
+client's side. `dsd_core/speculation/schedules/ahead_choice.py` decides by predicted time when to decode ahead.
 """

@@ -6,7 +6,7 @@ earlier frames are still in flight.
 
 Start at `policy.py`, the interface, and then read those two. `streaming.py` is the default policy, for which `schedule.py`
 picks a schedule at each step. `taking_turns.py` and `idle_drafting.py` are for drafting on a stage's device, and `with_head.py`
-is for a draft head.
+is for a draft head. `ahead_choice.py` leaves the decoding to a node that has the whole model.
 
 `plan.py` does the planning from costs, which `cost_model.py` measures. `frame_size.py` keeps a frame's size steady where
 CUDA graphs make that pay. The safeguards against a wrong plan are `guard.py`, `loss_limit.py`, `replica_account.py` and

@@ -51,9 +51,11 @@ class AheadChoice:
 
     def _node_seconds(self, view: View) -> float:
         costs, measured = self._estimates.costs, self._planner.grouped
-        if not view.asks:  # The rate of lookups or of a head says nothing about a draft model.
-            measured = replace(measured, acceptance=NODE_ACCEPTANCE)
-        seconds = seconds_on_node(measured, costs.node_draft_seconds, has_head=costs.has_head and view.head is None)
+        # The rate of lookups or of a head says nothing about a draft model.
+        with_model = measured if view.asks else replace(measured, acceptance=NODE_ACCEPTANCE)
+        seconds = seconds_on_node(with_model, costs.node_draft_seconds, has_head=costs.has_head and view.head is None)
+        if not view.asks and view.head is None:  # The node looks up the same prompt, which takes no draft step.
+            return min(seconds, seconds_on_node(measured, 0.0, has_head=False))
         if view.head is None or not view.head.rounds.round_seconds:
             return seconds
         rounds = view.head.rounds

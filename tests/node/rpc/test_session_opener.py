@@ -40,7 +40,7 @@ async def test_a_prefix_is_not_missed_because_its_session_begins_to_close(system
     system_prompt = list(range(system_tokens))
     table = Table([*system_prompt, 1, 1, 1], [*system_prompt, 2, 2, 2])
     scheduler = SimpleNamespace(span=SimpleNamespace(vocab_size=system_tokens))
-    opener = SessionOpener(SimpleNamespace(tokenizer=None), scheduler, table, None, None, None, None)
+    opener = SessionOpener(SimpleNamespace(tokenizer=None), scheduler, table, None, None, None, None, None)
     wanted = KvRequest(CALLER.peer, 0, 0, CALLER, PrefixHashes.of([*system_prompt, 2, 2]), is_expected=True)
     table.close_next()
 

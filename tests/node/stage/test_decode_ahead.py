@@ -6,9 +6,11 @@ import pytest
 
 from dsd_client import Client
 from dsd_core.errors import ProtocolError
+from dsd_core.speculation.ahead.node_decoder import Stream
 from dsd_core.speculation.frames import MAX_AHEAD_TOKENS, Grant
 from dsd_core.wire.ahead import grant_to_wire
 from dsd_node.stage.scheduler import Scheduler
+from dsd_node.stage.session import ServedSession
 from tests.conftest import InProcessSwarm, TinyModel, eventually
 from tests.node.conftest import RawSession, close_session, open_raw
 
@@ -133,3 +135,23 @@ async def test_the_prefix_cache_holds_the_clients_text_after_a_stop_behind_the_n
     assert first.text == whole.text[: whole.text.index(stop)]
     target.greedy(longer, 8).assert_same(second.token_ids)
     assert second.stats.cached_tokens >= len(PROMPT) + len(first.token_ids) - 1
+
+
+async def test_a_node_that_repeats_a_streamed_message_is_replaced(
+    new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stream, has_repeated = ServedSession._stream, asyncio.Event()
+
+    def repeat_once(session: ServedSession, message: Stream) -> None:
+        stream(session, message)
+        if message.run.offset == 3 and not has_repeated.is_set():
+            has_repeated.set()
+            stream(session, message)
+
+    monkeypatch.setattr(ServedSession, "_stream", repeat_once)
+    for _ in range(2):
+        await new_swarm.start(target, range(target.source.shape.num_layers))
+    async with Client(new_swarm.addresses, str(target), "none") as client:
+        chunks = [chunk async for chunk in client.stream(PROMPT, max_new_tokens=12)]
+    target.greedy(PROMPT, 12).assert_same([token.id for chunk in chunks for token in chunk.tokens])
+    assert chunks[0].route != chunks[-1].route

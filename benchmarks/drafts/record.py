@@ -48,6 +48,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
         for answer in generate(span, prompts, given.tokens, target.end_tokens, BATCH_SIZE, rule_at(given.temperature)):
             trace = replace(answer, temperature=given.temperature)
             recorded.append(_with_drafts(trace, drafter, sharpness) if drafter else trace)
+            recorded.sort(key=lambda each: prompts.index(each.prompt))
             write_recording(recorded, given.out)
             await asyncio.sleep(0)  # Allow cancellation between completions; the file is complete so far.
 

@@ -151,4 +151,5 @@ LINKS = {
     "unlimited": Uplink(delay_ms=HOME_UPLINK.delay_ms),
     "home": HOME_UPLINK,
     "fibre": replace(HOME_UPLINK, mbit=100),
+    "ocean": replace(HOME_UPLINK, delay_ms=70),
 }

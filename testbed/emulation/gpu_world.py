@@ -86,6 +86,12 @@ class Gpus:
     """False gives each session passes of its own, as the baseline for what groups gain."""
     seed: int = 0
     """The seed of the host's jitter."""
+    is_first_local: bool = False
+    """Whether the user sits at the first stage's machine, so that the hop to it has no `delay`."""
+
+    def shortcut(self, number: int) -> float:
+        """Return the ms by which the hop to a stage is shorter than the others."""
+        return self.delay if self.is_first_local and number == 0 else 0.0
 
     def attention(self, rows: int) -> float:
         """Return the ms in which so many rows attend to one session's KV cache, in the whole model."""
@@ -319,7 +325,7 @@ class GpuWorld(World):
         stages, delay = len(rig.stages), rig.gpus.delay + rig.gpus.host.hop
         costs = PipelineCosts(
             tuple(stage.advertised for stage in rig.stages),
-            (stages + 1) * (delay - rig.gpus.host.unprobed_hop) / 1000,
+            ((stages + 1) * (delay - rig.gpus.host.unprobed_hop) - rig.gpus.shortcut(0)) / 1000,
             link_row_seconds=(rig.gpus.link_row / 1000,) * (stages - 1) if rig.gpus.link_row else (),
             drafter_stage=rig.gpus.drafter_at,
             on_gpus=True,
@@ -369,6 +375,9 @@ class GpuWorld(World):
 
     def _delay(self) -> float:
         return self.rig.gpus.delay + self.rig.jittered(self.rig.gpus.host.hop)
+
+    def _shortcut(self, number: int) -> float:
+        return self.rig.gpus.shortcut(number)
 
     def _advance(self) -> None:
         self.rig.advance()

@@ -42,8 +42,8 @@ class CpuRigWorld(GpuWorld):
         self._advertised_costs = replace(self._advertised_costs, on_gpus=False)
 
 
-class ReplayWorld(CpuRigWorld):
-    """One recorded request. The requests of one caller share a `cache`, and the state of their policies."""
+class GpuReplayWorld(GpuWorld):
+    """One recorded request on GPUs. The requests of one caller share a `cache`, and the state of their policies."""
 
     def __init__(self, policy: Lookahead, trace: Trace, machines: Gpus, cache: DraftCache, *, asks: bool = True) -> None:
         """Unless it `asks`, the session has no draft model."""
@@ -89,6 +89,10 @@ class ReplayWorld(CpuRigWorld):
                 recorded = self._trace.verdicts[self._lengths[row.id] - prompt] if row.id in self._lengths else None
                 verdicts.append(replace(recorded, node=row.id) if recorded else Verdict(row.id, UNKNOWN, margin=1.0))
         return tuple(verdicts)
+
+
+class ReplayWorld(GpuReplayWorld, CpuRigWorld):
+    """One recorded request on CPUs."""
 
 
 def speedups(traces: Iterable[Trace], machines: Gpus, *, asks: bool = True) -> list[float]:

@@ -221,8 +221,8 @@ class World:
                 case Send():
                     self._transmit(action.lane, 0, action.frame, NO_TIME)
                 case Prune():
-                    for stage in self._lanes[action.lane]:
-                        self._later(self._cell.delay, partial(stage.tree.prune, action.nodes))
+                    for number, stage in enumerate(self._lanes[action.lane]):
+                        self._later(self._cell.delay - self._shortcut(number), partial(stage.tree.prune, action.nodes))
                 case Draft():
                     self._draft(action)
                 case Emit():
@@ -233,6 +233,10 @@ class World:
 
     def _delay(self) -> float:
         return self._cell.delay * (1 + self._weather.jitter * self._chance.random())
+
+    def _shortcut(self, number: int) -> float:
+        """Return the ms by which the hop to a stage is shorter than the usual delay."""
+        return 0.0
 
     # -- drafter -------------------------------------------------------------------------------------------------------
 
@@ -284,7 +288,7 @@ class World:
 
     def _transmit(self, lane: LaneId, number: int, frame: Frame, time: ComputeTime) -> None:
         stage = self._lanes[lane][number]
-        stage.last_arrival = max(stage.last_arrival, self.now + self._delay() / 1000)
+        stage.last_arrival = max(stage.last_arrival, self.now + (self._delay() - self._shortcut(number)) / 1000)
         self._at(stage.last_arrival, partial(self._arrive, lane, number, frame, time))
 
     def _arrive(self, lane: LaneId, number: int, frame: Frame, time: ComputeTime) -> None:

@@ -300,9 +300,8 @@ class Session:
         for branch in drafted.branches:
             if branch.parent in request.parents and branch.rank < request.candidates:
                 self._builder.add_branch(branch, request.steps, request.candidates)
-        for parent in request.parents:
-            if parent in self.tree:
-                self.tree[parent].expanded = True
+        for parent in filter(None, map(self.tree.resolve, request.parents)):
+            parent.expanded = True
         if not request.is_prompt:
             levels = max((len(branch.tokens) for branch in drafted.branches), default=0)
             waited = now - request.asked_at

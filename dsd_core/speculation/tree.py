@@ -48,6 +48,8 @@ class TokenTree(CompactTree[TreeToken]):
         super().__init__()
         self._next_id = TreeTokenId(1)
         self.tip = self._previous_tip = self._committed_token(-1)
+        self.guesses: dict[int, TreeToken] = {}
+        """Tokens that the latest draft request continues before the drafter has proposed them. They are never sent."""
 
     @property
     def tokens(self) -> Sequence[TokenId]:
@@ -60,7 +62,9 @@ class TokenTree(CompactTree[TreeToken]):
         return self.trunk_ids
 
     def __getitem__(self, token_id: int) -> TreeToken:
-        return self.tip if token_id == self.tip.id else self.objects.get(token_id) or super().__getitem__(token_id)
+        if token_id == self.tip.id:
+            return self.tip
+        return self.objects.get(token_id) or self.guesses.get(token_id) or super().__getitem__(token_id)
 
     def at(self, position: int) -> TreeToken:
         if position == self.tip.position:
@@ -93,6 +97,20 @@ class TokenTree(CompactTree[TreeToken]):
         self.objects[added.id] = added
         above.children.append(added.id)
         return added
+
+    def guess(self, parent: TreeToken, token: TokenId, confidence: float) -> TreeToken:
+        """Add one of `guesses` after the tip, a draft or another guess, and return it."""
+        guess = TreeToken(self._next_id, parent.id, token, parent.position + 1, confidence=confidence)
+        self._next_id = TreeTokenId(self._next_id + 1)
+        self.guesses[guess.id] = guess
+        return guess
+
+    def resolve(self, token_id: TreeTokenId) -> TreeToken | None:
+        """Return the tree token with this id, or the one that has made this guess come true, if there is one."""
+        if (guess := self.guesses.get(token_id)) is None:
+            return self.get(token_id)
+        parent = self.resolve(guess.parent)
+        return None if parent is None else self.child(parent.id, guess.token)
 
     def child(self, parent: TreeTokenId, token: TokenId) -> TreeToken | None:
         """Return the child of `parent` that holds `token`, or None."""
@@ -148,6 +166,8 @@ class TokenTree(CompactTree[TreeToken]):
 
     def _tail(self, token_id: TreeTokenId) -> tuple[TokenId, ...]:
         """Return the draft tokens on the path from the tip to `token_id`."""
+        if (guess := self.guesses.get(token_id)) is not None:
+            return (*self._tail(guess.parent), guess.token)
         return tuple([draft.token for draft in self.split_path(token_id)[1]])
 
     def _parent_id(self, token: TreeToken) -> int:

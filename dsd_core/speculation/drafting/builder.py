@@ -36,9 +36,7 @@ class DraftBuilder:
 
         Positions that were committed meanwhile are only compared.
         """
-        if branch.parent not in self._tree:
-            return
-        parent: TreeToken | None = self._tree[branch.parent]
+        parent = self._tree.resolve(branch.parent)
         for offset, drafted in enumerate(branch.tokens[:steps]):
             if parent is None:
                 return
@@ -103,6 +101,17 @@ class DraftBuilder:
                 parent.expanded = draft.is_sure = True
                 return draft
         return None
+
+    def add_guesses(self, parent: TreeToken, least: float) -> list[TreeToken]:
+        """Add and return the lookups after `parent` with a confidence of at least `least`, as guesses at the next drafts.
+
+        The drafter continues a guess in the step in which it drafts after `parent`. If it proposes that token, the step has
+        made two levels (staged speculative decoding, arXiv 2308.04623). Otherwise the guess's branches are dropped.
+        """
+        if self._recall is None or least > 1:
+            return []
+        likely = [each for each in self._recall.after(self._tree, parent) if each.confidence >= least]
+        return [self._tree.guess(parent, each.token, each.confidence) for each in likely if not is_image_token(each.token)]
 
     def add_guided(self, parent: TreeToken) -> bool:
         """Add the tokens that the grammar forces or suggests after `parent`, and return whether no others are needed."""

@@ -67,6 +67,11 @@ class DraftQueue:
         """Return the likeliest leaf, which may be the tip, discarding those for which `is_done` holds."""
         return self._best(self._ends, is_done)
 
+    def add_guess(self, guess: TreeToken, parent: Prospect) -> None:
+        """Let one of the tree's guesses compete with the leaves, for as long as the tree has it."""
+        joint = self._log_probabilities[self._tree.tip.id] + log(parent.probability * guess.confidence)
+        heapq.heappush(self._ends, (-joint, guess.id))
+
     def take_unsent(self) -> None:
         """Remove the draft that `best_unsent` returned."""
         heapq.heappop(self._unsent)
@@ -78,7 +83,7 @@ class DraftQueue:
     def _best(self, queue: list[tuple[float, TreeTokenId]], is_done: Callable[[TreeToken], bool]) -> Prospect | None:
         while queue:
             priority, token_id = queue[0]
-            token = self._tree.get(token_id)
+            token = self._tree.get(token_id) or self._tree.guesses.get(token_id)
             if token is not None and not is_done(token):
                 return Prospect(token, exp(-priority - self._log_probabilities[self._tree.tip.id]))
             heapq.heappop(queue)

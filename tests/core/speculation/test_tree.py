@@ -80,3 +80,25 @@ def test_a_rewind_drops_all_later_tokens(length: int) -> None:
     assert tree.tip.children == []
     assert not tree.tip.expanded
     assert tree.add(tree.tip.id, 1).id == 6, "numbers are not used again"
+
+
+def test_a_guess_is_a_context_for_the_drafter_but_no_draft() -> None:
+    tree = committed(5)
+    [draft] = hang(tree, tree.tip.id, 6)
+    second = tree.guess(tree.guess(draft, 7, 0.5), 8, 0.5)
+    assert tree.contexts((second.id,)) == Contexts((5,), ((6, 7, 8),))
+    assert list(tree.drafts()) == [draft]
+    assert second.id not in tree
+
+
+def test_a_guess_resolves_to_the_token_that_has_made_it_come_true() -> None:
+    tree = committed(5)
+    right, wrong = tree.guess(tree.tip, 6, 0.5), tree.guess(tree.tip, 9, 0.5)
+    deeper, after_wrong = tree.guess(right, 7, 0.5), tree.guess(wrong, 7, 0.5)
+    assert tree.resolve(right.id) is None
+    six, seven = hang(tree, tree.tip.id, 6, 7)
+    assert [tree.resolve(each.id) for each in (right, deeper, wrong, after_wrong)] == [six, seven, None, None]
+    tree.commit(six)
+    assert tree.resolve(deeper.id) is seven
+    tree.commit(tree.add(six.id, 8))
+    assert tree.resolve(deeper.id) is None

@@ -7,6 +7,7 @@ import pytest
 from dsd_core.speculation.counts import Counts
 from dsd_core.speculation.drafting.builder import DraftBuilder
 from dsd_core.speculation.events import Branch, DraftedToken, DraftKind
+from dsd_core.speculation.images import FIRST_IMAGE_TOKEN
 from dsd_core.speculation.tree import TokenTree
 
 HEAD, COPY, MEMORY = DraftKind.HEAD, DraftKind.COPY, DraftKind.MEMORY
@@ -63,3 +64,21 @@ def test_a_token_inside_a_branch_is_asked_about_again_only_if_candidates_are_mis
     first, *others = tree.drafts()
     assert [(draft.token, draft.rank) for draft in others] == second_level
     assert [draft.expanded for draft in (first, *others)] == [is_expanded] + [False] * len(others)
+
+
+def test_only_likely_lookups_of_text_become_guesses():
+    tree = TokenTree()
+    lookups = [DraftedToken(FIRST_IMAGE_TOKEN, 0.5, COPY), DraftedToken(7, 0.3, COPY), DraftedToken(8, 0.1, MEMORY)]
+    builder = DraftBuilder(tree, Counts(), Mock(after=lambda *_: lookups), None)
+    assert [guess.token for guess in builder.add_guesses(tree.tip, least=0.2)] == [7]
+
+
+@pytest.mark.parametrize(("proposed", "tokens"), [(7, [7, 8]), (1, [1])])
+def test_the_drafts_after_a_guess_are_kept_only_if_the_drafter_proposes_it(proposed, tokens):
+    tree = TokenTree()
+    tree.commit(tree.add(tree.tip.id, 0))
+    builder, guess = DraftBuilder(tree, Counts(), None, None), tree.guess(tree.tip, 7, 0.5)
+    builder.add_branch(Branch(tree.tip.id, (DraftedToken(proposed, 0.9),), 0), 1)
+    builder.add_branch(Branch(guess.id, (DraftedToken(8, 0.8),), 0), 1)
+    assert [draft.token for draft in tree.drafts()] == tokens
+    assert tree.child(tree.tip.id, proposed).confidence == 0.9

@@ -252,6 +252,7 @@ class Estimates:
             frame_host_seconds=self._frame_host_seconds,
             replayed_share=self.target.replayed_share,
             late_seconds=self._late_seconds,
+            is_guessed=not (self.costs.stages and all(self.costs.stages)),
         )
 
     def in_groups(self, measured: Measurements) -> Measurements:

@@ -9,16 +9,31 @@ from dsd_core.speculation.schedules.plan import Measurements
 from testbed.emulation import ocean
 
 FAR = Measurements(acceptance=0.7, draft_seconds=0.005, network_seconds=0.14, curve=(0.03, 0.031, 0.033, 0.034))
+OTHERS = {
+    "between homes": {"network_seconds": 0.05},
+    "beside another session": {"other_sessions": 1.0},
+    "on shared cores": {"stage_sharing": 0.5},
+    "with chains": {"rollback_rows": 0},
+    "without a drafter": {"draft_seconds": 0.0},
+    "with dear rows": {"curve": (0.03, 0.05, 0.07, 0.09)},
+    "with half of the layers beside the drafter": {"device_share": 0.5},
+    "with guessed costs": {"is_guessed": True},
+}
 
 
-@pytest.mark.parametrize(
-    "change",
-    [{"network_seconds": 0.05}, {"other_sessions": 1.0}, {"stage_sharing": 0.5}, {"rollback_rows": 0}, {"draft_seconds": 0.0}],
-    ids=["between homes", "beside another session", "on shared cores", "with chains", "without a drafter"],
-)
+@pytest.mark.parametrize("change", OTHERS.values(), ids=OTHERS)
 def test_only_a_lone_drafters_trees_on_long_links_are_latency_bound(change):
     assert FAR.is_latency_bound
     assert not replace(FAR, **change).is_latency_bound
+
+
+def test_a_session_that_has_left_is_forgotten():
+    assert replace(FAR, other_sessions=0.01).is_latency_bound
+
+
+def test_frames_have_room_for_siblings_however_short_a_run_of_right_drafts_is():
+    far = replace(FAR, acceptance=0.3, curve=tuple(0.03 + 0.003 * extra_rows for extra_rows in range(32)))
+    assert plan.plan(replace(far, network_seconds=0.05)).frame_rows < plan.plan(far).frame_rows == plan.LATENCY_BOUND_ROWS
 
 
 def replayed(kind):

@@ -20,6 +20,7 @@ MODULES = {
     "chart": "benchmarks.chart",
     "communication": "benchmarks.papers.communication",
     "devices": "benchmarks.devices",
+    "distance": "benchmarks.speculation.distance",
     "embeddings": "benchmarks.embeddings.embeddings",
     "eviction": "benchmarks.eviction.replay",
     "expert_cache": "benchmarks.serving.expert_cache",

@@ -261,10 +261,12 @@ class SimulatedStage:
 class SimulatedDrafter:
     """One client's draft model, which drafts for all waiting sessions at once."""
 
-    def __init__(self, rig: Rig) -> None:
-        self._rig, at = rig, rig.gpus.drafter_at
+    def __init__(self, rig: Rig, gpus: Gpus | None = None) -> None:
+        """`gpus` gives its steps and its place, if they are not the rig's."""
+        gpus = gpus or rig.gpus
+        self._rig, at = rig, gpus.drafter_at
         self._gpu = Cores(1, rig) if at is None else rig.stages[at].gpu
-        self.model = _Model(rig.gpus.profile.drafter, 1.0, rig.gpus.profile.rebuild_share, rig.gpus.host.draft_graph)
+        self.model = _Model(gpus.profile.drafter, 1.0, gpus.profile.rebuild_share, gpus.host.draft_graph)
         self.sessions = 0
         self.unread = 0
         """The tokens that it prefills before its next drafts."""

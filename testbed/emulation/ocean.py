@@ -10,10 +10,12 @@ Nothing may be tuned on these recordings. With the other drafter and file in tur
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from dsd_core.speculation.drafting.recall import DraftCache
 from dsd_core.speculation.schedules.streaming import Streaming, WarmState
+from testbed.emulation.ahead_world import AheadWorld
 from testbed.emulation.gpu_profiles import CUDA_GRAPH_GAIN, LINKS, PassTimes, Profile
 from testbed.emulation.gpu_world import Gpus
 from testbed.emulation.recorded import Trace, read_recording
@@ -67,6 +69,12 @@ def _profile(step_ms: PassTimes) -> Profile:
 
 
 NewWorld = Callable[[Streaming, Trace, Gpus, DraftCache], GpuReplayWorld]
+
+
+def worlds_with_node_drafter(drafter: RecordedDrafter) -> NewWorld:
+    """Return the worlds of one caller, in which the far card can decode ahead with its own copy of `drafter`."""
+    step_ms = {rows: ms / NEAR_TIME_SHARE for rows, ms in drafter.step_ms.items()}
+    return partial(AheadWorld, node_step_ms=step_ms, node_state=WarmState())
 
 
 def replay(traces: Sequence[Trace], machines: Gpus, new_world: NewWorld = GpuReplayWorld) -> list[GpuReplayWorld]:

@@ -11,6 +11,8 @@ from dsd_client.commands.remember import remember
 from dsd_client.drafters.choice import draft_model_in
 from dsd_client.drafters.recall import MAX_CALLERS, DraftCaches
 from dsd_core.errors import UsageError
+from dsd_core.speculation.schedules.plan import Measurements
+from dsd_core.speculation.tree import TokenTree
 from tests.client.conftest import Clients
 from tests.conftest import InProcessSwarm, TinyModel
 
@@ -30,6 +32,22 @@ async def test_output_equals_plain_decoding(clients: Clients, params: SamplingPa
     for mode in MODES * 2:
         result = await client.generate(PROMPT, max_new_tokens=40, sampling=params, **mode)
         assert result.token_ids == plain.token_ids
+
+
+@pytest.mark.faults("sessions")
+@pytest.mark.parametrize("params", [SamplingParams(), SamplingParams(temperature=0.8, seed=4)])
+async def test_a_draft_model_that_continues_guesses_changes_no_token(
+    clients: Clients, params: SamplingParams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    guessed, guess = [], TokenTree.guess
+    monkeypatch.setattr(TokenTree, "guess", lambda *given: guessed.append(given) or guess(*given))
+    monkeypatch.setattr(Measurements, "is_latency_bound", True)
+    client = await clients(2)
+    plain = await client.generate(PROMPT, max_new_tokens=40, sampling=params, speculation="off")
+    for _ in range(2):
+        result = await client.generate(PROMPT, max_new_tokens=40, sampling=params, schedule="pipelined trees")
+        assert result.token_ids == plain.token_ids
+    assert guessed
 
 
 @pytest.mark.faults("sessions")

@@ -38,7 +38,7 @@ def test_frames_have_room_for_siblings_however_short_a_run_of_right_drafts_is():
 
 def replayed(kind):
     traces = ocean.LARGER_DRAFTER.traces()[ocean.KINDS.index(kind) :: len(ocean.KINDS)]
-    return ocean.replay(traces[:2], ocean.split(ocean.LARGER_DRAFTER))
+    return ocean.replay(traces, ocean.split(ocean.LARGER_DRAFTER))
 
 
 @pytest.mark.faults("core")

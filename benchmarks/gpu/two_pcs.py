@@ -121,7 +121,7 @@ async def _dsd(rig: Rig, model: Path) -> AsyncIterator[Server]:
     with _lan(rig) as (internet, pair):
         internet.set_uplinks(LINKS["lan"])
         pcs = [replace(machine, variables={**machine.variables, **settings}) for machine in pair]
-        async with dsd_up(pcs, model, [f"0:{cut}", f"{cut}:{layers}"], has_drafter=False) as server:
+        async with dsd_up(pcs, model, [f"0:{cut}", f"{cut}:{layers}"]) as server:
             swarm = await asyncio.to_thread(fetch, server, SWARM_PATH)
             layouts = "; ".join(sorted(f"{peer['layout']}, draft head: {peer['draft_head']}" for peer in swarm["peers"]))
             rig.report(Check(f"DSD's plan for {memory / GIB:.1f} GiB each", f"{layouts}; {swarm['context_length']:,} tokens"))

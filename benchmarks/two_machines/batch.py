@@ -90,7 +90,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
         cut = given.cut or layers // 2
         spans = [f"0:{layers}"] * 2 if given.replicas else [f"0:{cut}", f"{cut}:{layers}"]
         with TemporaryDirectory(prefix="dsd-") as folder, servers.machines(Path(folder), None) as pair:
-            async with servers.dsd_up(pair, model, spans, has_drafter=False) as gateway:
+            async with servers.dsd_up(pair, model, spans) as gateway:
                 await _measure(gateway, given)
     except (DsdError, OSError) as error:
         sys.exit(f"batch: {error}")

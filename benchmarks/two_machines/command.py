@@ -124,16 +124,15 @@ def fixed_spans(num_layers: int, cut: int | None, link: str | None, *, has_draft
 async def _start_dsd(given: argparse.Namespace, pair: Sequence[servers.Machine], stack: AsyncExitStack) -> dict[str, Server]:
     target = _target(given)
     spans = fixed_spans(find_model(str(target)).shape.num_layers, given.cut, given.link, has_drafter=not given.target)
-    gateway = await stack.enter_async_context(servers.dsd_up(pair, target, spans, has_drafter=not given.target))
+    gateway = await stack.enter_async_context(servers.dsd_up(pair, target, spans, _drafter(given)))
     print("DSD's layers:", *servers.spans_of(await asyncio.to_thread(fetch, gateway, servers.SWARM_PATH)))
     return {DSD: gateway, PLAIN: await stack.enter_async_context(servers.plain_gateway(pair[0]))}
 
 
 async def _start_rivals(given: argparse.Namespace, pair: Sequence[servers.Machine], stack: AsyncExitStack) -> dict[str, Server]:
-    drafter = None if given.target else model_file(given.models, PAIRS["main"].drafter)
     started = dict[str, Server]()
     for rival in given.rivals if given.rpc else ():
-        server = servers.llama_server(pair, given.rpc, _target(given), drafter, rival)
+        server = servers.llama_server(pair, given.rpc, _target(given), _drafter(given), rival)
         started[str(rival)] = await stack.enter_async_context(server)
     return started
 
@@ -145,6 +144,10 @@ def _new_folder(parent: Path) -> Path:
 
 def _target(given: argparse.Namespace) -> Path:
     return Path(given.target or model_file(given.models, PAIRS["main"].target)).resolve()
+
+
+def _drafter(given: argparse.Namespace) -> Path | None:
+    return None if given.target else model_file(given.models, PAIRS["main"].drafter).resolve()
 
 
 def _save(result: Result, file: Path) -> None:

@@ -102,13 +102,17 @@ def limit_cable(pair: Sequence[Machine]) -> None:
 
 @asynccontextmanager
 async def dsd_up(
-    pair: Sequence[Machine], target: Path | str, spans: Sequence[str], *, has_drafter: bool
+    pair: Sequence[Machine], target: Path | str, spans: Sequence[str], drafter: Path | None = None
 ) -> AsyncIterator[Server]:
-    """Run `dsd up` on both machines, and yield the first one's gateway. Without `spans`, the nodes choose their layers."""
+    """Run `dsd up` on both machines, and yield the first one's gateway. Without `spans`, the nodes choose their layers.
+
+    The first machine drafts with `drafter`. Left to itself, it would take a larger model than RPC's on a long link.
+    """
     command = sys.executable, "-m", "dsd_launcher", "up", "--no-browser"
+    founding = *command, target, *(["--drafter", drafter] if drafter else [])
     first, second = ({"DSD_LAYERS": span} if span else {} for span in spans or ("", ""))
     async with AsyncExitStack() as stack:
-        founder = await stack.enter_async_context(pair[0].run("up", *command, target, variables=first, stop=signal.SIGTERM))
+        founder = await stack.enter_async_context(pair[0].run("up", *founding, variables=first, stop=signal.SIGTERM))
         code = await _printed(founder, r" +dsd up --join ([\w-]+)\S*")
         if not spans:
             await _printed(founder, r"(serving): .*")
@@ -117,7 +121,7 @@ async def dsd_up(
         gateway = Server(pair[0].namespace, GATEWAY_PORT)
         copies = 2 if len(set(spans)) == 1 else 1
         await wait_for("split of the model", [founder, joiner], gateway, SWARM_PATH, partial(_is_split, copies=copies))
-        if has_drafter:
+        if drafter:
             await wait_for("draft model", [founder, joiner], gateway, SWARM_PATH, has_draft_model)
         yield gateway
 

@@ -239,6 +239,14 @@ class Lane:
         self._next = TreeTokenId(grant.last_id + 1)
         return Frame((), ROOT, grant=grant)
 
+    def should_take_over(self, now: float, *, is_repeating: bool) -> bool:
+        """Return whether the run has repeated a text of the client's draft cache for so long that the client should draft.
+
+        Ending a run and beginning the next cost a round trip each. A repetition that has lasted so long probably repays them.
+        """
+        seconds = self.run.repetition_seconds(now, is_repeating=is_repeating) if self.run else None
+        return seconds is not None and seconds >= 2 * (self._costs.network_seconds or 0.0)
+
     def end_run(self) -> Frame | None:
         """End the run, and return the frame that tells the node so, or None if there is no run."""
         run, self.run = self.run, None

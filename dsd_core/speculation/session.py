@@ -498,6 +498,8 @@ class Session:
         if lanes != self._serving:
             self._serve_with(lanes)
             actions += self._lanes.end_runs(but=lanes[0])
+        if lanes[0].run is not None and lanes[0].should_take_over(now, is_repeating=self._repeats_earlier_text()):
+            actions += self._lanes.end_runs()
         if lanes[0].run is not None:
             renewal = lanes[0].renew_run()
             return actions if renewal is None else [*actions, Send(lanes[0].id, renewal)]
@@ -541,7 +543,11 @@ class Session:
     def _may_decode_ahead(self, lane: Lane, completion: Completion) -> bool:
         """Whether the lane's own choices are all that this session needs. Replicas and relaxed acceptance need its drafts."""
         is_allowed = lane.has_ids_to_grant and self.config.may_decode_ahead and self.config.lanes == 1
-        return is_allowed and completion.relaxed is None and completion.remaining > 1
+        return is_allowed and completion.relaxed is None and completion.remaining > 1 and not self._repeats_earlier_text()
+
+    def _repeats_earlier_text(self) -> bool:
+        """Whether the draft cache is likely to know the next tokens, and a node is not."""
+        return self._recall is not None and self._recall.repeats_earlier_text(self.tree)
 
     def _announce(self, lane: Lane, completion: Completion) -> list[Action]:
         """Send the shape of the next frame while the head drafts its tokens."""

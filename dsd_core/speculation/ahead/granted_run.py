@@ -43,6 +43,7 @@ class GrantedRun:
     choice: TokenId | None = None
     """The token that the node has put at `position`; None until the verdict for `grant.after` has arrived."""
     received: int = 0
+    _repeats_since: float | None = None
     _latest_id: int = 0
 
     @property
@@ -74,6 +75,15 @@ class GrantedRun:
         self.position += 1
         self.choice = verdict.choice
         self._latest_id = verdict.node
+
+    def repetition_seconds(self, now: float, *, is_repeating: bool) -> float | None:
+        """Note whether the run repeats a text that only the client has. Return for how long it has, or else None."""
+        if not is_repeating:
+            self._repeats_since = None
+            return None
+        if self._repeats_since is None:
+            self._repeats_since = now
+        return now - self._repeats_since
 
     def renewal(self) -> Grant | None:
         """Move the window and return the new grant, or None if that is not due."""

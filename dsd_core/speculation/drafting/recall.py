@@ -163,6 +163,16 @@ class Recall:
         matches = self._index.find(suffix), self._cache.earlier.find(suffix)
         return any(match and match.matched == MIN_COPIED_TOKENS for match in matches)
 
+    def repeats_earlier_text(self, tree: TokenTree) -> bool:
+        """Return whether the last committed tokens follow an earlier text of the caller, which the present one lacks."""
+        suffix = tree.tokens[-MAX_MATCH_TOKENS:]
+        earlier = self._cache.earlier.find(suffix)
+        if earlier is None or earlier.matched < MAX_MATCH_TOKENS:
+            return False
+        self._update_tables()
+        present = self._index.find(suffix)
+        return present is None or present.matched < MAX_MATCH_TOKENS
+
     def _matches(self, tree: TokenTree, row: TreeToken) -> dict[TokenId, NgramMatch]:
         """Return the tokens to copy after `row`, with their longest matches. The one that `row` was copied from wins ties."""
         suffix = tree.last_tokens(row.id, MAX_MATCH_TOKENS)

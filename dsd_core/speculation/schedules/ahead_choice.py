@@ -63,9 +63,12 @@ class AheadChoice:
         return min(seconds, rounds.token_seconds * on_node / rounds.round_seconds)
 
     def _own_seconds(self, view: View, own: Choice) -> float:
-        """A drafter that would pay on a slightly easier text goes on drafting."""
-        optimistic = self._planner.optimistic
-        return min(own.token_seconds, optimistic.token_seconds) if view.asks and optimistic.lookahead else own.token_seconds
+        """The node is predicted in rounds, so the client gets the same credit, or a near one would seem slower than it is.
+
+        A drafter that would pay on a slightly easier text goes on drafting.
+        """
+        rounds = view.head.rounds if view.head else self._planner.optimistic
+        return min(own.token_seconds, rounds.token_seconds) if rounds.lookahead else own.token_seconds
 
     def _margin(self, view: View, own: Choice) -> float:
         has_useless_drafter = view.asks and own.schedule is Schedule.PLAIN and not self._planner.grouped.groups

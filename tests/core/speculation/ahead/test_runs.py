@@ -13,6 +13,7 @@ from dsd_core.speculation.acceptance.acceptance import Adaptive
 from dsd_core.speculation.ahead.granted_run import MIN_WINDOW_TOKENS, window_tokens
 from dsd_core.speculation.ahead.node_decoder import NodeDecoder, Stream
 from dsd_core.speculation.costs import CostCurve, PipelineCosts
+from dsd_core.speculation.drafting.recall import DraftCache, Recall
 from dsd_core.speculation.events import (
     Ask,
     Draft,
@@ -32,6 +33,8 @@ from dsd_core.speculation.events import (
     VerdictsArrived,
 )
 from dsd_core.speculation.frames import MAX_AHEAD_TOKENS, NO_TIME, Verdict
+from dsd_core.speculation.sampling.sampling import SamplingParams
+from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.speculation.schedules.ahead_plan import ahead_token_seconds
 from dsd_core.speculation.schedules.policy import Plain
 from dsd_core.speculation.schedules.schedule import Schedule
@@ -113,12 +116,14 @@ class Node:
 
 
 class World:
-    """`tamper` turns each streamed message into those that arrive."""
+    """`tamper` turns each streamed message into those that arrive. With a draft `cache`, the client has no draft model."""
 
     def __init__(
-        self, policy, round_trip=OCEAN, *, node_drafts=False, acceptance=0.8, seed=0, tamper=None, rule=None, **config
-    ):
-        self.session = Session(policy, SessionConfig(CAPACITY, **config), rule)
+        self, policy, round_trip=OCEAN, *, node_drafts=False, acceptance=0.8, seed=0, tamper=None, rule=None, cache=None,
+        **config,
+    ):  # fmt: skip
+        recall = cache and Recall(cache, ChoiceRule(SamplingParams(temperature=0.0)))
+        self.session = Session(policy, SessionConfig(CAPACITY, asks_drafter=cache is None, **config), rule, recall)
         self.round_trip, self.node_drafts, self.acceptance, self.tamper = round_trip, node_drafts, acceptance, tamper
         self.seed, self.now, self.agenda, self.order = seed, 0.0, [], count()
         self.nodes, self.tokens, self.times, self.reason = [], [], [], None
@@ -215,6 +220,38 @@ def test_a_near_client_with_a_good_drafter_keeps_drafting():
     world = World(Streaming(), 0.002)
     world.ask(200)
     assert not any(schedule is Schedule.AHEAD for schedule, _ in world.session.counts.scheduled)
+
+
+def test_a_near_client_keeps_drafting_from_its_draft_cache():
+    world = World(Streaming(), 0.001, cache=DraftCache())
+    world.ask(20)
+    assert not any(schedule is Schedule.AHEAD for schedule, _ in world.session.counts.scheduled)
+
+
+@pytest.mark.parametrize("round_trip", [0.01, OCEAN])
+def test_the_client_drafts_while_the_answer_repeats_an_earlier_one_and_the_node_decodes_the_rest(round_trip):
+    cache = DraftCache()
+    cache.earlier.add(answer_to(PROMPT, 200)[20:])
+    world = World(Streaming(), round_trip, cache=cache)
+    assert world.ask(260) == answer_to(PROMPT, 260)
+    assert (world.times[199] - world.times[50]) / 149 < PASS_SECONDS / 3
+    assert (world.times[-1] - world.times[-41]) / 40 == pytest.approx(PASS_SECONDS)
+
+
+def test_a_repetition_that_is_shorter_than_two_round_trips_does_not_end_a_run():
+    cache = DraftCache()
+    cache.earlier.add(answer_to(PROMPT, 40)[20:])
+    world = World(Streaming(), cache=cache)
+    world.ask(80)
+    assert world.token_seconds == pytest.approx(PASS_SECONDS)
+
+
+def test_a_node_looks_up_by_itself_what_an_earlier_text_shares_with_the_prompt():
+    cache, passage = DraftCache(), list(range(100, 140))
+    cache.earlier.add(passage)
+    world = World(Streaming(), cache=cache)
+    world.ask(2, [*passage, *passage[:20]], until=1)
+    assert world.nodes[0].decoder is not None
 
 
 @pytest.mark.faults("core")

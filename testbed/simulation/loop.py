@@ -231,6 +231,9 @@ class VirtualComputeThread:
         while len(self._jobs) > 1:
             self._jobs.pop()[1].cancel()
 
+    def release(self) -> None:
+        self._is_closed = True
+
     def _start(self) -> None:
         loop, work = asyncio.get_running_loop(), self._jobs[0][0]
         gate = getattr(work, "__self__", None)

@@ -47,7 +47,7 @@ async def test_a_far_whole_model_beats_a_split_with_a_shorter_round_unless_the_r
     await start_with_layers(world, home=(near(9), "0:9"), rest=(far(3, 0.001), "9:12"), whole=(far(12, 0.005), "0:12"))
     async with world.client(drafter="ngram") as client:
         assert await route_of(world, client) == ["whole"]
-        for declining in ({"acceptance": "adaptive"}, {"schedule": "plain"}):
+        for declining in ({"acceptance": "adaptive"}, {"schedule": "plain"}, {"record_drafts": True}):
             assert await route_of(world, client, **declining) == ["home", "rest"]
         assert await route_of(world, client) == ["whole"]
 

@@ -143,8 +143,9 @@ def bench(what: str, report: bool, **given: Any) -> None:
     """Benchmark speculation or acceptance modes on your swarm, in interleaved runs on the same prompts.
 
     \b
-    modes      Compare off, blocking, linear (streaming without branches) and streaming. Without --lookahead,
-               the best K for blocking is tuned on up to half of the prompts, and the others are measured.
+    modes      Compare off (a round trip per token), blocking, linear (streaming without branches) and
+               streaming. Without --lookahead, the best K for blocking is tuned on up to half of the prompts,
+               and the others are measured.
     adaptive   Compare exact, adaptive, late and fixed acceptance at each tolerance. Reports speed, drift in
                nats, and accuracy.
     papers     Fill the tables of the DSI and DSD papers, from off, DSI's schedule, and blocking with exact

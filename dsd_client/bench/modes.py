@@ -33,7 +33,8 @@ class Mode:
         return self.options.get("speculation") == "blocking"
 
 
-OFF = Mode("off", {"speculation": "off"})
+OFF = Mode("off", {"speculation": "off", "schedule": "plain"})
+"""The reference for speed and text: one round trip per token, even on a node that could decode ahead."""
 BLOCKING = Mode("blocking", {"speculation": "blocking"})
 LINEAR = Mode("linear", {"speculation": "streaming", "candidates": 1})
 """Streaming speculation without branches, in the schedule that is predicted to be the fastest."""

@@ -67,7 +67,7 @@ def test_empty_answers_fail_the_benchmark_and_show_no_speed(swarm, what, capsys)
     with pytest.raises(DsdError, match="answers were empty"):
         swarm.run(what)
     rows = [line.split() for line in capsys.readouterr().out.splitlines() if "EMPTY" in line]
-    assert rows[0] == ["off", "rounds", "-", "-", "-", "-", "0.0", "0", "EMPTY"]
+    assert rows[0] == ["off", "plain", "-", "-", "-", "-", "0.0", "0", "EMPTY"]
     assert len(rows) >= 4
 
 
@@ -87,7 +87,7 @@ def test_each_run_is_saved_with_its_text_grade_seed_and_settings(swarm, capsys):
     cell, sampling = report["cells"][""], report["settings"]["sampling"]
     assert cell["prompts"] == lines
     assert {name: mode.get("schedule") for name, mode in cell["modes"].items()} == {
-        "off": None, "DSI": "pipelined trees", "taking turns": "taking turns"
+        "off": "plain", "DSI": "pipelined trees", "taking turns": "taking turns"
     }  # fmt: skip
     runs = [(run["repeat"], run["prompt"], run["is_correct"]) for run in cell["runs"] if run["mode"] == "DSI"]
     assert runs == [(repeat, *graded) for repeat in (0, 1) for graded in enumerate((True, False, None))]

@@ -5,7 +5,6 @@ A model that is on the disk is loaded when the client opens. Any other is downlo
 
 import asyncio
 import logging
-import math
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -15,11 +14,13 @@ from dsd_client.drafters.recall import RecallSource
 from dsd_client.drafters.stored import stored_drafter
 from dsd_client.peers.pipeline_choice import RouteConstraints
 from dsd_client.peers.pipeline_costs import WITH_DRAFT_MODEL, round_of
+from dsd_client.peers.stage import CPU_SALT, Stage
 from dsd_client.peers.swarm import Swarm
 from dsd_client.target_model import TargetModel
 from dsd_core.errors import DsdError, PeerLost, cause_of
+from dsd_core.network.cpu_tag import gpu_tags
 from dsd_core.planning.drafter_choice import DraftModel, choose_draft_model
-from dsd_core.planning.memory.hardware import GPU_BYTES_PER_SECOND
+from dsd_core.planning.memory.hardware import GPU_BYTES_PER_SECOND, UNIFIED_BYTES_PER_SECOND
 from dsd_engine.drafters.local import DraftModelSource, load_drafter
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
 from dsd_engine.loader.drafter_cache import cached_drafter
@@ -106,7 +107,7 @@ class DrafterSizing:
                 return held
             async with asyncio.timeout(PROBE_SECONDS):
                 confirmed = round_of(await self._swarm.remeasure(stages, CONFIRMING_PROBES))
-            bytes_per_second, free_bytes = await asyncio.to_thread(_drafting_device)
+            bytes_per_second, free_bytes = await asyncio.to_thread(_drafting_device, stages)
             return choose_draft_model(self._family, confirmed, bytes_per_second, free_bytes, held)
         return held
 
@@ -129,11 +130,18 @@ class DrafterSizing:
             await asyncio.to_thread(replaced.close)
 
 
-def _drafting_device() -> tuple[float, float]:
-    """Return the bytes per second and the free bytes of the device that a draft model would take. Raises DsdError."""
-    hardware = MachineMemory.probe("auto").hardware()
-    free_bytes = hardware.gpus[0].budget if hardware.gpus else hardware.host_budget
-    return hardware.bytes_per_second, math.inf if free_bytes is None else free_bytes
+def _drafting_device(stages: Sequence[Stage]) -> tuple[float | None, float]:
+    """Return the bytes per second and the spare bytes of the GPU that a draft model would take. Raises DsdError.
+
+    The speed is None without a GPU. One that serves a stage has nothing spare, since a KV cache is allocated as it grows.
+    """
+    if not (gpus := MachineMemory.probe("auto").hardware().gpus):
+        return None, 0
+    gpu = gpus[0]
+    tags = set(gpu_tags(CPU_SALT, gpu.name))
+    serves_stage = any(tags.intersection(stage.description.gpu_tags) for stage in stages)
+    speed = gpu.bytes_per_second if gpu.dedicated is None else UNIFIED_BYTES_PER_SECOND  # A client times no device.
+    return speed, 0 if serves_stage else gpu.budget
 
 
 def _draft_model(source: object) -> DraftModelSource:

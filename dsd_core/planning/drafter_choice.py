@@ -85,18 +85,21 @@ def draft_step_seconds(weights: int, bytes_per_second: float) -> float:
 def choose_draft_model(
     family: Sequence[DraftModel],
     round_: Round,
-    bytes_per_second: float,
+    bytes_per_second: float | None,
     free_bytes: float = math.inf,
     held: DraftModel | None = None,
 ) -> DraftModel:
     """Return the draft model to use. `family` begins with the smallest, which is the choice on a LAN and if no other fits.
 
-    `bytes_per_second` and `free_bytes` describe the device that drafts. `held` is the model in use, by default the smallest. It
-    stays unless another is clearly faster, so that a round trip near a limit changes nothing.
+    `bytes_per_second` and `free_bytes` describe the GPU that drafts. Without one the speed is None, and the smallest stays: a
+    CPU's steps grow with the parameters and the tree's rows, not with the bytes, and they take the cores from a stage.
+
+    `held` is the model in use, by default the smallest. It stays unless another is clearly faster, so that a round trip near a
+    limit changes nothing.
     """
     smallest = family[0]
     held = held or smallest
-    if round_.network_seconds < LAN_ROUND_TRIP:
+    if bytes_per_second is None or round_.network_seconds < LAN_ROUND_TRIP:
         return smallest
     if not round_.is_far:
         return held

@@ -7,23 +7,26 @@ import numpy as np
 
 from dsd_core.membership.record import REQUEST_SHARE
 from dsd_core.membership.resources import MAX_GPUS, GpuResources, Resources
-from dsd_core.planning.memory.hardware import CPU_BYTES_PER_SECOND, GPU_BYTES_PER_SECOND, Gpu, Hardware
-from dsd_core.planning.token_rate import ROUTING_SECONDS
+from dsd_core.planning.memory.hardware import (
+    CPU_BYTES_PER_SECOND,
+    GPU_BYTES_PER_SECOND,
+    UNIFIED_BYTES_PER_SECOND,
+    Gpu,
+    Hardware,
+)
 from dsd_core.sizes import GIB, MIB
 from dsd_engine.loader.siblings import AUTO
 from dsd_engine.loader.stated_machine import has_llama_cpp_1_0, machine_of
 from dsd_engine.model.memory_options import AUTO_KV_TYPE, KV_CACHE_BITS, MemoryOptions
-from dsd_node.placement.serving_plan import ServingPlan
+from dsd_node.placement.serving_plan import MIN_TIMED_GPU_BYTES, ServingPlan
 from dsd_node.sizing import Sizing
 
 CARD_SPEEDS = {8: 220e9, 12: 330e9, 16: 400e9, 24: 700e9}
 """The bytes of weights per second that typical cards read, by their GiB. Cards between these are interpolated."""
-UNIFIED_SPEEDS = {11: 90e9, 21: 200e9}
+UNIFIED_SPEEDS = {11: UNIFIED_BYTES_PER_SECOND, 21: 200e9}
 """The same for GPUs in host memory, by the GiB that they may use: a Mac of 16 GB, and a larger one or a Strix Halo."""
 DESKTOP_BYTES, DRIVER_BYTES = GIB, 300 * MIB
 """About what a desktop, and the driver of a node's process, take of a card."""
-MIN_TIMED_GPU_BYTES, MIN_TIMED_CPU_BYTES = 32 * MIB, 2 * MIB
-"""The weights that a token must read in a layer for its time to tell the device's speed. Below, overhead dominates."""
 
 
 def resources_of(plan: ServingPlan, *, wants_head: bool) -> Resources | None:
@@ -31,7 +34,7 @@ def resources_of(plan: ServingPlan, *, wants_head: bool) -> Resources | None:
     if (machine := machine_of(plan.runtime)) is None:
         return None
     hardware, speeds = plan.planner.hardware, dict(machine.speeds)
-    if speed := _timed_speed(plan):
+    if speed := plan.timed_bytes_per_second:
         speeds[hardware.gpus[0].name if hardware.gpus else "cpu"] = speed
     elif hardware.gpus and plan.planner.parts.read_bytes < MIN_TIMED_GPU_BYTES:
         speeds = {}
@@ -101,13 +104,3 @@ def _typical_speed(gpu: GpuResources, unbudgeted: int) -> float:
 
 def _interpolated(speeds: dict[int, float], gib: float) -> float:
     return float(np.interp(gib, list(speeds), list(speeds.values())))
-
-
-def _timed_speed(plan: ServingPlan) -> float | None:
-    """Return the bytes per second of the fastest device by the node's speed test, or None if that tells nothing."""
-    nbytes, is_mixture = plan.planner.parts.read_bytes, plan.planner.parts.active_share < 1
-    if plan.speed is None or nbytes < (MIN_TIMED_GPU_BYTES if plan.planner.hardware.gpus else MIN_TIMED_CPU_BYTES):
-        return None
-    seconds = plan.speed.layer_seconds
-    reading_seconds = max(seconds / 2, seconds - ROUTING_SECONDS * is_mixture)
-    return nbytes / reading_seconds if reading_seconds else None

@@ -195,7 +195,7 @@ def _with_sized_drafter(stage: PlannedStage, round_: Round) -> PlannedStage:
     if not (stage.drafter and serving.drafter_family):
         return stage
     plan = serving.stage_planner.plan(stage.layout.span) or stage.plan
-    speed, memory = serving.planner.hardware.bytes_per_second, serving.drafter_memory(plan.layout)
+    speed, memory = serving.gpu_bytes_per_second, serving.drafter_memory(plan.layout)
     return PlannedStage(stage.machine, serving, plan, choose_draft_model(serving.drafter_family, round_, speed, memory))
 
 

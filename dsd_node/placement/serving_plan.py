@@ -24,6 +24,8 @@ from dsd_core.planning.memory.workload import Workload
 from dsd_core.planning.needs import SwarmModel, held_models, ordered_model
 from dsd_core.planning.partition.members import SpanHolder, Speed, median_speed, members_of
 from dsd_core.planning.partition.rebalancing import Rebalancer
+from dsd_core.planning.token_rate import ROUTING_SECONDS
+from dsd_core.sizes import MIB
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.orders import MAX_REACH_LAYERS
 from dsd_engine.loader.capabilities import runtime_sending, with_head_of
@@ -38,6 +40,9 @@ from dsd_node.placement.blank_timing import time_blank_layers
 from dsd_node.sizing import DEFAULT_SIZING, SESSION_POSITIONS, SESSIONS, Sizing
 
 __all__ = ["SESSIONS", "SESSION_POSITIONS", "ServingPlan", "plan_serving"]
+
+MIN_TIMED_GPU_BYTES, MIN_TIMED_CPU_BYTES = 32 * MIB, 2 * MIB
+"""The weights that a token must read in a layer for its time to tell the device's speed. Below, overhead dominates."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +106,22 @@ class ServingPlan:
         """Whether the model verifies trees of drafts. Recurrent layers verify only chains."""
         return not any(layer.session_bytes for layer in self.planner.parts.layers)
 
+    @property
+    def timed_bytes_per_second(self) -> float | None:
+        """The rate at which the fastest device reads weights by the speed test, or None if that tells nothing."""
+        parts, has_gpu = self.planner.parts, bool(self.planner.hardware.gpus)
+        if self.speed is None or parts.read_bytes < (MIN_TIMED_GPU_BYTES if has_gpu else MIN_TIMED_CPU_BYTES):
+            return None
+        seconds, is_mixture = self.speed.layer_seconds, parts.active_share < 1
+        reading_seconds = max(seconds / 2, seconds - ROUTING_SECONDS * is_mixture)
+        return parts.read_bytes / reading_seconds if reading_seconds else None
+
+    @property
+    def gpu_bytes_per_second(self) -> float | None:
+        """The rate at which the fastest GPU reads weights, as timed or else as assumed; None without a GPU."""
+        gpus = self.planner.hardware.gpus
+        return (self.timed_bytes_per_second or gpus[0].bytes_per_second) if gpus else None
+
     @cached_property
     def planner(self) -> MemoryPlanner:
         drafts = DrafterSize(memory=self.drafter_bytes, is_general=self.is_drafter_general)
@@ -129,7 +150,7 @@ class ServingPlan:
         family, workload = self.drafter_family, self.planner.workload
         if not (family and workload.drafter_bytes):
             return self
-        wanted = choose_draft_model(family, round_, self.planner.hardware.bytes_per_second)
+        wanted = choose_draft_model(family, round_, self.gpu_bytes_per_second)
         if wanted == family[0]:
             return self
         return replace(self, runtime=with_workload(self.runtime, replace(workload, larger_drafter_bytes=wanted.memory)))
@@ -261,7 +282,8 @@ class ServingPlan:
         reach, profile = (planner.reach, planner.profile) if len(self.all_layers) <= MAX_REACH_LAYERS else (b"", None)
         times = speed.layer_seconds, speed.head_seconds
         offer = PlacementInfo(*times, reach, profile=profile, is_estimated=True)
-        return replace(offer, draft_layers=self.draft_layers, has_drafter=self.drafter_bytes > 0)
+        has_drafter = self.drafter_bytes > 0 and not planner.crowds_out_drafter
+        return replace(offer, draft_layers=self.draft_layers, has_drafter=has_drafter)
 
 
 class PeerSource(Protocol):

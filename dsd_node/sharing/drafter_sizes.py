@@ -15,7 +15,8 @@ class Sizes:
     """What the choice among the sizes of the automatic drafter depends on."""
 
     family: Sequence[DraftModel]
-    bytes_per_second: float
+    bytes_per_second: float | None
+    """The speed of the GPU that drafts; None without one."""
     round_in: Callable[[Sequence[PeerRecord]], Round | None]
     """Predicts the round of this machine's user from the peer records; None without a pipeline."""
 

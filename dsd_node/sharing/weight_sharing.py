@@ -182,7 +182,7 @@ class WeightSharing:
         if not choice or is_left_to_head:
             self.drafter.follow(None)
         else:
-            sizes = Sizes(plan.drafter_family, plan.planner.hardware.bytes_per_second, partial(user_round, plan, self._peer))
+            sizes = Sizes(plan.drafter_family, plan.gpu_bytes_per_second, partial(user_round, plan, self._peer))
             self.drafter.follow(Request(plan.source, choice, device, lacking, left, loan, sizes))
 
     def withhold(self, *, is_withheld: bool) -> None:

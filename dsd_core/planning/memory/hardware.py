@@ -5,6 +5,8 @@ from dataclasses import dataclass, replace
 
 GPU_BYTES_PER_SECOND, CPU_BYTES_PER_SECOND = 300e9, 40e9
 """The assumed speeds of devices that were not measured: a mid-range card, and two channels of DDR4."""
+UNIFIED_BYTES_PER_SECOND = 90e9
+"""The same for a small GPU in host memory, such as that of a Mac of 16 GB."""
 
 
 @dataclass(frozen=True, slots=True)

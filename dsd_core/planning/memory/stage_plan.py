@@ -56,6 +56,12 @@ class StagePlanner:
                 return planner
         return None
 
+    @property
+    def crowds_out_drafter(self) -> bool:
+        """Whether the machine can hold the whole model, but then leaves no memory for the draft model that it plans for."""
+        whole = self.plan(range(self._num_layers)) if self.workload.drafter_bytes else None
+        return whole is not None and not whole.layout.reserved_bytes
+
     @cached_property
     def reach(self) -> bytes:
         """For each layer, how many layers from it on the machine can serve."""

@@ -10,14 +10,17 @@ import pytest
 from dsd_client.client import Client
 from dsd_client.drafters import sizing
 from dsd_client.drafters.choice import draft_model_in
-from dsd_core.planning.drafter_choice import Round
-from dsd_core.planning.memory.hardware import GPU_BYTES_PER_SECOND
+from dsd_client.peers.stage import CPU_SALT
+from dsd_core.network.cpu_tag import gpu_tags
+from dsd_core.planning.drafter_choice import Round, choose_draft_model
+from dsd_core.planning.memory.hardware import GPU_BYTES_PER_SECOND, Gpu, Hardware
 from dsd_engine.loader import drafter_download, siblings
 from dsd_engine.loader.drafter_download import download_drafter
 from dsd_engine.loader.siblings import LargerSibling, Sibling
 from dsd_engine.weights.hub.names import HubName
 from tests.client.drafters.test_auto_drafter import hub  # noqa: F401
 from tests.conftest import END, eventually
+from tests.core.planning.test_drafter_choice import FAMILY
 from tests.engine.weights.gguf.hub import CHECKPOINT, REPOSITORY
 from tests.engine.weights.gguf.small_model import write_model
 
@@ -55,7 +58,7 @@ def world(hub, one_stage, target, monkeypatch):  # noqa: F811
     monkeypatch.setattr("dsd_client.drafters.auto.load_drafter", load)
     monkeypatch.setattr(sizing, "load_drafter", load)
     monkeypatch.setattr(sizing, "round_of", lambda _: state.round)
-    monkeypatch.setattr(sizing, "_drafting_device", lambda: (GPU_BYTES_PER_SECOND, state.free_bytes))
+    monkeypatch.setattr(sizing, "_drafting_device", lambda _: (GPU_BYTES_PER_SECOND, state.free_bytes))
     monkeypatch.setattr(sizing, "REVIEW_SECONDS", 0)
     return state
 
@@ -136,3 +139,20 @@ async def test_the_small_model_goes_on_if_the_larger_cannot_be_downloaded(world,
         await eventually(lambda: f"continuing with {SMALL}" in caplog.text)
         assert (await drafter_of_an_answer(client, target), len(world.downloads)) == (SMALL, 1)
     assert fault != "offline" or world.hub.lookups + world.hub.requests == requests
+
+
+@pytest.mark.parametrize(
+    ("gpus", "stage_device", "size"),
+    [
+        ((Gpu("cuda", 8 << 30),), "cuda:1", "1.5B"),
+        ((Gpu("cuda", 8 << 30),), "cuda", "0.5B"),
+        ((Gpu("vulkan", 8 << 30, dedicated=0),), "cpu", "0.5B"),
+        ((), "cpu", "0.5B"),
+    ],
+    ids=["own card", "a stage's card", "integrated", "CPU"],
+)
+def test_only_a_fast_gpu_that_no_stage_needs_takes_the_larger_model(gpus, stage_device, size, monkeypatch):
+    machine = SimpleNamespace(hardware=lambda: Hardware(32 << 30, gpus))
+    monkeypatch.setattr(sizing.MachineMemory, "probe", lambda _: machine)
+    stage = SimpleNamespace(description=SimpleNamespace(gpu_tags=gpu_tags(CPU_SALT, stage_device)))
+    assert choose_draft_model(FAMILY, OCEAN, *sizing._drafting_device([stage])).name == size

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from dsd_core.planning.drafter_choice import LARGER_ACCEPTANCE, DraftModel, Round, choose_draft_model
-from dsd_core.planning.memory.hardware import CPU_BYTES_PER_SECOND, GPU_BYTES_PER_SECOND
+from dsd_core.planning.memory.hardware import GPU_BYTES_PER_SECOND, UNIFIED_BYTES_PER_SECOND
 
 SMALL = DraftModel("0.5B", 680_000_000, 1_050_000_000)
 LARGER = DraftModel("1.5B", 1_120_000_000, 1_620_000_000, LARGER_ACCEPTANCE)
@@ -26,8 +26,13 @@ def test_a_lan_keeps_the_smallest_however_slow_its_stages_are(held):
     assert chosen(0.004, pass_seconds=2.0, held=held) == SMALL
 
 
-def test_a_cpu_drafts_too_slowly_for_the_larger_model():
-    assert chosen(0.14, speed=CPU_BYTES_PER_SECOND) == SMALL
+def test_a_slow_gpu_drafts_too_slowly_for_the_larger_model():
+    assert chosen(0.14, speed=UNIFIED_BYTES_PER_SECOND) == SMALL
+
+
+@pytest.mark.parametrize("pass_seconds", [0.035, 0.4, 5.0])
+def test_a_cpu_keeps_the_smallest_however_long_a_round_is(pass_seconds):
+    assert chosen(0.14, pass_seconds, speed=None) == SMALL
 
 
 @pytest.mark.parametrize(("free_bytes", "model"), [(0, SMALL), (LARGER.memory - 1, SMALL), (LARGER.memory, LARGER)])

@@ -10,8 +10,10 @@ from click.testing import CliRunner
 
 from dsd_core.errors import ModelUnavailable, UsageError
 from dsd_core.membership.record import NO_HOLDING
+from dsd_core.planning.drafter_choice import Round
 from dsd_core.planning.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT
 from dsd_core.planning.partition.forecast import LAN_ROUND_TRIP_SECONDS
+from dsd_core.planning.partition.members import Speed
 from dsd_core.planning.token_rate import HOST_TIMES
 from dsd_engine.loader.find import find_model
 from dsd_engine.loader.siblings import short_title
@@ -21,6 +23,7 @@ from dsd_node.__main__ import cli as node_cli
 from dsd_node.commands.plan import print_plan
 from dsd_node.commands.plan_options import PlanningHome
 from dsd_node.forecast.machines import at_distance, parse_machines
+from dsd_node.forecast.outline import Outline
 from dsd_node.forecast.swarm_plan import plan_swarm
 from dsd_node.forecast.wording import plan_rows, plan_summary
 from dsd_node.sizing import Sizing
@@ -199,6 +202,25 @@ def test_the_users_machine_gets_the_larger_draft_model_only_far_away_and_in_spar
     near, far = (short_title(stage.drafter) for stage in plan.stages)
     assert (near, far in ("Qwen3-0.6B", "")) == (drafter, True)
     assert plan.context_length == plan_swarm(source, holding(source, pcs(cards), 8)).context_length
+
+
+def serving_plan(model, machine):
+    return Outline.of(model_named(model)).plan_on(machine.resources)
+
+
+def test_a_node_sizes_its_draft_model_by_the_timed_speed_of_its_gpu_and_never_on_a_cpu():
+    plan, on_cpu = (serving_plan("qwen3-8b", each) for each in (*pcs("12"), *pcs("12", gpus=())))
+    quick, slow = (replace(plan, speed=Speed(plan.planner.parts.read_bytes / rate)) for rate in (300e9, 50e9))
+    assert quick.for_round(Round(0.18, 0.14)).planner.workload.larger_drafter_bytes
+    assert not slow.for_round(Round(0.18, 0.14)).planner.workload.larger_drafter_bytes
+    assert not on_cpu.for_round(Round(5.0, 0.14)).planner.workload.larger_drafter_bytes
+
+
+@pytest.mark.parametrize(("card", "has_drafter"), [("7", False), ("12", True)], ids=["full", "spacious"])
+def test_placement_credits_a_whole_model_with_drafts_only_if_the_drafter_fits_beside_it(card, has_drafter):
+    [machine] = pcs(card, spill_budget=0, context_length=4096)
+    offer = serving_plan("qwen3-8b", machine).offer()
+    assert (offer.reach[0], offer.has_drafter) == (36, has_drafter)
 
 
 def test_a_far_card_that_holds_the_model_is_planned_alone_and_as_fast_as_nearby():

@@ -33,6 +33,7 @@ from dsd_core.network.links.paths import advertised_paths
 from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.planning.routes.nearby import MAX_LANDMARKS, NEAR_SECONDS
 from dsd_core.planning.routes.routing import contains, traversal_seconds
+from dsd_core.planning.routes.token_times import TokenTimes
 from dsd_core.planning.routes.ways import may_be_moving
 from dsd_core.system.tasks import cancel_all
 from dsd_engine.model.shape import ModelShape
@@ -58,6 +59,7 @@ class PipelineFinder:
         self._directory = directory
         self._dialler = dialler
         self._excluded = excluded
+        self.token_times = TokenTimes[PeerId]()
         self._left_out: set[str] = set()
         """The reasons already logged for excluding peers, so that each is logged once."""
 
@@ -169,9 +171,14 @@ class PipelineFinder:
 
     def traversal_seconds(self, stages: Sequence[Stage], decoding: Decoding) -> float:
         """Predict a frame's latency through a pipeline from the latest measurements, in seconds."""
-        own = self._dialler.round_trips
+        own, now = self._dialler.round_trips, asyncio.get_running_loop().time()
         fresh = [
-            replace(stage, round_trip=own.get(stage.contact, stage.round_trip), record=self._directory.serving.get(stage.peer))
+            replace(
+                stage,
+                round_trip=own.get(stage.contact, stage.round_trip),
+                record=self._directory.serving.get(stage.peer),
+                timed_token_seconds=self.token_times.token_seconds(stage.peer, now),
+            )
             for stage in stages
         ]
         return traversal_seconds(fresh, {stage: stage.offer_for(decoding) for stage in fresh}, links_of(fresh))
@@ -253,7 +260,8 @@ class PipelineFinder:
         if (record := self._dialler.record_of(peer)) and advertised_paths(record) != (contact.address,):
             stage = replace(stage, other_addresses=record.addresses, relays=record.relays)
         round_trip = self._dialler.measured(contact, stage.round_trip)
-        return replace(stage, round_trip=round_trip, is_drawn=self._directory.is_drawn(peer))
+        timed = self.token_times.token_seconds(peer, asyncio.get_running_loop().time())
+        return replace(stage, round_trip=round_trip, is_drawn=self._directory.is_drawn(peer), timed_token_seconds=timed)
 
 
 def _answers(probes: "Mapping[Contact, asyncio.Task[Stage]]", otherwise: DsdError | None = None) -> Answers:

@@ -44,6 +44,9 @@ Links between two homes are slower, while stages on one slow machine respond in 
 """
 DEFAULT_ROW_SECONDS = 0.001
 """The assumed cost of one more token in a frame, in seconds, for a stage that advertises no measurement."""
+CLAIM_TOLERANCE = 1.5
+"""How many times slower than its claim a stage may decode ahead before the measurement counts. Hard text explains so much, and
+it would slow the pipelines that were not measured too."""
 CPU_SALT = secrets.token_bytes(TAG_BYTES)
 """The salt sent to every stage, so that this process can compare their CPU tags."""
 
@@ -76,6 +79,8 @@ class Stage:
     """The event loop time at which the description was asked for."""
     is_drawn: bool = True
     """False if the client's sample of a large swarm has a nearby half, and the stage is not in the other one."""
+    timed_token_seconds: float | None = field(default=None, compare=False)
+    """The time per token of this client's recent answers from a far stage that decodes ahead."""
 
     @classmethod
     async def at(
@@ -163,7 +168,11 @@ class Stage:
             return offer
         if curve is None or (token_seconds := ahead_seconds_from_wire(self.description)) is None:
             return offer
-        return replace(offer, ahead=Ahead(min(1.0, token_seconds / curve.seconds(1)), decoding.has_draft_model))
+        claimed_share, timed = min(1.0, token_seconds / curve.seconds(1)), self.timed_token_seconds
+        if timed is None or timed <= CLAIM_TOLERANCE * claimed_share * offer.seconds:
+            return replace(offer, ahead=Ahead(claimed_share, decoding.has_draft_model))
+        pass_seconds = max(offer.seconds, timed)
+        return replace(offer, seconds=pass_seconds, ahead=Ahead(timed / pass_seconds, decoding.has_draft_model))
 
     @property
     def wake_seconds(self) -> float:

@@ -60,6 +60,7 @@ class Swarm:
         self.stages = KnownStages(self.roster, self.dialler, self._excluded)
         self.usual_context = UsualContext(self.stages)
         self._finder = PipelineFinder(self.roster.directory, self.dialler, self._excluded, self.stages)
+        self.token_times = self._finder.token_times
         self._waiting_requests, self._watching = 0, TaskSet()
         self.weights = PeerWeights(transport, seeds, self.roster.weight_sources, banned=banned)
         self._chosen: dict[tuple[ModelShape, RouteConstraints], tuple[float, Selection]] = {}

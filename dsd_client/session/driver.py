@@ -137,6 +137,8 @@ class Conversation:
         """When the request last advanced, or got a keepalive."""
         self._furthest_prefill = 0
         """The most tokens that any lane has prefilled since the last commit."""
+        self._last_commit: tuple[LaneId, float] | None = None
+        """The lane and the time of the request's latest tokens."""
 
     @property
     def drafter_name(self) -> str:
@@ -195,7 +197,7 @@ class Conversation:
         `is_resumed` says that `prompt` ends with the last request's output, which goes on. Closing the iterator early cancels
         the request and leaves the conversation usable. Failures raise DsdError.
         """
-        self.finish_reason = None
+        self.finish_reason = self._last_commit = None
         if not is_resumed:
             self.heard.clear()
             self._note_request()
@@ -313,11 +315,18 @@ class Conversation:
             case Emit():
                 if (judge := action.tokens[0].judge) in self._links:
                     self._source.advanced(self._links[judge])
+                    self._time_commit(self._links[judge], len(action.tokens))
                     if self._unshared_prompt:
                         self._source.prefixes.prefilled(self._links[judge], self._unshared_prompt[:-1])
                 self._unshared_prompt = ()
                 self._note_progress()
                 self._committed += action.tokens
+
+    def _time_commit(self, link: LaneLink, tokens: int) -> None:
+        earlier, now = self._last_commit, self._now()
+        self._last_commit = link.lane, now
+        if earlier is not None and earlier[0] == link.lane:  # Otherwise the time includes a prefill.
+            self._source.decoded(link, tokens, now - earlier[1])
 
     def _step(self, event: Event) -> list[Action]:
         try:

@@ -33,7 +33,7 @@ from dsd_client.peers.contact import PeerName
 from dsd_client.peers.draft_head import usable_head
 from dsd_client.peers.drafter_peer import DrafterPeer
 from dsd_client.peers.pipeline_choice import ANY, RouteConstraints
-from dsd_client.peers.stage import Decoding, Names, Stage, is_pipeline, names_of
+from dsd_client.peers.stage import Decoding, Names, Stage, are_near, is_pipeline, names_of
 from dsd_client.peers.swarm import Swarm
 from dsd_client.peers.transfer import prefill_seconds
 from dsd_client.session.first_session import run_first_session
@@ -405,6 +405,13 @@ class LaneSource:
             self._advancing.add(link.lane)
             self._has_warned = False
             self._tell(Answered(names_of(link.stages)))
+
+    def decoded(self, link: LaneLink, tokens: int, seconds: float) -> None:
+        """Note the `seconds` that a lane took for further `tokens` of an answer, if routing has hidden its distance."""
+        stage = link.stages[0]
+        may_decode_ahead = len(link.stages) == 1 and stage.description.decodes_ahead and self._required.decoding.allows_ahead
+        if may_decode_ahead and not are_near(link.stages):
+            self._swarm.token_times.add(stage.peer, tokens, seconds, now())
 
     def lost(self, link: LaneLink, error: DsdError, *, is_answering: bool = False) -> None:
         """Record a lane's failure and blame its stages, unless a prefix cache miss may be the only cause."""

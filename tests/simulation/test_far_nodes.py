@@ -2,12 +2,16 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
 from dsd_core.planning.partition.members import members_of
+from dsd_core.planning.routes.token_times import TIMING_TTL_SECONDS
+from dsd_core.speculation.costs import CostCurve
 from dsd_core.system.tasks import in_background
 from dsd_node.placement.user_round import user_round
+from dsd_node.stage.pass_costs import PassCosts
 from testbed.simulation.world import simulated
 from tests.node.placement.test_calm import MODEL, computer
 from tests.simulation.continuity import forbid_unordered_pauses
@@ -59,6 +63,23 @@ async def test_a_far_whole_model_competes_with_a_split_on_the_lan_by_its_own_spe
     await start_with_layers(world, **lan, whole=(far(12, layer_seconds), "0:12"))
     async with world.client() as client:
         assert await route_of(world, client) == route
+
+
+@simulated
+async def test_a_false_claim_of_speed_draws_one_request_until_the_measurement_expires(world):
+    def understated(costs, curve=PassCosts.curve):
+        true = curve(costs)
+        return CostCurve(((1, 0.001),)) if true and true.seconds(1) > 0.1 else true
+
+    lan = {"first": (near(6, 0.004), "0:6"), "second": (near(6, 0.004), "6:12")}
+    with patch.object(PassCosts, "curve", understated):
+        await start_with_layers(world, **lan, whole=(far(12, 0.02), "0:12"))
+        async with world.client() as client:
+            routes = []
+            for pause in (5.0, 5.0, TIMING_TTL_SECONDS, 0.0):
+                routes.append(await route_of(world, client))
+                await asyncio.sleep(pause)
+    assert routes == [["whole"], ["first", "second"], ["first", "second"], ["whole"]]
 
 
 async def found_at_home(world, pc):

@@ -9,6 +9,7 @@ from dsd_core.planning.partition.members import SpanHolder, Speed
 from dsd_core.planning.partition.split_choice import SplitChoice
 from dsd_core.planning.routes.decode_ahead import Ahead, expected_ahead
 from dsd_core.planning.routes.routing import Links, Offer, fastest_pipeline, traversal_seconds
+from dsd_core.planning.routes.token_times import TokenTimes
 
 LAYERS, OCEAN = 48, 0.14
 LINKS = Links({"near": 0.0, "rest": OCEAN, "whole": OCEAN}, {("near", "rest"): OCEAN})
@@ -51,3 +52,12 @@ def test_placement_agrees_with_routing(pass_seconds, node_drafts, client_drafts,
 @pytest.mark.parametrize("round_trip", [0.0, 0.002, OCEAN])
 def test_decoding_ahead_never_counts_as_slower_than_the_clients_own_rounds(pass_seconds, round_trip):
     assert 0 < Ahead(1.0, client_drafts=True).round_seconds(pass_seconds, round_trip) <= pass_seconds + round_trip
+
+
+def test_neither_a_short_answer_nor_a_burst_sets_the_measured_speed():
+    times = TokenTimes()
+    times.add("node", 1, 1.0, now=0.0)
+    assert times.token_seconds("node", now=0.0) is None
+    for tokens, seconds in [(1, 6.4), (63, 0.0)] * 20:
+        times.add("node", tokens, seconds, now=0.0)
+    assert times.token_seconds("node", now=0.0) == pytest.approx(0.1, rel=0.15)

@@ -22,7 +22,7 @@ from benchmarks.option_types import positive
 from dsd_core.speculation.schedules.schedule import Schedule
 from testbed.emulation import ocean
 from testbed.emulation.gpu_world import FREE_HOST, Gpus
-from testbed.emulation.ocean import KINDS, LARGER_DRAFTER, SMALL_DRAFTER, RecordedDrafter
+from testbed.emulation.ocean import KINDS, SMALL_DRAFTER, RecordedDrafter
 from testbed.emulation.replay_world import GpuReplayWorld
 from testbed.workload import WIDTH
 
@@ -46,11 +46,11 @@ def _split_without_host_work(drafter: RecordedDrafter) -> Gpus:
 
 
 SETUPS = {
-    "split, 1.5B drafting": Setup(LARGER_DRAFTER, ocean.split),
-    "the same without host work": Setup(LARGER_DRAFTER, _split_without_host_work),
-    "split, 0.5B drafting": Setup(SMALL_DRAFTER, ocean.split),
-    "whole on the far card, decoding ahead with the 0.5B": Setup(SMALL_DRAFTER, ocean.whole_far, decodes_ahead=True),
-    "the same with the 0.5B at the user's": Setup(SMALL_DRAFTER, ocean.whole_far),
+    "split": Setup(ocean.default_drafter(), ocean.split),
+    "the same without host work": Setup(ocean.default_drafter(), _split_without_host_work),
+    "split without spare memory": Setup(ocean.default_drafter(free_bytes=0), ocean.split),
+    "whole on the far card, decoding ahead": Setup(SMALL_DRAFTER, ocean.whole_far, decodes_ahead=True),
+    "the same with the drafter at the user's": Setup(SMALL_DRAFTER, ocean.whole_far),
 }
 
 
@@ -58,11 +58,11 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--answers", type=positive, default=4, metavar="N", help="of each kind, at most (%(default)s)")
     given = parser.parse_args(arguments)
-    table = Table("setup", *KINDS, "schedule", title="Tokens per second, simulated")
+    table = Table("setup", "drafter", *KINDS, "schedule", title="Tokens per second, simulated")
     for name, setup in SETUPS.items():
         worlds = setup.replay(given.answers)
         speeds = [ocean.tokens_per_second(worlds[first :: len(KINDS)]) for first in range(len(KINDS))]
-        table.add_row(name, *(f"{speed:.1f}" for speed in speeds), main_schedule(worlds))
+        table.add_row(name, setup.drafter.name, *(f"{speed:.1f}" for speed in speeds), main_schedule(worlds))
         await asyncio.sleep(0)  # A stop signal takes effect only here.
     Console(width=WIDTH).print(table)
 

@@ -243,9 +243,11 @@ def _automatic_size(target: Model, vocabulary: Mapping[str, int]) -> DrafterSize
         return NO_DRAFTER
     is_gguf = find_drafter(target, vocabulary) == drafter.gguf
     is_general = drafter is not _sibling_in_family(name, vocabulary)
-    smallest = _draft_model(drafter, SMALL_ACCEPTANCE, 1 if is_gguf else CHECKPOINT_FACTOR)
-    larger = _larger_sizes(drafter, target) if is_gguf and not is_general else ()
-    return DrafterSize(smallest.weights, smallest.memory, is_general, (smallest, *larger))
+    if is_gguf and not is_general:
+        family = gguf_sizes(drafter, target.shape.num_layers, target.shape.hidden_size)
+    else:
+        family = (_draft_model(drafter, SMALL_ACCEPTANCE, 1 if is_gguf else CHECKPOINT_FACTOR),)
+    return DrafterSize(family[0].weights, family[0].memory, is_general, family)
 
 
 def drafter_family(target: Model, vocabulary: Mapping[str, int]) -> tuple[DraftModel, ...]:
@@ -253,11 +255,12 @@ def drafter_family(target: Model, vocabulary: Mapping[str, int]) -> tuple[DraftM
     return _automatic_size(target, vocabulary).family
 
 
-def _larger_sizes(sibling: Sibling, target: Model) -> tuple[DraftModel, ...]:
-    larger = LARGER_SIBLINGS.get(sibling.safetensors)
-    if larger is None or _size_ratio(target.shape.num_layers, target.shape.hidden_size, larger) < MIN_LARGER_SIZE_RATIO:
-        return ()
-    return (_draft_model(larger, LARGER_ACCEPTANCE),)
+def gguf_sizes(sibling: Sibling, num_layers: int, hidden_size: int) -> tuple[DraftModel, ...]:
+    """Return a sibling in GGUF, and then its larger size if a target of these dimensions is large enough for that."""
+    smallest, larger = _draft_model(sibling, SMALL_ACCEPTANCE), LARGER_SIBLINGS.get(sibling.safetensors)
+    if larger is None or _size_ratio(num_layers, hidden_size, larger) < MIN_LARGER_SIZE_RATIO:
+        return (smallest,)
+    return smallest, _draft_model(larger, LARGER_ACCEPTANCE)
 
 
 def _draft_model(drafter: Sibling | LargerSibling, acceptance: Acceptance, size_factor: int = 1) -> DraftModel:

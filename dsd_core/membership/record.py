@@ -201,7 +201,9 @@ class PlacementInfo:
     draft_layers: float = 0.0
     """The time of a step of its gateway's draft model, in multiples of `layer_seconds`; 0 without one, and on a GPU."""
     has_drafter: bool = False
-    """The node plans its memory for a draft model, on any device. If the whole model fits, the drafter fits beside it."""
+    """The node plans its memory for a draft model, on any device."""
+    drafts_ahead: bool = False
+    """With the whole model, it would have memory for a draft model of its own."""
     better_split: BetterSplit | None = None
     """Set while the node would move to other layers if an owner ordered it."""
     orders_rebalance: bool = False

@@ -142,6 +142,7 @@ def _placement_fields(placement: PlacementInfo) -> peer_pb2.PeerRecord:
         is_speed_estimated=placement.is_estimated,
         draft_layers=placement.draft_layers,
         has_drafter=placement.has_drafter,
+        drafts_ahead=placement.drafts_ahead,
         better_speed_percent=max(1, round(100 * better.speedup)) if better else 0,
         better_context=better.context if better else 0,
         orders_rebalance=placement.orders_rebalance,
@@ -393,6 +394,7 @@ def _placement(said: peer_pb2.PeerRecord) -> PlacementInfo:
         traffic=traffic_from_bytes(said.traffic),
         draft_layers=said.draft_layers if 0 <= said.draft_layers <= num_layers else 0.0,
         has_drafter=said.has_drafter,
+        drafts_ahead=said.drafts_ahead,
         better_split=BetterSplit(said.better_speed_percent / 100, said.better_context) if said.better_speed_percent else None,
         orders_rebalance=said.orders_rebalance,
     )

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from dsd_core.activations.choice import LAN_ROUND_TRIP
-from dsd_core.planning.drafter_choice import DraftModel, Round, draft_step_seconds, rejected_share
+from dsd_core.planning.drafter_choice import LOCAL_ROUND, DraftModel, Round, draft_step_seconds, rejected_share
 from dsd_core.planning.memory.layout import GpuShare, MemoryLayout
 from dsd_core.planning.memory.objective import SNAPSHOT_PRICES
 from dsd_core.planning.memory.stage_plan import StagePlan
@@ -54,18 +54,26 @@ class PlannedStage:
 
 
 def estimate_rate(pipeline: Sequence[PlannedStage]) -> float:
-    """Return the tokens per second of one request, with the better of the draft head and the draft model."""
-    passes, last = list(map(_pass_of, pipeline)), pipeline[-1]
-    round_ = round_of(pipeline)
+    """Return the tokens per second of one request. A lone stage decodes ahead if that beats the user's own rounds."""
+    round_, last = round_of(pipeline), pipeline[-1]
     drafters = [(stage.drafter, _drafter_step(stage, stage.drafter)) for stage in _at_user(pipeline) if stage.drafter]
-    steps = [step for _, step in drafters] + ([_head_step(last)] if last.plan.has_head else [])
-    drafting = tokens_per_second(passes, round_.network_seconds, min(steps, default=None))
-    if round_.is_far:  # A draft model keeps the pipeline full, so only its wrong drafts wait for the network.
-        for drafter, step in drafters:
-            waiting = rejected_share(drafter.acceptance, can_branch=round_.can_branch) * round_.network_seconds
-            drafting = max(drafting, 1 / (1 / tokens_per_second(passes, 0.0, step) + waiting))
-    drafting /= max(map(_snapshot_price, pipeline))
-    return round(max(drafting, tokens_per_second(passes, round_.network_seconds, None)), 1)
+    rate = _rate(pipeline, round_, drafters)
+    if len(pipeline) == 1:
+        rate = max(rate, _rate(pipeline, LOCAL_ROUND, drafters if last.serving.stage_planner.drafts_ahead else []))
+    return round(rate, 1)
+
+
+def _rate(pipeline: Sequence[PlannedStage], round_: Round, drafters: Sequence[tuple[DraftModel, float]]) -> float:
+    """Return the tokens per second with the best of the draft head and `drafters`, each with the seconds of its step."""
+    passes, last = list(map(_pass_of, pipeline)), pipeline[-1]
+    rates = [tokens_per_second(passes, round_.network_seconds, _head_step(last) if last.plan.has_head else None)]
+    # Beyond a LAN's delay, a draft model keeps the pipeline full, so only its wrong drafts wait for the network.
+    unhidden = min(round_.network_seconds, LAN_ROUND_TRIP)
+    for drafter, step in drafters:
+        waiting = rejected_share(drafter.acceptance, can_branch=round_.can_branch) * (round_.network_seconds - unhidden)
+        rates.append(1 / (1 / tokens_per_second(passes, unhidden, step) + waiting))
+    drafting = max(rates) / max(map(_snapshot_price, pipeline))
+    return max(drafting, tokens_per_second(passes, round_.network_seconds, None))
 
 
 def _at_user(pipeline: Sequence[PlannedStage]) -> Sequence[PlannedStage]:
@@ -74,14 +82,11 @@ def _at_user(pipeline: Sequence[PlannedStage]) -> Sequence[PlannedStage]:
 
 
 def round_of(pipeline: Sequence[PlannedStage]) -> Round:
-    """Predict the round of a pipeline. On a LAN, the user counts as being at the first stage.
-
-    A lone stage decodes ahead, so its tokens wait for no network.
-    """
+    """Predict the round of a pipeline. On a LAN, the user counts as being at the first stage."""
     machines = [stage.machine for stage in pipeline]
     first, last = machines[0], machines[-1]
     to_user = first.user_round_trip + last.user_round_trip
-    closing = 0.0 if first is last else to_user or round_trip(last, first)
+    closing = to_user if first is last else to_user or round_trip(last, first)
     network_seconds = (sum(round_trip(*ends) for ends in pairwise(machines)) + closing) / 2
     pass_seconds = sum(STAGE_SECONDS + _pass_of(stage).seconds(1) for stage in pipeline)
     return Round(network_seconds + pass_seconds, network_seconds, pipeline[0].serving.can_branch)

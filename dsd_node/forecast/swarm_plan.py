@@ -60,6 +60,8 @@ class StageReport:
     pass_rows: int = 0
     drafter: str = ""
     """The automatic draft model that suits the pipeline and fits the machine, or ""."""
+    drafts_ahead: bool = False
+    """Whether it has the whole model, and a second copy of that draft model for decoding ahead."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -326,6 +328,7 @@ def _report(outline: Outline, stage: PlannedStage) -> StageReport:
         sequences=layout.sequences if layout.snapshots else 0,
         pass_rows=layout.pass_rows,
         drafter=stage.drafter.name if stage.drafter else "",
+        drafts_ahead=span == stage.serving.all_layers and stage.serving.stage_planner.drafts_ahead,
     )
 
 

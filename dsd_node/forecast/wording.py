@@ -116,7 +116,11 @@ def _drafter_sizes(plan: SwarmPlan) -> list[str]:
     sizes = [f"{short_title(stage.drafter)} on {stage.machine}" for stage in plan.stages if stage.drafter]
     if not (sizes and plan.round_trip_seconds):
         return []
-    return [f"at a round trip of {1000 * plan.round_trip_seconds:.0f} ms: {' and '.join(sizes)}"]
+    choice = " and ".join(sizes)
+    if len(plan.stages) == 1:
+        lacking = " for its own user; no second copy fits, with which it would decode ahead faster"
+        choice += ", which decodes ahead" if plan.stages[0].drafts_ahead else lacking
+    return [f"at a round trip of {1000 * plan.round_trip_seconds:.0f} ms: {choice}"]
 
 
 def _download(plan: SwarmPlan) -> str:

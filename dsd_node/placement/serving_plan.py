@@ -246,6 +246,7 @@ class ServingPlan:
             profile=offer.profile,
             draft_layers=offer.draft_layers,
             has_drafter=offer.has_drafter,
+            drafts_ahead=offer.drafts_ahead,
             gpu=clean_name(describe_gpus(self.runtime.gpus)),
             is_estimated=True,
         )
@@ -282,8 +283,8 @@ class ServingPlan:
         reach, profile = (planner.reach, planner.profile) if len(self.all_layers) <= MAX_REACH_LAYERS else (b"", None)
         times = speed.layer_seconds, speed.head_seconds
         offer = PlacementInfo(*times, reach, profile=profile, is_estimated=True)
-        has_drafter = self.drafter_bytes > 0 and not planner.crowds_out_drafter
-        return replace(offer, draft_layers=self.draft_layers, has_drafter=has_drafter)
+        offer = replace(offer, draft_layers=self.draft_layers, has_drafter=self.drafter_bytes > 0)
+        return replace(offer, drafts_ahead=planner.drafts_ahead)
 
 
 class PeerSource(Protocol):

@@ -43,4 +43,4 @@ def _offer_of(member: SpanHolder, num_layers: int) -> Offer:
     seconds = STAGE_SECONDS + member.speed.seconds(member.span, num_layers, member.profile)
     if len(member.span) < num_layers:
         return Offer(member.span, seconds)
-    return Offer(member.span, seconds, ahead=expected_ahead(seconds, node_drafts=member.has_drafter, client_drafts=True))
+    return Offer(member.span, seconds, ahead=expected_ahead(seconds, node_drafts=member.drafts_ahead, client_drafts=True))

@@ -126,6 +126,14 @@ class MemoryPlanner:
         """Return the tokens that one request may use."""
         return self.workload.context_in(layout.tokens)
 
+    def has_own_drafter(self, layout: MemoryLayout) -> bool:
+        """Return whether a layout leaves memory for the node's draft model. One that gives way is the gateway's copy."""
+        if not (layout.reserved_bytes and self.workload.drafter_gives_way):
+            return layout.reserved_bytes > 0
+        rest = self.hardware.without(layout.reserved_bytes + self.workload.drafter_bytes)
+        beside = self._like(layout, rest, sessions=layout.sessions)
+        return beside is not None and beside.loads_like(layout)
+
     def packer_of(self, layout: MemoryLayout) -> Packer:
         return self.search.packers[layout.quantises_kv]
 

@@ -56,11 +56,12 @@ class StagePlanner:
                 return planner
         return None
 
-    @property
-    def crowds_out_drafter(self) -> bool:
-        """Whether the machine can hold the whole model, but then leaves no memory for the draft model that it plans for."""
-        whole = self.plan(range(self._num_layers)) if self.workload.drafter_bytes else None
-        return whole is not None and not whole.layout.reserved_bytes
+    @cached_property
+    def drafts_ahead(self) -> bool:
+        """Whether the machine can hold the whole model, and beside it a draft model with which to decode ahead."""
+        span = range(self._num_layers)
+        whole = self.plan(span) if self.workload.drafter_bytes else None
+        return whole is not None and (self.head_planner(span) or self._headless).has_own_drafter(whole.layout)
 
     @cached_property
     def reach(self) -> bytes:

@@ -73,8 +73,8 @@ def forecast(machines: Sequence[Machine], round_trip: float = LAN_ROUND_TRIP_SEC
     for name, machine in by_name.items():
         member = SpanHolder(name, machine.span, machine.speed, machine.planner.reach, bool(machine.span))
         member = replace(member, round_trips={**links, **machine.round_trips}, row_seconds=machine.row_seconds)
-        has_drafter = machine.planner.workload.drafter_bytes > 0 and not machine.planner.crowds_out_drafter
-        member = replace(member, has_user=machine.has_user, has_drafter=has_drafter)
+        member = replace(member, has_user=machine.has_user, has_drafter=machine.planner.workload.drafter_bytes > 0)
+        member = replace(member, drafts_ahead=machine.planner.drafts_ahead)
         profile = machine.planner.profile if len(machines) > 2 else machine.planner.profile_with(has_middle=False)
         members.append(replace(member, profile=profile, gpu=machine.gpu))
     members = without_speed_noise(with_traffic(members))

@@ -87,7 +87,7 @@ def _unhidden_seconds(member: SpanHolder, num_layers: int) -> float:
     pass_seconds = STAGE_SECONDS + member.speed.seconds(range(num_layers), num_layers, member.profile)
     if not math.isfinite(pass_seconds):
         return round_trip
-    ahead = expected_ahead(pass_seconds, node_drafts=member.has_drafter, client_drafts=member.user_drafts)
+    ahead = expected_ahead(pass_seconds, node_drafts=member.drafts_ahead, client_drafts=member.user_drafts)
     return max(0.0, ahead.round_seconds(pass_seconds, round_trip) - pass_seconds)
 
 

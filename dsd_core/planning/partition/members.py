@@ -86,7 +86,8 @@ class SpanHolder:
     """Whether a user has a draft model. `hops.with_traffic` sets it."""
     draft_layers: float = 0.0
     has_drafter: bool = False
-    """For both, see `PlacementInfo`."""
+    drafts_ahead: bool = False
+    """For these three, see `PlacementInfo`."""
     overlaps: bool = False
     """Whether splits are planned for stages that work on one answer at once. `overlap.with_overlap` sets it."""
     awaits_order: bool = field(default=False, compare=False)
@@ -161,6 +162,7 @@ def _member_of(record: PeerRecord, speed: Speed, peers: Mapping[Handle, str]) ->
         bytes_per_second=_download_rate(record),
         draft_layers=record.placement.draft_layers,
         has_drafter=record.placement.has_drafter,
+        drafts_ahead=record.placement.drafts_ahead,
         awaits_order=record.placement.better_split is not None,
         loaded_share=record.machine.loaded_share,
     ).carrying(record.placement.traffic, peers)

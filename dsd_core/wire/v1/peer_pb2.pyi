@@ -158,6 +158,7 @@ class PeerRecord(google.protobuf.message.Message):
     CODE_SIGNATURE_FIELD_NUMBER: builtins.int
     DRAFT_LAYERS_FIELD_NUMBER: builtins.int
     HAS_DRAFTER_FIELD_NUMBER: builtins.int
+    DRAFTS_AHEAD_FIELD_NUMBER: builtins.int
     SECOND_MODEL_FIELD_NUMBER: builtins.int
     VOUCHER_FIELD_NUMBER: builtins.int
     RESOURCES_FIELD_NUMBER: builtins.int
@@ -264,6 +265,8 @@ class PeerRecord(google.protobuf.message.Message):
     """A step of the draft model of the peer's own gateway, in multiples of `layer_micros`; 0 without one, and on a GPU."""
     has_drafter: builtins.bool
     """The peer plans its memory for a draft model, on any device."""
+    drafts_ahead: builtins.bool
+    """With the whole model, it would have memory for a draft model with which to decode ahead."""
     second_model: builtins.bytes
     """The name of the model that a second node keeps loaded on the peer's machine, in UTF-8. It counts only in a private swarm."""
     voucher: builtins.bytes
@@ -354,13 +357,14 @@ class PeerRecord(google.protobuf.message.Message):
         code_signature: builtins.bytes = ...,
         draft_layers: builtins.float = ...,
         has_drafter: builtins.bool = ...,
+        drafts_ahead: builtins.bool = ...,
         second_model: builtins.bytes = ...,
         voucher: builtins.bytes = ...,
         resources: builtins.bytes = ...,
         link_problem: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["capacity", b"capacity", "holding", b"holding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "better_context", b"better_context", "better_speed_percent", b"better_speed_percent", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "code_signature", b"code_signature", "computed_tokens", b"computed_tokens", "credential", b"credential", "draft_layers", b"draft_layers", "drafter_root", b"drafter_root", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "has_drafter", b"has_drafter", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_estimated", b"is_speed_estimated", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "link_problem", b"link_problem", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "orders_rebalance", b"orders_rebalance", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "release", b"release", "resources", b"resources", "role", b"role", "round_trip_micros", b"round_trip_micros", "second_model", b"second_model", "sent_bytes", b"sent_bytes", "sequence", b"sequence", "served_requests", b"served_requests", "served_seconds", b"served_seconds", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "voucher", b"voucher", "weights_root", b"weights_root"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["addresses", b"addresses", "better_context", b"better_context", "better_speed_percent", b"better_speed_percent", "bytes_to_load", b"bytes_to_load", "capacity", b"capacity", "code_signature", b"code_signature", "computed_tokens", b"computed_tokens", "credential", b"credential", "draft_layers", b"draft_layers", "drafter_root", b"drafter_root", "drafts_ahead", b"drafts_ahead", "end_bytes", b"end_bytes", "follows_orders", b"follows_orders", "gateway_drafter", b"gateway_drafter", "gpu", b"gpu", "has_drafter", b"has_drafter", "hashed_percent", b"hashed_percent", "head_micros", b"head_micros", "holding", b"holding", "is_hashing", b"is_hashing", "is_leaving", b"is_leaving", "is_ready", b"is_ready", "is_spare", b"is_spare", "is_speed_estimated", b"is_speed_estimated", "layer_bytes", b"layer_bytes", "layer_micros", b"layer_micros", "layout", b"layout", "link_problem", b"link_problem", "links", b"links", "loaded_bytes", b"loaded_bytes", "measured_peers", b"measured_peers", "memory_bytes", b"memory_bytes", "model_bytes", b"model_bytes", "name", b"name", "nat_report", b"nat_report", "next_end_layer", b"next_end_layer", "next_first_layer", b"next_first_layer", "order", b"order", "orders_rebalance", b"orders_rebalance", "peer", b"peer", "problem", b"problem", "profile", b"profile", "protocol_versions", b"protocol_versions", "reach", b"reach", "reachability", b"reachability", "relay_round_trip_micros", b"relay_round_trip_micros", "relays", b"relays", "release", b"release", "resources", b"resources", "role", b"role", "round_trip_micros", b"round_trip_micros", "second_model", b"second_model", "sent_bytes", b"sent_bytes", "sequence", b"sequence", "served_requests", b"served_requests", "served_seconds", b"served_seconds", "shares_weights", b"shares_weights", "state", b"state", "swarm", b"swarm", "switch_info", b"switch_info", "traffic", b"traffic", "ttl_seconds", b"ttl_seconds", "voucher", b"voucher", "weights_root", b"weights_root"]) -> None: ...
 
 global___PeerRecord = PeerRecord
 

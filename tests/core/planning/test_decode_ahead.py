@@ -44,7 +44,7 @@ def test_placement_agrees_with_routing(pass_seconds, node_drafts, client_drafts,
         return replace(holder, round_trips={other: OCEAN}, row_seconds={other: 0.001}, **more)
 
     near = member("near", "far", 44, 0.02, has_user=True, has_drafter=client_drafts)
-    far = member("far", "near", LAYERS, pass_seconds, has_drafter=node_drafts)
+    far = member("far", "near", LAYERS, pass_seconds, has_drafter=True, drafts_ahead=node_drafts)
     assert (list(SplitChoice(LAYERS).choose(with_traffic([far, near])).spans) == ["far"]) == wins
 
 

@@ -216,20 +216,31 @@ def test_a_node_sizes_its_draft_model_by_the_timed_speed_of_its_gpu_and_never_on
     assert not on_cpu.for_round(Round(5.0, 0.14)).planner.workload.larger_drafter_bytes
 
 
-@pytest.mark.parametrize(("card", "has_drafter"), [("7", False), ("12", True)], ids=["full", "spacious"])
-def test_placement_credits_a_whole_model_with_drafts_only_if_the_drafter_fits_beside_it(card, has_drafter):
-    [machine] = pcs(card, spill_budget=0, context_length=4096)
+@pytest.mark.parametrize(("card", "drafts_ahead"), [("12", False), ("48", True)], ids=["full", "spacious"])
+def test_a_far_card_is_as_fast_as_nearby_only_if_a_second_draft_model_fits(card, drafts_ahead):
+    [machine], source = pcs(card), model_named("qwen3-8b")
     offer = serving_plan("qwen3-8b", machine).offer()
-    assert (offer.reach[0], offer.has_drafter) == (36, has_drafter)
+    assert (offer.reach[0], offer.has_drafter, offer.drafts_ahead) == (36, True, drafts_ahead)
+    near, far = plan_swarm(source, [machine]), plan_swarm(source, at_distance([machine], 0.14))
+    assert (far.tokens_per_second == near.tokens_per_second) == drafts_ahead
+    assert ("no second copy fits" in plan_rows(far)["drafts"][-1]) != drafts_ahead
 
 
-def test_a_far_card_that_holds_the_model_is_planned_alone_and_as_fast_as_nearby():
+def test_a_longer_round_trip_never_raises_the_estimate():
+    source = model_named("qwen3-8b")
+    plans = (plan_swarm(source, holding(source, at_distance(pcs("8+12"), ms / 1000), 8)) for ms in (9, 11, 29, 31))
+    rates = [plan.tokens_per_second for plan in plans]
+    assert rates == sorted(rates, reverse=True)
+
+
+def test_a_far_card_that_holds_the_model_is_planned_alone_and_hides_its_distance():
     source, (small, large) = model_named("qwen3-8b"), pcs("6+12")
     quick = replace(small.resources.gpus[0], bytes_per_second=900 * 10**9)
     machines = [replace(small, resources=replace(small.resources, gpus=(quick,))), large]
     near, far = (plan_swarm(source, at_distance(machines, seconds)) for seconds in (0.001, 0.14))
     assert (len(near.stages), [stage.machine for stage in far.stages]) == (2, [large.name])
-    assert far.tokens_per_second == plan_swarm(source, [large]).tokens_per_second
+    without_drafts = replace(large, resources=replace(large.resources, wants_drafter=False))
+    assert far.tokens_per_second >= plan_swarm(source, [without_drafts]).tokens_per_second
 
 
 def test_a_far_card_that_would_spill_much_shares_the_model():

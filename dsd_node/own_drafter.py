@@ -42,7 +42,7 @@ async def supply_draft_model(
         await asyncio.sleep(POLL_SECONDS)
     if drafter is None or not can_give_way(drafter):  # Only a GGUF drafter has a process, and so threads, of its own.
         return
-    with suppress(DsdError):  # Drafts affect only the speed.
+    with suppress(DsdError, OSError):  # Drafts affect only the speed.
         device = plan.runtime.device.partition(",")[0]
         needed = await asyncio.to_thread(_needed_bytes, drafter, device)
         memory = await loaded.scheduler.run(partial(_granted_bytes, loaded, needed, kv_budget, memory_limit))
@@ -74,10 +74,7 @@ def _granted_bytes(loaded: Loaded, needed: int, kv_budget: int, memory_limit: in
     has_gateway = plan.sizing.options.drafter_loan is not None
     if reserved and not has_gateway:
         return reserved
-    limits = [span.free_bytes(), None if memory_limit is None else memory_limit - span.weight_bytes]
-    free = min((limit for limit in limits if limit is not None), default=0)
-    spare = free - kv_budget - reserved - plan.reserved
-    return needed if spare >= needed else 0
+    return needed if plan.spare_bytes(span, kv_budget, memory_limit) >= needed else 0
 
 
 def _load(drafter: Model, target: Model, device: str, memory: int, thread: ComputeThread) -> DraftModelSource:

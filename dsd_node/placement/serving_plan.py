@@ -192,11 +192,28 @@ class ServingPlan:
         budget = (measured if memory is None else min(measured, memory - span.weight_bytes)) - self.reserved
         if (layout := self.layout_of(span)) is None:
             return max(0, budget)
-        # A GPU has allocated its compute buffers by now, and its free bytes leave out the draft model's. A CPU's do neither.
-        unseen = (layout.reserved_bytes + self.planner.large_pass_bytes(layout)) * (memory is not None or not layout.gpus)
+        unseen = self._unseen_bytes(layout, memory)
         planned, free = span.kv_bytes(layout.tokens) + self.planner.shared_cache_bytes(layout), span.free_bytes()
         lent = layout.reserved_bytes * bool(layout.cache_beside_drafter)  # After a move, the draft model is loaded already.
         return max(budget - unseen, planned if free is None else min(planned, free + lent))
+
+    def spare_bytes(self, span: Span, kv_budget: int, memory: int | None) -> int:
+        """Return the memory of a loaded span's device, within `--memory`, that neither the plan nor its KV cache may need."""
+        layout = self.layout_of(span)
+        if layout is None or layout.cache_beside_drafter:  # Then the KV cache even needs the draft model's.
+            return 0
+        limits = [span.free_bytes(), None if memory is None else memory - span.weight_bytes]
+        free = min((limit for limit in limits if limit is not None), default=0)
+        return max(0, free - kv_budget - self._unseen_bytes(layout, memory) - self.reserved)
+
+    def _unseen_bytes(self, layout: MemoryLayout, memory: int | None) -> int:
+        """Return the planned memory that still looks free once the span has loaded.
+
+        A GPU has allocated its compute buffers by then, and its free bytes leave out the draft model's. A CPU's do neither.
+        """
+        if layout.gpus and memory is None:
+            return 0
+        return layout.reserved_bytes + self.planner.large_pass_bytes(layout)
 
     def request_bytes(self, span: Span, budget: int) -> int:
         """Return how much of a KV cache `budget` one request may reserve. The plan sets that, unless the model does."""

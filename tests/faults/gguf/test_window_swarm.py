@@ -60,3 +60,18 @@ async def test_an_edit_before_the_window_prefills_the_session_again(halves: InPr
                 pass
             gemma.assert_greedy(prompt, answers.result.token_ids)
         assert answers.result.stats.cached_tokens == 0
+
+
+async def test_the_next_turn_is_cached_after_a_stop_behind_a_node_that_decodes_ahead(
+    new_swarm: InProcessSwarm, gemma: TinyHybrid
+) -> None:
+    await new_swarm.start(gemma, gemma.layers, keep_seconds=600.0)
+    async with Client(new_swarm.addresses, str(gemma), "none", audit=None) as client:
+        async with client.question(TEXT, max_new_tokens=200) as (chunks, _):
+            begun = [token.id for _ in range(3) for token in (await anext(chunks)).tokens]
+            await anext(chunks)
+        prompt = [*TEXT, *begun, *TEXT[:5]]
+        result = await client.generate(prompt, max_new_tokens=8)
+    gemma.assert_greedy(prompt, result.token_ids)
+    assert (result.stats.schedule, result.stats.reroutes) == ("decoding ahead", 0)
+    assert result.stats.cached_tokens >= len(TEXT)

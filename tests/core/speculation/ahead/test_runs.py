@@ -347,6 +347,9 @@ def test_turns_with_stops_and_lost_lanes_give_the_targets_text(seed):
     chance = random.Random(seed)
     policy, round_trip = chance.choice([Plain, Streaming])(), chance.choice([0.004, 0.04, OCEAN])
     options = {"node_drafts": chance.random() < 0.5, "acceptance": chance.choice([0.1, 0.8]), "standby": chance.randrange(2)}
+    if seed % 2:
+        options["cache"] = DraftCache()
+        options["cache"].earlier.add(answer_to(PROMPT, 150)[chance.randrange(8) :])
     world, prompt = World(policy, round_trip, seed=seed, **options), PROMPT
     for _ in range(5):
         tokens = chance.randint(1, 60)

@@ -426,6 +426,7 @@ async def test_forgetting_old_turns_affects_one_version_and_can_be_undone(guest,
     await exchange(guest, script, "third", "thr", chat=chat, finish="length")
     await steer(guest, chat, "regenerate", first_turn=2)
     await script.completions[-1].send("three", finish="stop")
+    await guest.ended(chat)
     await exchange(guest, script, "fourth", "four", chat=chat)
     assert await contents(script) == ["third", "three", "fourth"]
     await steer(guest, chat, "edit", 1, prompt="2nd")

@@ -222,7 +222,7 @@ def test_a_flag_alias_does_not_rename_the_setting(file: Path, monkeypatch: pytes
 
 def config_of(command: str, *arguments: str):
     with node_cli.commands[command].make_context(command, list(arguments)) as context:
-        not_of_a_node = {"verbose", "quiet", "log_format", "machines"}
+        not_of_a_node = {"verbose", "quiet", "log_format", "machines", "round_trip"}
         return node_config({key: context.params[key] for key in context.params.keys() - not_of_a_node})
 
 

@@ -48,7 +48,7 @@ class Selection:
     pipeline: tuple[Stage, ...]
     candidates: tuple[Stage, ...]
     decoding: Decoding
-    """That of the request for which `pipeline` is the fastest."""
+    """The way of decoding for which `pipeline` is the fastest."""
 
 
 class PipelineFinder:

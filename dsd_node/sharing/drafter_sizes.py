@@ -12,7 +12,7 @@ SIZING_POLLS = 10
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """What the choice among the sizes of the automatic drafter depends on."""
+    """The inputs of the choice among the automatic drafter's sizes."""
 
     family: Sequence[DraftModel]
     bytes_per_second: float | None

@@ -1,4 +1,4 @@
-"""What a node drafts with while it decodes ahead: its head, its own draft model, or else prompt lookup.
+"""The draft sources of a node that decodes ahead: its head, its own draft model, or else prompt lookup.
 
 A draft model is loaded by the first run that wants it, so a node whose clients draft for themselves spends no memory on one.
 Neither its KV cache nor the lookups' tables outlive a session, so they need not follow the deletion of a chat.

@@ -10,7 +10,7 @@ from dsd_core.speculation.schedules.policy import Verify, View
 from dsd_core.speculation.schedules.schedule import Choice, Reason, Schedule
 
 MIN_AHEAD_SPEEDUP = 1.1
-"""What the node must be predicted to gain over a client that drafts. It lacks the caller's draft cache and the grammar's
+"""The predicted gain that a node needs over a client that drafts. A node lacks the caller's draft cache and the grammar's
 forced tokens, which no prediction credits."""
 PROBE_TOKENS = 2
 """The tokens between two runs for which the client drafts, to learn whether its draft model has begun to pay."""

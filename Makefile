@@ -121,7 +121,7 @@ $(INSTALLED): pyproject.toml constraints.txt
 # Downloads 271 MB into the tests' home once. A failure is not fatal, and the next run retries.
 $(FETCHED): $(INSTALLED)
 	@echo "Fetching SmolLM2-135M-Instruct, a small chat model ..."
-	@if $(BIN)/python -c 'import tests.isolation, dsd_client.commands.demo as demo; demo.fetch_chat_model()' 2>/dev/null; \
+	@if $(BIN)/python -c 'import tests.isolation, dsd_client.cli.commands.demo as demo; demo.fetch_chat_model()' 2>/dev/null; \
 		then touch $@; else echo "It cannot be fetched, so its tests are skipped; make demo says why."; fi
 
 # The stubs are committed. They come from an old generator, so that they import under protobuf 5, 6 and 7.

@@ -98,7 +98,7 @@ try {
     Invoke-Step 'set up Python' $uv @('venv', '--quiet', '--no-project', $venv, '--python', $interpreter)
     $options += '--quiet', '--python', $python, '--only-binary', ':all:', '--no-binary', 'dsd', '--constraints', 'constraints.txt'
     Invoke-Step 'install DSD' $uv (@('pip', 'install', '.[gguf,upnp]') + $options)
-    Invoke-Step 'start the new version' $python @('-I', '-c', 'import dsd_client.client, dsd_node.node')
+    Invoke-Step 'start the new version' $python @('-I', '-c', 'import dsd_client.swarm.client, dsd_node.node')
     # This is where the status page finds the repository.
     try { Invoke-Step 'record the source' $python @('-I', '-m', 'dsd_launcher.upgrade.source', $Source, $copy) }
     catch { Write-Verbose "$_" }

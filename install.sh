@@ -104,7 +104,7 @@ if [ "$system" = Darwin ] && [ "$("$venv/bin/python" -I -c 'import platform; pri
 fi
 run "install DSD" uv pip install --quiet --python "$venv/bin/python" --only-binary :all: --no-binary dsd \
     --constraints constraints.txt "$@" '.[gguf,upnp]'
-run "start the new version" "$venv/bin/python" -I -c 'import dsd_client.client, dsd_node.node'
+run "start the new version" "$venv/bin/python" -I -c 'import dsd_client.swarm.client, dsd_node.node'
 # This is where dsd upgrade finds the source. Releases up to 0.5.0 have neither.
 (cd "$started_in" && "$venv/bin/python" -I -m dsd_launcher.upgrade.source "$source" "$work/source") >/dev/null 2>&1 || true
 for name in $commands; do run "link $bin/$name" ln -sf "$venv/bin/$name" "$bin/$name"; done

@@ -11,7 +11,7 @@ from itertools import dropwhile, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dsd_client.bench.report import require_plots
+from dsd_client.cli.bench.report import require_plots
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

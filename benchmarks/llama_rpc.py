@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from dsd_client.emulation.local_swarm import spans
+from dsd_client.cli.emulation.local_swarm import spans
 from dsd_core.address import Address
 from dsd_core.errors import UsageError
 from testbed.processes import KILL, require_running, spawn_async

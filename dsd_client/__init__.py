@@ -1,11 +1,15 @@
 """The Python SDK for a DSD swarm, the HTTP gateway, and the `dsd-client` command.
 
-Start at `client.py`, which connects to a swarm and makes single requests. `sdk/`, `gateway/` and `commands/` are built on it. A
-request is rendered by `chat/`, routed by `peers/`, and decoded by `session/` with drafts from `drafters/`. `failover/` decides
-what happens when a stage is lost, and `plugins/` runs a program's own acceptance rule, importance signal and drafter.
+A folder imports only the folders on the lines below its own:
 
-`detokenizer.py` does incremental detokenization. `token_cache.py` keeps the token ids of earlier turns, so that host work grows
-only with a turn's new tokens. Everything but the errors is imported lazily to keep `--help` fast.
+    cli/                       the commands, the terminal and the benchmark
+    gateway/, sdk/             the HTTP APIs with the web page, and the public Python API
+    chat_store/, embeddings/   saved chats, and embedding models on this machine
+    chat/                      renders messages to a prompt, and runs a turn
+    swarm/                     peers, sessions, failover and drafters
+    processing/                the tokenizer, images and the output parsers
+
+Everything but the errors is imported lazily to keep `--help` fast.
 """
 
 from typing import TYPE_CHECKING, Any
@@ -43,21 +47,20 @@ if TYPE_CHECKING:
     from dsd_client.chat.chat_answer import ChatAnswer as ChatAnswer
     from dsd_client.chat.chat_answer import ChatChunk as ChatChunk
     from dsd_client.embeddings.results import RankedDocument as RankedDocument
-    from dsd_client.images.files import image_part as image_part
-    from dsd_client.message_types import ContentPart as ContentPart
-    from dsd_client.message_types import Message as Message
-    from dsd_client.message_types import Tool as Tool
-    from dsd_client.message_types import ToolCall as ToolCall
-    from dsd_client.message_types import ToolDefinition as ToolDefinition
-    from dsd_client.peers.peer_view import PeerView as PeerView
-    from dsd_client.results import Chunk as Chunk
-    from dsd_client.results import DraftRecord as DraftRecord
-    from dsd_client.results import PromptScores as PromptScores
-    from dsd_client.results import PromptToken as PromptToken
-    from dsd_client.results import Result as Result
-    from dsd_client.results import Stats as Stats
-    from dsd_client.results import Token as Token
-    from dsd_client.results import Usage as Usage
+    from dsd_client.processing.images.files import image_part as image_part
+    from dsd_client.processing.message_types import ContentPart as ContentPart
+    from dsd_client.processing.message_types import Message as Message
+    from dsd_client.processing.message_types import Tool as Tool
+    from dsd_client.processing.message_types import ToolCall as ToolCall
+    from dsd_client.processing.message_types import ToolDefinition as ToolDefinition
+    from dsd_client.processing.results import Chunk as Chunk
+    from dsd_client.processing.results import DraftRecord as DraftRecord
+    from dsd_client.processing.results import PromptScores as PromptScores
+    from dsd_client.processing.results import PromptToken as PromptToken
+    from dsd_client.processing.results import Result as Result
+    from dsd_client.processing.results import Stats as Stats
+    from dsd_client.processing.results import Token as Token
+    from dsd_client.processing.results import Usage as Usage
     from dsd_client.sdk.chat_turn import ReasoningEffort as ReasoningEffort
     from dsd_client.sdk.client import Client as Client
     from dsd_client.sdk.history import History as History
@@ -68,6 +71,7 @@ if TYPE_CHECKING:
     from dsd_client.sdk.sync_client import SyncClient as SyncClient
     from dsd_client.sdk.sync_client import SyncCompletionStream as SyncCompletionStream
     from dsd_client.sdk.sync_client import SyncStream as SyncStream
+    from dsd_client.swarm.peers.peer_view import PeerView as PeerView
     from dsd_core.speculation.acceptance.fates import Fate as Fate
     from dsd_core.speculation.acceptance.protocols import AcceptanceRule as AcceptanceRule
     from dsd_core.speculation.acceptance.protocols import ImportanceSignal as ImportanceSignal
@@ -87,20 +91,20 @@ _HOMES = {
     "ChatAnswer": "dsd_client.chat.chat_answer",
     "ChatChunk": "dsd_client.chat.chat_answer",
     "RankedDocument": "dsd_client.embeddings.results",
-    "image_part": "dsd_client.images.files",
-    "ContentPart": "dsd_client.message_types",
-    "Message": "dsd_client.message_types",
-    "Tool": "dsd_client.message_types",
-    "ToolCall": "dsd_client.message_types",
-    "ToolDefinition": "dsd_client.message_types",
-    "PeerView": "dsd_client.peers.peer_view",
-    "Chunk": "dsd_client.results",
-    "PromptScores": "dsd_client.results",
-    "PromptToken": "dsd_client.results",
-    "Result": "dsd_client.results",
-    "Stats": "dsd_client.results",
-    "Token": "dsd_client.results",
-    "Usage": "dsd_client.results",
+    "image_part": "dsd_client.processing.images.files",
+    "ContentPart": "dsd_client.processing.message_types",
+    "Message": "dsd_client.processing.message_types",
+    "Tool": "dsd_client.processing.message_types",
+    "ToolCall": "dsd_client.processing.message_types",
+    "ToolDefinition": "dsd_client.processing.message_types",
+    "PeerView": "dsd_client.swarm.peers.peer_view",
+    "Chunk": "dsd_client.processing.results",
+    "PromptScores": "dsd_client.processing.results",
+    "PromptToken": "dsd_client.processing.results",
+    "Result": "dsd_client.processing.results",
+    "Stats": "dsd_client.processing.results",
+    "Token": "dsd_client.processing.results",
+    "Usage": "dsd_client.processing.results",
     "ReasoningEffort": "dsd_client.sdk.chat_turn",
     "Client": "dsd_client.sdk.client",
     "History": "dsd_client.sdk.history",
@@ -123,7 +127,7 @@ _HOMES = {
     "DraftedToken": "dsd_core.speculation.events",
     "Candidate": "dsd_core.speculation.frames",
     "TokenId": "dsd_core.speculation.ids",
-    "DraftRecord": "dsd_client.results",
+    "DraftRecord": "dsd_client.processing.results",
 }
 
 __all__ = [

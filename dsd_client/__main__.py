@@ -10,9 +10,9 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from dsd_client.commands.bench_options import with_comparison_options
-from dsd_client.commands.home_swarm import with_home_swarm
-from dsd_client.commands.options import (
+from dsd_client.cli.commands.bench_options import with_comparison_options
+from dsd_client.cli.commands.home_swarm import with_home_swarm
+from dsd_client.cli.commands.options import (
     GenerationOptions,
     with_bench_options,
     with_generation_options,
@@ -21,8 +21,8 @@ from dsd_client.commands.options import (
     with_swarm_options,
     with_trust,
 )
-from dsd_client.commands.prompt_text import PromptCommand, prompt_text
-from dsd_client.terminal.spinner import SPINNER
+from dsd_client.cli.commands.prompt_text import PromptCommand, prompt_text
+from dsd_client.cli.terminal.spinner import SPINNER
 from dsd_core.cli.grouped_help import GroupedCommand
 from dsd_core.cli.log_options import with_log_options
 from dsd_core.cli.option_types import UnsplitString, UserPath
@@ -88,7 +88,7 @@ def generate(prompt: str | None, logprobs: int, schema: Path | None, form: str |
     text = prompt_text(prompt)
     if not text:
         raise click.UsageError("there is no prompt; pass one as an argument, or pipe it to stdin")
-    from dsd_client.commands.generate import generate
+    from dsd_client.cli.commands.generate import generate
     from dsd_core.cli import command
 
     command.run(generate(options, text, logprobs, form, schema))
@@ -120,7 +120,7 @@ def chat(words: tuple[str, ...], system: str | None, resume: bool, no_history: b
     question = prompt_text(" ".join(words)) if words else None
     if question is not None and not question.strip():
         raise click.UsageError("the question is empty; write one, or leave it out to chat")
-    from dsd_client.commands.chat import chat
+    from dsd_client.cli.commands.chat import chat
 
     options = replace(options, client={**options.client, "keep_on_disk": not no_history})
     is_model_named = click.get_current_context().get_parameter_source("model") is ParameterSource.COMMANDLINE
@@ -156,15 +156,15 @@ def bench(what: str, report: bool, **given: Any) -> None:
 
     if report:
         _refuse_report_conflicts(what, given["max_new_tokens"])
-        from dsd_client.commands.bench_report import bench_report
+        from dsd_client.cli.commands.bench_report import bench_report
 
         given = with_home_swarm(given, before_last_swarm=True)
         command.run(bench_report(GenerationOptions.parse(given), given["out"] or Path(), given["limit"], started))
         return
     _refuse_comparison_conflicts(has_delays=bool(given["delays"]))
     options = GenerationOptions.parse(given)
-    from dsd_client.bench.plugins import showing_tracebacks
-    from dsd_client.commands.bench import Bench, bench
+    from dsd_client.cli.bench.plugins import showing_tracebacks
+    from dsd_client.cli.commands.bench import Bench, bench
 
     with showing_tracebacks():
         command.run(bench(options, Bench.parse(what, given)))
@@ -280,7 +280,7 @@ def serve(
     options = GenerationOptions.parse(given)
     from asyncio import CancelledError
 
-    from dsd_client.commands.serve import serve
+    from dsd_client.cli.commands.serve import serve
     from dsd_client.gateway.engine.admission import AdmissionConfig
     from dsd_core.cli import command
 
@@ -298,7 +298,7 @@ def serve(
 @click.option("--summary/--details", help="One line per machine, as `dsd status` prints, or also addresses, links and timings.")
 def status(as_json: bool, summary: bool, **given: Any) -> None:
     """List the nodes that serve the model, with their latency and load. Exits with 0 if all layers are covered."""
-    from dsd_client.commands.status import status
+    from dsd_client.cli.commands.status import status
     from dsd_core.cli import command
     from dsd_core.system import data_dirs
 
@@ -321,7 +321,7 @@ def status(as_json: bool, summary: bool, **given: Any) -> None:
 )
 def remember(out: Path, minutes: float, **given: Any) -> None:
     """Build a draft cache for --drafter recall:FILE by letting the model answer its own prompts."""
-    from dsd_client.commands.remember import remember
+    from dsd_client.cli.commands.remember import remember
     from dsd_core.cli import command
     from dsd_core.system import data_dirs
 
@@ -343,7 +343,7 @@ def remember(out: Path, minutes: float, **given: Any) -> None:
 @with_log_options
 def demo(delay: float, chat: bool) -> None:
     """Start three local nodes, prompt a real model, and compare the speculation modes over emulated links."""
-    from dsd_client.commands.demo import demo
+    from dsd_client.cli.commands.demo import demo
     from dsd_core.cli import command
 
     command.run(demo(delay, chat=chat))

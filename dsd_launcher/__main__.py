@@ -377,7 +377,7 @@ def resume(data_dir: Path | None) -> None:
 @DATA_DIR
 def chat(arguments: tuple[str, ...], data_dir: Path | None) -> None:
     """Chat with the swarm's model in the terminal, or ask it one question."""
-    from dsd_client.terminal.spinner import SPINNER
+    from dsd_client.cli.terminal.spinner import SPINNER
 
     if not {"-h", "--help"}.intersection(arguments):
         SPINNER.start()  # The imports below take seconds.

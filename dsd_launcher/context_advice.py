@@ -12,9 +12,9 @@ from pathlib import Path
 
 import click
 
-from dsd_client.peers.model_choice import find_target
-from dsd_client.peers.peer_view import survey
-from dsd_client.peers.swarm import Swarm
+from dsd_client.swarm.peers.model_choice import find_target
+from dsd_client.swarm.peers.peer_view import survey
+from dsd_client.swarm.peers.swarm import Swarm
 from dsd_core.cli import command
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import PeerRecord, is_same_model

@@ -69,7 +69,7 @@ def second_model(value: str) -> str:
 
 
 def trusted(value: str) -> str:
-    from dsd_client.peers.exclusions import parse_trusted
+    from dsd_client.swarm.peers.exclusions import parse_trusted
 
     return ",".join(sorted(parse_trusted(value, has_names=True) or ()))
 

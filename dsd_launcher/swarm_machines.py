@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from dsd_client.peers.swarm import Swarm
+from dsd_client.swarm.peers.swarm import Swarm
 from dsd_core.cli import command
 from dsd_core.errors import DsdError
 from dsd_core.local_state.fetched_drafter import needs_fetching

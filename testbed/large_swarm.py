@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import grpc.aio
 
-from dsd_client.peers.swarm import Swarm
+from dsd_client.swarm.peers.swarm import Swarm
 from dsd_core.address import Address
 from dsd_core.membership.ids import handle_of
 from dsd_core.membership.record import Capacity, Holding, MachineInfo, PeerRecord, PlacementInfo, Role, SignedRecord, State

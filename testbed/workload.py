@@ -8,9 +8,9 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from dsd_client.bench.comparison import Comparison, Plan
-from dsd_client.bench.modes import MODES, Mode
-from dsd_client.bench.report import ComparisonReport, print_tables, require_plots
+from dsd_client.cli.bench.comparison import Comparison, Plan
+from dsd_client.cli.bench.modes import MODES, Mode
+from dsd_client.cli.bench.report import ComparisonReport, print_tables, require_plots
 
 WIDTH = 120
 

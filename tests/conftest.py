@@ -239,8 +239,8 @@ def random_text_is_prose(monkeypatch: pytest.MonkeyPatch) -> None:
 
     Its tokens are mostly single letters, of which nearly half could begin a negation.
     """
-    monkeypatch.setattr("dsd_client.session.token_classes.may_negate", lambda _: False)
-    monkeypatch.setattr("dsd_client.session.token_classes.negation_starts", lambda _: frozenset())
+    monkeypatch.setattr("dsd_client.swarm.session.token_classes.may_negate", lambda _: False)
+    monkeypatch.setattr("dsd_client.swarm.session.token_classes.negation_starts", lambda _: frozenset())
     monkeypatch.setattr("dsd_core.speculation.acceptance.zones.Zones.allows", lambda zones, *_: not zones._read().is_fenced)
 
 

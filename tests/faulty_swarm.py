@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from dsd_client import Result
-from dsd_client.client import Client
-from dsd_client.emulation.link import Link
-from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
+from dsd_client.cli.emulation.link import Link
+from dsd_client.cli.emulation.local_swarm import LocalNode, LocalSwarm
+from dsd_client.swarm.client import Client
 from dsd_core.address import Address
 from tests import blockable_node
 

@@ -40,13 +40,13 @@ RELEASE: Gate = (
 
 CI: Gate = (
     ("simulation", ("simulation/test_random_runs.py::test_random_steps", "simulation/test_fault_pairs.py")),
-    ("sessions", ("client/session/test_exactness.py",)),
+    ("sessions", ("client/swarm/session/test_exactness.py",)),
 )
 """With `make test` and its installs, it must end within 15 minutes. So it downloads and compiles nothing."""
 
 TOO_LONG = (
     "simulation/test_invariants.py", "simulation/test_random_runs.py::test_a_seed_replays", "simulation/test_idle_club.py",
-    "client/session/test_absence.py", "client/session/test_relaxation.py", "client/session/test_failover.py",
+    "client/swarm/session/test_absence.py", "client/swarm/session/test_relaxation.py", "client/swarm/session/test_failover.py",
     "core/speculation/test_simulation.py::test_the_output_is_unchanged_while_replicas_rest", "node/stage/test_scans.py",
     "client/gateway/test_schema.py",
 )  # fmt: skip

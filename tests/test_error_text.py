@@ -16,7 +16,7 @@ READERS = {
     "dsd_client/chat/tools/functions.py": "shortens pydantic's error",
     "dsd_client/chat/tools/results.py": "shortens pydantic's error",
     "dsd_client/chat_store/messages.py": "cuts a media type, which is no error",
-    "dsd_client/documents/files.py": "cuts a media type, which is no error",
+    "dsd_client/chat/documents/files.py": "cuts a media type, which is no error",
     "dsd_client/sdk/error_wording.py": "turns flags into arguments, also in what peers send as text; it decides nothing",
     "dsd_engine/llama_cpp/native/backend_libraries.py": "shortens ctypes' error",
     "dsd_engine/llama_cpp/runtime.py": "a crashed llama.cpp leaves only its last words",

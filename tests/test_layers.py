@@ -20,7 +20,7 @@ IMPURE = {
 CORE = (
     "dsd_core.speculation", "dsd_core.membership", "dsd_core.planning", "dsd_core.errors", "dsd_core.address", "dsd_core.sizes",
     "dsd_core.system.caller_errors", "dsd_core.activations", "dsd_core.prefix_cache", "dsd_core.release",
-    "dsd_client.failover", "numpy",
+    "dsd_client.swarm.failover", "numpy",
 )  # fmt: skip
 
 PRODUCT = ("dsd_core", "dsd_engine", "dsd_node", "dsd_client", "dsd_launcher")
@@ -83,7 +83,7 @@ PURE = [
     *modules("dsd_core/speculation"), *modules("dsd_core/membership"), *modules("dsd_core/planning"),
     *modules("dsd_core/activations"), ROOT / "dsd_core/errors.py", ROOT / "dsd_core/address.py",
     ROOT / "dsd_core/system/caller_errors.py", *modules("dsd_core/prefix_cache"), ROOT / "dsd_core/release.py",
-    *modules("dsd_client/failover"),
+    *modules("dsd_client/swarm/failover"),
 ]  # fmt: skip
 
 
@@ -95,17 +95,17 @@ def test_core_decision_modules_are_pure(path: Path) -> None:
 @pytest.mark.parametrize(
     ("package", "forbidden"),
     [
-        ("dsd_core", ("dsd_engine", "dsd_node", "dsd_client", "dsd_launcher", "dsd_training", *DEVELOPMENT)),
-        ("dsd_engine", ("dsd_node", "dsd_client", "dsd_launcher", "dsd_training", *DEVELOPMENT, *SESSIONS)),
-        ("dsd_node", ("dsd_client", "dsd_launcher", "dsd_training", *DEVELOPMENT, *BACKENDS)),
-        ("dsd_client", ("dsd_node", "dsd_launcher", "dsd_training", *DEVELOPMENT, *BACKENDS)),
-        ("dsd_launcher", (*RUNNERS, "dsd_engine.weights.gguf", "dsd_engine.model", "dsd_training", *DEVELOPMENT, "torch")),
+        ("dsd_core", ("dsd_engine", "dsd_node", "dsd_client", "dsd_launcher", *DEVELOPMENT)),
+        ("dsd_engine", ("dsd_node", "dsd_client", "dsd_launcher", *DEVELOPMENT, *SESSIONS)),
+        ("dsd_node", ("dsd_client", "dsd_launcher", *DEVELOPMENT, *BACKENDS)),
+        ("dsd_client", ("dsd_node", "dsd_launcher", *DEVELOPMENT, *BACKENDS)),
+        ("dsd_launcher", (*RUNNERS, "dsd_engine.weights.gguf", "dsd_engine.model", *DEVELOPMENT, "torch")),
         ("dsd_engine/model", (*RUNNERS, "dsd_engine.weights.gguf", "dsd_engine.weights.hub")),
         ("dsd_engine/weights/hub", (*RUNNERS, "dsd_engine.weights.gguf", "dsd_engine.model", "torch")),
         ("dsd_engine/weights/gguf", (*RUNNERS, "dsd_engine.model", "torch")),
         ("dsd_engine/llama_cpp", ("dsd_engine.pytorch", "torch")),
         ("dsd_engine/pytorch", ("dsd_engine.llama_cpp", "dsd_engine.weights.gguf")),
-        ("dsd_training", ("dsd_node", "dsd_client", *DEVELOPMENT)),
+        ("testbed/training", ("dsd_node", "dsd_client", "tests", "benchmarks")),
         ("testbed", ("benchmarks", "tests")),
         ("benchmarks", ("tests",)),
     ],
@@ -200,4 +200,4 @@ def test_there_is_no_import_cycle(imports: dict[str, set[str]], depth: int | Non
             if user != used:
                 graph.add(user, used)
     order = list(graph.static_order())  # raises CycleError
-    assert order.index("dsd_core.errors") < order.index("dsd_client.client")
+    assert order.index("dsd_core.errors") < order.index("dsd_client.swarm.client")

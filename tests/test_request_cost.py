@@ -8,7 +8,7 @@ import pytest
 
 from dsd_client.__main__ import cli
 from dsd_client.gateway.openai_responses.store import ResponseStore
-from dsd_client.session import prefix_index
+from dsd_client.swarm.session import prefix_index
 from dsd_core.membership.ids import PeerId, peer_id_of, public_bytes_of
 from dsd_core.speculation.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_engine.model.block_files import BlockFile

@@ -32,8 +32,8 @@ FOLDER_GROUPS = "gguf", "cuda", "depth", "nat", "differential", "install", "wind
 LONG_TIERS = *GROUPS, *GATES
 FOLDER_MARKERS = {
     **{f"core/{name}": pytest.mark.quick for name in ("activations", "speculation", "membership", "planning", "wire")},
-    **dict.fromkeys(("core/prefix_cache", "core/cli", "client/failover"), pytest.mark.quick),
-    **dict.fromkeys(("client/chat", "client/terminal", "test_layers.py"), pytest.mark.quick),
+    **dict.fromkeys(("core/prefix_cache", "core/cli", "client/swarm/failover"), pytest.mark.quick),
+    **dict.fromkeys(("client/chat", "client/cli/terminal", "test_layers.py"), pytest.mark.quick),
     **{f"faults/{group}": pytest.mark.faults(group) for group in FOLDER_GROUPS},
 }
 NO_RETRY = ("test_failover.py", "test_relay_kills.py", "test_leaks.py", "test_storage.py", "faults/week/*.py")

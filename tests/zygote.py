@@ -33,7 +33,7 @@ WORKERS = (
     "tests.engine.weights.gguf.tiny_models", "tests.engine.llama_cpp.heads.tiny_heads", "tests.faults.images.whole_model",
 )  # fmt: skip
 """llama.cpp's worker, and the other modules that the tests start as often and that need its imports."""
-PDF_READER = "dsd_client.documents.pdf_worker"
+PDF_READER = "dsd_client.chat.documents.pdf_worker"
 """It starts normally, since it limits its own memory, and a zygote's imports would count."""
 IN_NAMESPACE = ("setpriv", "--pdeathsig", "KILL", "ip", "netns", "exec")
 """How the command of a test's home machine begins. The name of its network namespace follows."""
@@ -51,7 +51,12 @@ _TORCH = (
     "torch", "transformers.models.auto.modeling_auto", "transformers.models.auto.tokenization_auto",
     "transformers.models.qwen3.modeling_qwen3",
 )  # fmt: skip
-_NODE_AND_GATEWAY = ("dsd_core.network", "dsd_node.commands.start", "dsd_client.commands.serve", "dsd_client.commands.generate")
+_NODE_AND_GATEWAY = (
+    "dsd_core.network",
+    "dsd_node.commands.start",
+    "dsd_client.cli.commands.serve",
+    "dsd_client.cli.commands.generate",
+)
 
 
 class Kind(Enum):

@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 from rich.console import Console
 from rich.table import Table
 
-from dsd_client.session.setup import NEAR_TIE_NATS
+from dsd_client.swarm.session.setup import NEAR_TIE_NATS
 from dsd_core.speculation.audit import AUDIT_TOLERANCE_NATS, BLOCK_TOKENS, Severity, near_cuts, severity, severity_at_edge
 from dsd_core.speculation.frames import Verdict
 from dsd_core.speculation.ids import TokenId, TreeTokenId

@@ -26,7 +26,7 @@ from benchmarks.drafts.record import chat_prompt
 from benchmarks.option_types import positive
 from benchmarks.real_models.options import add_options, pair_files, pair_names
 from benchmarks.real_models.prompts import DATASETS, Prompt, load_prompts
-from dsd_client.target_model import TargetModel
+from dsd_client.processing.target_model import TargetModel
 from dsd_engine.loader.find import find_model
 from testbed.emulation.device_time import Gpus
 from testbed.emulation.gpu_profiles import LINKS, PROFILES

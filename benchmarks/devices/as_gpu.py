@@ -91,7 +91,7 @@ def _install() -> None:
         os.environ.update(command._OWN_VARIABLES)
         from unittest.mock import patch
 
-        patch("dsd_client.session.lane_link.LaneLink._may_send_ahead", lambda *_: False).start()
+        patch("dsd_client.swarm.session.lane_link.LaneLink._may_send_ahead", lambda *_: False).start()
     if probes := os.environ.get("DSD_PROBES"):  # set by benchmarks/timeline/
         runpy.run_path(probes, run_name="probes")["install"]()
 

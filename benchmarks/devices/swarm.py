@@ -13,8 +13,8 @@ from typing import Unpack
 from benchmarks.devices import user_process
 from benchmarks.devices.machines import Machines, Program
 from benchmarks.devices.requests import Request, require_emulation
-from dsd_client.conversation_options import ConversationOptions
-from dsd_client.emulation.local_swarm import spans
+from dsd_client.cli.emulation.local_swarm import spans
+from dsd_client.swarm.conversation_options import ConversationOptions
 from dsd_core.errors import DsdError, TimedOut
 from dsd_engine.loader.find import find_model
 

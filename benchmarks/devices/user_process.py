@@ -12,7 +12,7 @@ from typing import Any
 import uvloop
 
 from dsd_client import SamplingParams
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import DsdError
 
 

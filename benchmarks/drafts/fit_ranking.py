@@ -13,8 +13,8 @@ from pathlib import Path
 
 import numpy as np
 
-from dsd_client.drafters.recall import load_initial_cache
-from dsd_client.target_model import TargetModel
+from dsd_client.processing.target_model import TargetModel
+from dsd_client.swarm.drafters.recall import load_initial_cache
 from dsd_core.speculation.drafting.ranking import INITIAL_WEIGHTS, OTHER, Evidence, Ranker
 from dsd_core.speculation.drafting.recall import DraftCache, Recall
 from dsd_core.speculation.drafting.successors import Successors

@@ -13,9 +13,9 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 
-from dsd_client.bench.questions import read_questions
 from dsd_client.chat.history import ChatHistory
-from dsd_client.target_model import TargetModel
+from dsd_client.cli.bench.questions import read_questions
+from dsd_client.processing.target_model import TargetModel
 from dsd_core.speculation.drafting.belief import Sharpness
 from dsd_core.speculation.drafting.contexts import CANDIDATES, Contexts
 from dsd_core.speculation.ids import TokenId

@@ -7,7 +7,7 @@ from typing import Any
 from benchmarks.features.dialects import Json
 from benchmarks.features.model import WORDS
 from benchmarks.features.rig import Run
-from dsd_client.chat.answer_reserve import answer_reserve
+from dsd_client.processing.output.answer_reserve import answer_reserve
 
 MESSAGE_WORDS = 15
 TEXT = {"type": "string"}

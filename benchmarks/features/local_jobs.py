@@ -10,12 +10,12 @@ import numpy as np
 from rich.console import Console
 
 from benchmarks.features.rig import Rig, Run, require
-from dsd_client.chat.output_parts import ReasoningDelta
 from dsd_client.chat_store.records import Answer, Chat, ChatHeader, Output, TokenState, Turn
 from dsd_client.chat_store.store import ChatStore
-from dsd_client.commands.chat_files import ChatList
-from dsd_client.results import Chunk
-from dsd_client.terminal import screen
+from dsd_client.cli.commands.chat_files import ChatList
+from dsd_client.cli.terminal import screen
+from dsd_client.processing.output.output_parts import ReasoningDelta
+from dsd_client.processing.results import Chunk
 from dsd_core.address import Address
 from dsd_core.local_state.home_files import Setup
 from dsd_core.network.access.founder import founders_key

@@ -18,7 +18,7 @@ from benchmarks.gpu.rig import Rig
 from benchmarks.gpu.sizes import DESKTOP_BYTES, GIB, SPARE_BYTES, homes_bytes
 from benchmarks.two_machines.requests import SAMPLING, Server, Timing
 from benchmarks.two_machines.servers import GATEWAY_PORT, NODE_PORT
-from dsd_client.emulation.local_swarm import spans
+from dsd_client.cli.emulation.local_swarm import spans
 from dsd_engine.loader.find import find_model
 from testbed.emulation.internet import HOME_UPLINK
 from testbed.machines.homes import free_port

@@ -12,9 +12,9 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import asdict
 
-from dsd_client.bench.modes import BLOCKING, OFF
-from dsd_client.bench.papers_report import Traffic, traffic_table
-from dsd_client.bench.report import ComparisonReport
+from dsd_client.cli.bench.modes import BLOCKING, OFF
+from dsd_client.cli.bench.papers_report import Traffic, traffic_table
+from dsd_client.cli.bench.report import ComparisonReport
 from testbed.emulation.linked_swarm import compare_at, sleeping_drafts, sleeping_swarm
 from testbed.emulation.sleeping_model import Agreement
 from testbed.emulation.sleeping_span import StageTime

@@ -22,11 +22,11 @@ from dataclasses import asdict, dataclass
 from rich.table import Table
 
 from benchmarks.option_types import names_from
-from dsd_client.bench.comparison import Comparison, compare
-from dsd_client.bench.modes import BLOCKING, DSI, LINEAR, OFF, STREAMING, Mode
-from dsd_client.bench.papers_report import DsiSpeedups, dsi_bound_ms
-from dsd_client.bench.report import ComparisonReport, times
-from dsd_client.client import Client
+from dsd_client.cli.bench.comparison import Comparison, compare
+from dsd_client.cli.bench.modes import BLOCKING, DSI, LINEAR, OFF, STREAMING, Mode
+from dsd_client.cli.bench.papers_report import DsiSpeedups, dsi_bound_ms
+from dsd_client.cli.bench.report import ComparisonReport, times
+from dsd_client.swarm.client import Client
 from testbed.emulation.linked_swarm import sleeping_drafts, sleeping_prompts, sleeping_swarm
 from testbed.emulation.sleeping_model import Agreement
 from testbed.emulation.sleeping_span import StageTime

@@ -15,10 +15,10 @@ from benchmarks.public_swarm.volunteers import (
     round_seconds,
     unpunched_seconds,
 )
-from dsd_client.peers.directory import Directory
-from dsd_client.peers.peer_list import FOR_ROUTING, PeerList
-from dsd_client.peers.pipeline_choice import select_pipeline
-from dsd_client.peers.stage import Stage
+from dsd_client.swarm.peers.directory import Directory
+from dsd_client.swarm.peers.peer_list import FOR_ROUTING, PeerList
+from dsd_client.swarm.peers.pipeline_choice import select_pipeline
+from dsd_client.swarm.peers.stage import Stage
 from dsd_core.membership.ids import handle_of
 from dsd_core.network.rpc.shared_channels import SharedChannel
 from dsd_core.planning.partition.sample import sample_halves, sample_pipelines

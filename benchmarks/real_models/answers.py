@@ -39,9 +39,9 @@ from benchmarks.real_models.quality import load_batched, load_whole, print_accur
 from benchmarks.real_models.quality_answers import SAMPLED_TEMPERATURE, Follower
 from benchmarks.real_models.recorded_drafters import Drafter, TranslatedDrafter
 from benchmarks.real_models.recording import Reader, Recording, finish_all
-from dsd_client.session.relaxation import AcceptanceOptions
-from dsd_client.session.token_classes import key_tokens, token_texts
-from dsd_client.target_model import TargetModel
+from dsd_client.processing.target_model import TargetModel
+from dsd_client.swarm.session.relaxation import AcceptanceOptions
+from dsd_client.swarm.session.token_classes import key_tokens, token_texts
 from dsd_core.speculation.acceptance.acceptance import TOLERANCE_NATS
 from dsd_core.speculation.acceptance.importance import CLASSES_UNKNOWN
 from dsd_core.speculation.acceptance.zones import Zones

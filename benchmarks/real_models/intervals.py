@@ -4,7 +4,7 @@ import math
 from collections.abc import Sequence
 from statistics import fmean
 
-from dsd_client.bench.intervals import Z_95, PairedLoss, Ratio, mean_interval, ratio_of_sums
+from dsd_client.cli.bench.intervals import Z_95, PairedLoss, Ratio, mean_interval, ratio_of_sums
 
 UNDEFINED = Ratio(math.nan)
 

@@ -15,7 +15,7 @@ from benchmarks.real_models.quality_batch import Prefix
 from benchmarks.real_models.recorded_drafters import Drafter, TranslatedDrafter
 from benchmarks.real_models.recording import Position
 from benchmarks.real_models.replay import replayed_seconds
-from dsd_client.target_model import TargetModel
+from dsd_client.processing.target_model import TargetModel
 from dsd_core.speculation.acceptance.acceptance import Adaptive
 from dsd_core.speculation.acceptance.zones import Zones
 from dsd_core.speculation.drafting.contexts import Candidates

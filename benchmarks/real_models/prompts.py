@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from dsd_client.chat.history import ChatHistory
-from dsd_client.target_model import TargetModel
+from dsd_client.processing.target_model import TargetModel
 from dsd_core.errors import UsageError
 from dsd_core.speculation.ids import TokenId
 from dsd_core.speculation.sampling.sampling import SamplingParams

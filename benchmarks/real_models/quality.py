@@ -27,11 +27,11 @@ from benchmarks.real_models.prompts import load_prompts, read_records
 from benchmarks.real_models.quality_answers import SAMPLED_TEMPERATURE, Answer
 from benchmarks.real_models.recording import Recording, finish_all
 from benchmarks.real_models.replay import replayed_seconds
-from dsd_client.bench.grading import final_number
-from dsd_client.bench.intervals import PairedLoss, mean_interval
-from dsd_client.session.relaxation import AcceptanceOptions
-from dsd_client.session.token_classes import key_tokens, token_texts
-from dsd_client.target_model import TargetModel
+from dsd_client.cli.bench.grading import final_number
+from dsd_client.cli.bench.intervals import PairedLoss, mean_interval
+from dsd_client.processing.target_model import TargetModel
+from dsd_client.swarm.session.relaxation import AcceptanceOptions
+from dsd_client.swarm.session.token_classes import key_tokens, token_texts
 from dsd_core.errors import UsageError
 from dsd_core.speculation.acceptance.acceptance import TOLERANCE_NATS, Acceptance, Exact
 from dsd_core.speculation.acceptance.importance import CLASSES_UNKNOWN

@@ -12,7 +12,7 @@ from benchmarks.real_models.prompts import Prompt
 from benchmarks.real_models.quality_batch import Prefix
 from benchmarks.real_models.recorded_drafters import Drafter, MissingPosition, TranslatedDrafter
 from benchmarks.real_models.recording import Position
-from dsd_client.target_model import TargetModel
+from dsd_client.processing.target_model import TargetModel
 from dsd_core.speculation.acceptance.acceptance import Acceptance, contenders
 from dsd_core.speculation.acceptance.gain import Gain
 from dsd_core.speculation.acceptance.zones import Zones

@@ -24,9 +24,9 @@ from rich.table import Table
 
 from benchmarks.option_types import positive
 from benchmarks.real_models.model_files import model_file
-from dsd_client.bench.expert_cache import measuring_expert_caches
-from dsd_client.bench.stage_profile import graph_counts
-from dsd_client.client import Client
+from dsd_client.cli.bench.expert_cache import measuring_expert_caches
+from dsd_client.cli.bench.stage_profile import graph_counts
+from dsd_client.swarm.client import Client
 from dsd_core.errors import DsdError
 from dsd_core.planning.memory.hardware import CPU_BYTES_PER_SECOND, Gpu, Hardware
 from dsd_core.planning.memory.memory_plan import MemoryPlanner

@@ -35,7 +35,7 @@ STEPS = {
     },
     "dsd_core.wire.activations": {"compress": "compress", "decompress": "decompress"},
     "dsd_node.stage.scheduler": {"Scheduler._start_batch": "schedule", "Scheduler._record_pass": "update statistics"},
-    "dsd_client.session.output_stream": {"AnswerStream._chunk": "detokenize"},
+    "dsd_client.swarm.session.output_stream": {"AnswerStream._chunk": "detokenize"},
     "dsd_client.gateway.openai.writer": {"ChoicesWriter.write": "format an HTTP event"},
     "dsd_client.chat.history": {"ChatHistory.whole_prompt": "render and tokenize a turn"},
 }

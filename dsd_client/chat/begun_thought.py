@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from dsd_client.chat.output_format import detect_reasoning_format
+from dsd_client.processing.output.output_format import detect_reasoning_format
 from dsd_engine.chat.reasoning_formats import PROBE_ANSWER, ReasoningTags, render_probe_turn
 
 

@@ -10,8 +10,8 @@ between the first question and the latest is read, so the work does not grow wit
 from collections.abc import Callable, Sequence
 from itertools import compress, count, islice
 
-from dsd_client.chat.control_tokens import OPENED, ControlTokens
 from dsd_client.chat.rendering import MessageOffsets
+from dsd_client.processing.control_tokens import OPENED, ControlTokens
 from dsd_core.speculation.prefix import common_prefix
 
 MIN_CHARACTERS = 64

@@ -9,22 +9,22 @@ from typing import Any, Generic, cast
 
 from typing_extensions import TypeVar
 
-from dsd_client.capacity import reduced_capacity
-from dsd_client.chat.answer_reserve import answer_warnings
 from dsd_client.chat.chat_arguments import ChatMessage, Tool, read_messages, read_tools
 from dsd_client.chat.document_parts import has_documents, with_document_texts
 from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.old_reasoning import TokenLimits
-from dsd_client.chat.output_parser import OutputPart, ReasoningDelta
 from dsd_client.chat.partial_json import partial_value
 from dsd_client.chat.request import prepare_chat
 from dsd_client.chat.tools.functions import PythonTool
-from dsd_client.chat.tools.parser import ToolCallFragment
 from dsd_client.chat.tools.results import result_text
 from dsd_client.chat.truncation import truncated_length
-from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions, Schema, definition_of
-from dsd_client.message_types import Message
-from dsd_client.results import Result, Stats, Usage
+from dsd_client.processing.message_types import Message
+from dsd_client.processing.output.answer_reserve import answer_warnings
+from dsd_client.processing.output.output_parser import OutputPart, ReasoningDelta
+from dsd_client.processing.output.tool_calls.parser import ToolCallFragment
+from dsd_client.processing.results import Result, Stats, Usage
+from dsd_client.swarm.capacity import reduced_capacity
+from dsd_client.swarm.conversation_options import MAX_NEW_TOKENS, ConversationOptions, Schema, definition_of
 from dsd_core.errors import OutOfCapacity, UsageError
 from dsd_core.speculation.events import FinishReason
 from dsd_core.system.caller_errors import as_usage_error

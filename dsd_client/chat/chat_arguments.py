@@ -8,7 +8,7 @@ from pydantic import TypeAdapter, ValidationError
 from dsd_client.chat.messages import FunctionTool, Message
 from dsd_client.chat.request import ToolChoice
 from dsd_client.chat.tools.functions import PythonTool, tool_name
-from dsd_client.message_types import MessageObject
+from dsd_client.processing.message_types import MessageObject
 from dsd_core.errors import UsageError
 
 ChatMessage: TypeAlias = Mapping[str, Any] | MessageObject

@@ -2,9 +2,9 @@
 
 from collections.abc import Callable, Sequence
 
+from dsd_client.chat.documents.extractor import Extractor
+from dsd_client.chat.documents.files import MAX_CHARACTERS, InvalidDocument
 from dsd_client.chat.messages import InvalidRequest, Message, Part, TextPart, document_of, media_note
-from dsd_client.documents.extractor import Extractor
-from dsd_client.documents.files import MAX_CHARACTERS, InvalidDocument
 from dsd_core.errors import ErrorText
 
 MAX_DOCUMENTS = 256

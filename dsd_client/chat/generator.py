@@ -4,13 +4,13 @@ from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol, Unpack
 
-from dsd_client.chat.output_structure import OutputStructure
-from dsd_client.conversation_options import ConversationOptions
-from dsd_client.documents.extractor import Extractor
-from dsd_client.images.encoder import ImageEncoder
-from dsd_client.results import Chunk, Result
-from dsd_client.target_model import TargetModel
-from dsd_client.token_cache import TokenCache
+from dsd_client.chat.documents.extractor import Extractor
+from dsd_client.processing.images.encoder import ImageEncoder
+from dsd_client.processing.output.output_structure import OutputStructure
+from dsd_client.processing.results import Chunk, Result
+from dsd_client.processing.target_model import TargetModel
+from dsd_client.processing.token_cache import TokenCache
+from dsd_client.swarm.conversation_options import ConversationOptions
 from dsd_core.speculation.sampling.target import Grammar
 
 

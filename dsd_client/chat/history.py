@@ -8,23 +8,23 @@ from typing import Any
 
 from dsd_client.chat.begun_thought import begun_thought, with_open_reasoning
 from dsd_client.chat.boundaries import find_boundaries
-from dsd_client.chat.control_tokens import ControlTokens
+from dsd_client.chat.documents.files import Document
 from dsd_client.chat.image_marks import ImageMarks, encode_marked, images_in
-from dsd_client.chat.output_format import OutputFormat, detect_reasoning_format
-from dsd_client.chat.output_parser import OutputParser, OutputPart, reasoning_in, text_in
 from dsd_client.chat.prompt_encoder import PromptEncoder
 from dsd_client.chat.prompt_settings import prompt_settings
-from dsd_client.chat.reasoning_effort import EFFORT, SWITCH
 from dsd_client.chat.rendering import Ending, MessageOffsets, render_with_offsets
-from dsd_client.chat.saved_chats import SavedChat
 from dsd_client.chat.turns import SUSPECT_CHARACTERS_PER_TOKEN, Turns
-from dsd_client.detokenizer import Detokenizer
-from dsd_client.documents.files import Document
-from dsd_client.images.encoder import ImageEncoder
-from dsd_client.images.prompt import ImagePrompt, PromptImage, without_images
-from dsd_client.prompt_length import PIECE_CHARACTERS, refuse_count
-from dsd_client.target_model import TargetModel
-from dsd_client.token_cache import TokenCache
+from dsd_client.chat_store.saved_chats import SavedChat
+from dsd_client.processing.control_tokens import ControlTokens
+from dsd_client.processing.detokenizer import Detokenizer
+from dsd_client.processing.images.encoder import ImageEncoder
+from dsd_client.processing.images.prompt import ImagePrompt, PromptImage, without_images
+from dsd_client.processing.output.output_format import OutputFormat, detect_reasoning_format
+from dsd_client.processing.output.output_parser import OutputParser, OutputPart, reasoning_in, text_in
+from dsd_client.processing.prompt_length import PIECE_CHARACTERS, refuse_count
+from dsd_client.processing.reasoning_effort import EFFORT, SWITCH
+from dsd_client.processing.target_model import TargetModel
+from dsd_client.processing.token_cache import TokenCache
 from dsd_core.errors import PromptTooLong, UsageError
 from dsd_core.speculation.images import is_image_token
 from dsd_engine.chat.template import USER, template_source

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from dsd_client.chat.messages import media_note
-from dsd_client.images.encoder import ImageEncoder
-from dsd_client.images.files import MAX_IMAGES, InvalidImage
-from dsd_client.images.prompt import ImageLayout, PromptImage
+from dsd_client.processing.images.encoder import ImageEncoder
+from dsd_client.processing.images.files import MAX_IMAGES, InvalidImage
+from dsd_client.processing.images.prompt import ImageLayout, PromptImage
 from dsd_core.errors import UsageError, cause_of
 
 FIRST_MARK = 0xD900

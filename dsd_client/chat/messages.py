@@ -25,10 +25,10 @@ from pydantic import (
 from pydantic.json_schema import SkipJsonSchema
 from pydantic_core import CoreSchema, PydanticCustomError, from_json
 
-from dsd_client.documents.files import InlineFile
-from dsd_client.documents.parts import document_in
-from dsd_client.images.parts import image_in, with_image_parts
-from dsd_client.surrogates import replace_surrogates
+from dsd_client.chat.documents.files import InlineFile
+from dsd_client.chat.documents.parts import document_in
+from dsd_client.processing.images.parts import image_in, with_image_parts
+from dsd_client.processing.surrogates import replace_surrogates
 from dsd_core.errors import UsageError
 
 

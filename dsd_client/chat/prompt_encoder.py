@@ -11,10 +11,10 @@ beside it, or make SentencePiece add a space. So both neighbours include it, and
 from collections.abc import Iterator, Sequence
 from functools import partial
 
-from dsd_client.chat.control_tokens import ControlTokens
-from dsd_client.prompt_length import PIECE_CHARACTERS, refuse_count, refuse_oversized
-from dsd_client.target_model import TargetModel
-from dsd_client.token_cache import TokenCache
+from dsd_client.processing.control_tokens import ControlTokens
+from dsd_client.processing.prompt_length import PIECE_CHARACTERS, refuse_count, refuse_oversized
+from dsd_client.processing.target_model import TargetModel
+from dsd_client.processing.token_cache import TokenCache
 
 MIN_SEGMENT_CHARACTERS = 256
 """Shorter messages share a segment, since a call to the tokenizer's process costs about as much as this text does."""

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
-from dsd_client.chat.reasoning_effort import with_accepted_effort
 from dsd_client.chat.reasoning_setting import AMOUNTS, SWITCHES
+from dsd_client.processing.reasoning_effort import with_accepted_effort
 from dsd_core.errors import UsageError
 from dsd_engine.chat.reasoning_formats import PROBE_ANSWER, PROBE_QUESTION
 from dsd_engine.chat.template import apply_template

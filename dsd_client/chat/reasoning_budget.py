@@ -6,10 +6,10 @@ from functools import lru_cache
 from typing import Any
 
 from dsd_client.chat.messages import InvalidRequest
-from dsd_client.chat.output_format import OutputFormat, ReasoningBudget, tokens_in
-from dsd_client.chat.reasoning_effort import BUDGET, EFFORT, SWITCH, UNENFORCED_SWITCH, has_switch
-from dsd_client.detokenizer import special_ids
-from dsd_client.token_bytes import partial_tokens
+from dsd_client.processing.detokenizer import special_ids
+from dsd_client.processing.output.output_format import OutputFormat, ReasoningBudget, tokens_in
+from dsd_client.processing.reasoning_effort import BUDGET, EFFORT, SWITCH, UNENFORCED_SWITCH, has_switch
+from dsd_client.processing.token_bytes import partial_tokens
 from dsd_core.errors import ErrorText
 from dsd_engine.chat.reasoning_formats import handles_reasoning
 from dsd_engine.chat.template import template_source

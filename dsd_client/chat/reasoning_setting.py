@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
-from dsd_client.chat.reasoning_effort import (
+from dsd_client.processing.reasoning_effort import (
     BUDGET,
     EFFORT,
     EFFORTS,

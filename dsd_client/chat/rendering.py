@@ -17,9 +17,9 @@ from typing import Any
 from dsd_client.chat import normalisation
 from dsd_client.chat.abridgement import Abridgement
 from dsd_client.chat.normalisation import Message
-from dsd_client.chat.reasoning_effort import with_accepted_effort
 from dsd_client.chat.reminders import place_reminders
 from dsd_client.chat.tools.system_prompt import inline_tools
+from dsd_client.processing.reasoning_effort import with_accepted_effort
 from dsd_core.errors import ErrorText, UsageError
 from dsd_engine.chat.template import apply_template
 from dsd_engine.chat.tool_formats import KIMI, detect_tool_format

@@ -7,23 +7,23 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from dsd_client.chat.answer_reserve import keeps_reserve
 from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.history import REASONING, ChatHistory
 from dsd_client.chat.messages import FunctionTool, InvalidRequest, Message, has_image, to_template_messages
 from dsd_client.chat.old_reasoning import TokenLimits, shorten, without_old_reasoning
-from dsd_client.chat.output_format import OutputFormat, detect_reasoning_format, tag_ids
-from dsd_client.chat.output_parser import OutputParser
-from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.reasoning_budget import with_budget
-from dsd_client.chat.reasoning_effort import BUDGET
 from dsd_client.chat.reminders import is_tool_step
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.schema_descriptions import with_schema_descriptions
 from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
 from dsd_client.chat.tools.schemas import constrain_tools
-from dsd_client.surrogates import replace_surrogates
-from dsd_client.token_cache import TokenCache
+from dsd_client.processing.output.answer_reserve import keeps_reserve
+from dsd_client.processing.output.output_format import OutputFormat, detect_reasoning_format, tag_ids
+from dsd_client.processing.output.output_parser import OutputParser
+from dsd_client.processing.output.output_structure import OutputStructure
+from dsd_client.processing.reasoning_effort import BUDGET
+from dsd_client.processing.surrogates import replace_surrogates
+from dsd_client.processing.token_cache import TokenCache
 from dsd_core.errors import ErrorText, UsageError
 from dsd_engine.chat.reasoning_formats import REASONING_TAGS, ReasoningTags
 from dsd_engine.chat.tool_formats import TAGGED, detect_tool_format

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from dsd_client.conversation_options import ChatKey
+from dsd_client.swarm.conversation_options import ChatKey
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.network import private_file
 from dsd_engine.weights.retention.deletion import Kind, delete

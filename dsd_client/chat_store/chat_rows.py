@@ -16,7 +16,7 @@ from dsd_client.chat_store.errors import ChatDamaged, ChatNotFound
 from dsd_client.chat_store.records import Answer, Chat, ChatHeader, Cut, TokenState, Turn
 from dsd_client.chat_store.schema import PADDING, TABLES_BY_CHAT, row_checksum
 from dsd_client.chat_store.sealing import Seal
-from dsd_client.surrogates import replace_surrogates
+from dsd_client.processing.surrogates import replace_surrogates
 from dsd_core.errors import UsageError
 
 Record = TypeVar("Record")

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from dsd_client.chat_store.records import Answer, Attachment, Output, Turn, new_id
-from dsd_client.images.files import file_bytes
+from dsd_client.processing.images.files import file_bytes
 
 LoadAttachment = Callable[[str], bytes | None]
 """Returns the content of a chat's attachment by its key, or None if that is lost."""

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 from markdown_it import MarkdownIt
 
+from dsd_client.chat_store.literal_text import literal_text
 from dsd_client.chat_store.records import Chat, ChatHeader
-from dsd_client.literal_text import literal_text
 
 EXCERPT_MARGIN = 40
 """The characters of an excerpt on each side of the match."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from dsd_client.embeddings.batching import Batcher
-from dsd_client.surrogates import replace_surrogates
+from dsd_client.processing.surrogates import replace_surrogates
 from dsd_core.errors import PromptTooLong
 from dsd_engine.llama_cpp.embeddings.client import Input
 

@@ -5,11 +5,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from dsd_client.conversation_options import ConversationOptions
 from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.http.keys import Keys
 from dsd_client.gateway.http.owner import OwnerKey
 from dsd_client.gateway.web.controls import Controls
+from dsd_client.swarm.conversation_options import ConversationOptions
 
 
 @dataclass(frozen=True, slots=True)

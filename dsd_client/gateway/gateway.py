@@ -8,9 +8,8 @@ from dataclasses import replace
 from typing import Any
 
 from dsd_client.chat.document_parts import has_documents, with_document_texts
+from dsd_client.chat.documents.extractor import Extractor
 from dsd_client.chat.messages import InvalidRequest
-from dsd_client.client import Client
-from dsd_client.documents.extractor import Extractor
 from dsd_client.embeddings.embedder import Embedder
 from dsd_client.gateway.chats.deleted_chats import DeletedChats
 from dsd_client.gateway.chats.person_chats import PageChats
@@ -29,8 +28,9 @@ from dsd_client.gateway.openai_responses.store import ResponseStore
 from dsd_client.gateway.protocol.errors import Failure, failure, failure_of
 from dsd_client.gateway.protocol.events import ChunkEvent, Finished, ResponseWriter
 from dsd_client.gateway.protocol.inference import Chat, InferenceRequest
-from dsd_client.images.prompt import release_files
-from dsd_client.own_node import is_served_for, wake_own_node
+from dsd_client.processing.images.prompt import release_files
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.own_node import is_served_for, wake_own_node
 from dsd_core.errors import DsdError, ErrorText, PeerLost
 from dsd_core.reporting.swarm_wait import SwarmWait
 

@@ -21,7 +21,21 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, ove
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_client.arguments import (
+from dsd_client.chat.chat_answer import ChatAnswer, ChatChunk
+from dsd_client.chat.messages import InvalidRequest
+from dsd_client.embeddings.results import RankedDocument
+from dsd_client.processing.message_types import Message, Messages
+from dsd_client.processing.results import Chunk, PromptScores, Result
+from dsd_client.processing.target_model import TargetModel
+from dsd_client.sdk.batch import END, map_in_order
+from dsd_client.sdk.chat_turn import BatchOptions, ChatOptions, ChatSettings, ChatTurn
+from dsd_client.sdk.concurrency_limit import ConcurrencyLimit, Slot
+from dsd_client.sdk.error_wording import naming_arguments
+from dsd_client.sdk.lazy_resource import LazyResource
+from dsd_client.sdk.model_watch import ModelReplaced, ModelWatch
+from dsd_client.sdk.retries import Retries
+from dsd_client.sdk.streams import ChatStream, CompletionStream, Stream
+from dsd_client.swarm.arguments import (
     TEXT,
     WHOLE,
     RequestOptions,
@@ -32,26 +46,12 @@ from dsd_client.arguments import (
     require,
     texts_of,
 )
-from dsd_client.chat.chat_answer import ChatAnswer, ChatChunk
-from dsd_client.chat.messages import InvalidRequest
-from dsd_client.client import Client as SwarmClient
-from dsd_client.conversation_options import MAX_NEW_TOKENS, Parsed
-from dsd_client.deadline import Deadline
-from dsd_client.embeddings.results import RankedDocument
-from dsd_client.message_types import Message, Messages
-from dsd_client.own_node import is_served_for, wake_own_node
-from dsd_client.peers.peer_view import PeerView
-from dsd_client.results import Chunk, PromptScores, Result
-from dsd_client.sdk.batch import END, map_in_order
-from dsd_client.sdk.chat_turn import BatchOptions, ChatOptions, ChatSettings, ChatTurn
-from dsd_client.sdk.concurrency_limit import ConcurrencyLimit, Slot
-from dsd_client.sdk.error_wording import naming_arguments
-from dsd_client.sdk.lazy_resource import LazyResource
-from dsd_client.sdk.model_watch import ModelReplaced, ModelWatch
-from dsd_client.sdk.retries import Retries
-from dsd_client.sdk.streams import ChatStream, CompletionStream, Stream
-from dsd_client.session.output_stream import AnswerStream
-from dsd_client.target_model import TargetModel
+from dsd_client.swarm.client import Client as SwarmClient
+from dsd_client.swarm.conversation_options import MAX_NEW_TOKENS, Parsed
+from dsd_client.swarm.deadline import Deadline
+from dsd_client.swarm.own_node import is_served_for, wake_own_node
+from dsd_client.swarm.peers.peer_view import PeerView
+from dsd_client.swarm.session.output_stream import AnswerStream
 from dsd_core.errors import DsdError, ErrorText, UsageError
 from dsd_core.planning.needs import SwarmModel
 from dsd_core.speculation.drafting.contexts import Drafter

@@ -4,7 +4,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from dsd_client.arguments import WHOLE, require
+from dsd_client.swarm.arguments import WHOLE, require
 from dsd_core.errors import UsageError
 
 INITIAL_CONCURRENCY = 16

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 
 from dsd_client.chat.chat_arguments import message_dicts
-from dsd_client.message_types import Message
+from dsd_client.processing.message_types import Message
 
 SYSTEM_ROLES = ("system", "developer")
 

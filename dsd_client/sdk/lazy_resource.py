@@ -7,8 +7,8 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Generic, TypeVar
 
-from dsd_client.client import OTHER_LOOP
-from dsd_client.forks import require_own
+from dsd_client.swarm.client import OTHER_LOOP
+from dsd_client.swarm.forks import require_own
 from dsd_core.errors import ErrorText, UsageError
 from dsd_core.system.tasks import run_shielded
 

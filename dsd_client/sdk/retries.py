@@ -6,8 +6,8 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from typing import TypeVar
 
-from dsd_client.deadline import Deadline
 from dsd_client.sdk.concurrency_limit import Slot
+from dsd_client.swarm.deadline import Deadline
 from dsd_core.errors import DsdError, OutOfCapacity
 
 Item = TypeVar("Item")

@@ -6,7 +6,7 @@ from typing import Any, Self
 from typing_extensions import TypeVar
 
 from dsd_client.chat.chat_answer import ChatAnswer, ChatChunk
-from dsd_client.results import Chunk, Result
+from dsd_client.processing.results import Chunk, Result
 from dsd_core.errors import UsageError
 
 Item = TypeVar("Item")

@@ -7,7 +7,7 @@ The papers' three ideas are in these files:
     semantic importance (of DSD)   drafts that are not key tokens may be accepted as near misses  `acceptance/importance.py`
 
 Start at `frames.py`, which has the two messages. Then read `tree.py`, and `session.py`, whose `step(event, now)` returns
-actions. `dsd_client/session/driver.py` performs them. `drafting/` supplies the drafts, and `sampling/` the verdicts.
+actions. `dsd_client/swarm/session/driver.py` performs them. `drafting/` supplies the drafts, and `sampling/` the verdicts.
 
 `ahead/` lets a node with the whole model decode without waiting for its client.
 

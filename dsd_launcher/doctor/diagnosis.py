@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import combinations
 
-from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_core.errors import DsdError, Refused
 from dsd_core.local_state.home_files import Phase
 from dsd_core.membership.record import NOT_DIALLABLE, PeerRecord, Role, State

@@ -6,10 +6,10 @@ from contextlib import suppress
 from ipaddress import ip_address
 from itertools import permutations
 
-from dsd_client.peers.contact import Contact
-from dsd_client.peers.dialler import Dialler
-from dsd_client.peers.peer_list import FOR_ROUTING, PeerList, list_stages
-from dsd_client.peers.swarm import Swarm
+from dsd_client.swarm.peers.contact import Contact
+from dsd_client.swarm.peers.dialler import Dialler
+from dsd_client.swarm.peers.peer_list import FOR_ROUTING, PeerList, list_stages
+from dsd_client.swarm.peers.swarm import Swarm
 from dsd_core.errors import DsdError
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId, public_bytes_of

@@ -17,7 +17,7 @@ from dsd_launcher.upgrade.environment import copied_environment
 from dsd_launcher.upgrade.source import Source
 from dsd_launcher.upgrade.steps import UpgradeFailed
 
-PROGRAM_MODULES = ("dsd_launcher.up", "dsd_launcher.gateway", "dsd_node.commands.start", "dsd_client.commands.serve")
+PROGRAM_MODULES = ("dsd_launcher.up", "dsd_launcher.gateway", "dsd_node.commands.start", "dsd_client.cli.commands.serve")
 """The main modules of the three processes of `dsd up`."""
 
 

@@ -12,5 +12,5 @@ In a move, running nodes change their spans, for example to give layers to a new
     2. Propose. An idle node advertises its next span, and downloads it while it serves the old one (`moves.py`).
     3. Reload. Once all moving nodes are ready, each gives its requests 3 s, and loads the new span. If that fails, it
        returns to the old one (`dsd_node/node.py`).
-    4. Resume. Requests fail over to another pipeline, or wait for the new one (`dsd_client/failover/search.py`).
+    4. Resume. Requests fail over to another pipeline, or wait for the new one (`dsd_client/swarm/failover/search.py`).
 """

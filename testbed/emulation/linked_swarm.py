@@ -3,10 +3,10 @@
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
-from dsd_client.bench.comparison import Comparison, compare
-from dsd_client.bench.modes import MODES, Mode
-from dsd_client.client import Client
-from dsd_client.emulation.linked_swarm import LinkedSwarm, linked_swarm
+from dsd_client.cli.bench.comparison import Comparison, compare
+from dsd_client.cli.bench.modes import MODES, Mode
+from dsd_client.cli.emulation.linked_swarm import LinkedSwarm, linked_swarm
+from dsd_client.swarm.client import Client
 from dsd_engine.pytorch.model import resolve
 from dsd_engine.weights import toy_model
 from testbed.emulation.sleeping_drafter import SleepingDrafts

@@ -8,7 +8,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, replace
 from random import Random
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import DsdError, PromptTooLong
 from testbed.simulation.machine import Computer, Machine
 from testbed.simulation.model import GIB, LLAMA_70B, MIB

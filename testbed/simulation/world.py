@@ -25,7 +25,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.joining.seed_records import seed_records
 from dsd_core.network.seeds import Seeds

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from dsd_client.emulation.link import MAX_BUFFERED_BYTES, Link
-from dsd_client.emulation.link_process import LinkProcess
+from dsd_client.cli.emulation.link import MAX_BUFFERED_BYTES, Link
+from dsd_client.cli.emulation.link_process import LinkProcess
 from dsd_core.address import Address
 from tests.conftest import eventually, time_limit
 

@@ -3,10 +3,10 @@
 import pytest
 
 from benchmarks.papers.table1 import ROWS
-from dsd_client.bench.comparison import Comparison
-from dsd_client.bench.modes import BLOCKING, DSI, OFF
-from dsd_client.bench.papers_report import DsiSpeedups, dsi_bound_ms
-from tests.client.bench.test_comparison import answer
+from dsd_client.cli.bench.comparison import Comparison
+from dsd_client.cli.bench.modes import BLOCKING, DSI, OFF
+from dsd_client.cli.bench.papers_report import DsiSpeedups, dsi_bound_ms
+from tests.client.cli.bench.test_comparison import answer
 
 
 def test_table1_speedup_charges_si_a_forward_pass_per_rejection() -> None:

@@ -21,10 +21,10 @@ from benchmarks.real_models.quality_batch import Batcher
 from benchmarks.real_models.recorded_drafters import TranslatedDrafter
 from benchmarks.real_models.recording import Position, Recording, finish_all
 from benchmarks.real_models.replay import replayed_seconds
-from dsd_client.bench.grading import final_number
-from dsd_client.bench.intervals import PairedLoss, mean_interval
-from dsd_client.session.token_classes import token_texts
-from dsd_client.target_model import TargetModel
+from dsd_client.cli.bench.grading import final_number
+from dsd_client.cli.bench.intervals import PairedLoss, mean_interval
+from dsd_client.processing.target_model import TargetModel
+from dsd_client.swarm.session.token_classes import token_texts
 from dsd_core.speculation.acceptance.acceptance import Exact
 from dsd_core.speculation.acceptance.zones import Zones
 from dsd_core.speculation.drafting.contexts import Contexts
@@ -34,7 +34,7 @@ from dsd_engine.drafters.local import load_drafter
 from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.weights import toy_model
 from testbed.emulation.verdicts import generate
-from tests.client.drafters.test_translated_drafter import foreign  # noqa: F401
+from tests.client.swarm.drafters.test_translated_drafter import foreign  # noqa: F401
 
 QUESTIONS = ("Question: Tom has 3 apples. He buys 4 more. How many apples does Tom have?\nAnswer:", "Question: Ann")
 MATH = "--dataset gsm8k --tolerances 0.5,1,2"

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from dsd_client.client import Client
-from dsd_client.peers import stage
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.peers import stage
 from dsd_core.speculation.schedules import schedule
 from dsd_core.speculation.schedules.ahead_choice import AheadChoice
 from dsd_core.speculation.schedules.estimates import Estimates

@@ -32,7 +32,7 @@ from tests.zygote import ONLINE_PYTHON
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = (
     "README.md", "CONTRIBUTING.md", "ARCHITECTURE.md", "BENCHMARKS.md", "SECURITY.md", "dsd_engine/weights/toy_model/README.md",
-    "dsd_client/drafters/caches/README.md", "tests/faults/README.md",
+    "dsd_client/swarm/drafters/caches/README.md", "tests/faults/README.md",
     *sorted(f"docs/{page.name}" for page in ROOT.glob("docs/*.md")),
 )  # fmt: skip
 ELSEWHERE = {"ssh", "docker", "systemctl", "journalctl"}

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
 from testbed.processes import KILL, spawn
 from tests.conftest import TinyModel
 from tests.zygote import MARK

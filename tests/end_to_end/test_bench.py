@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.bench.modes import MODES
+from dsd_client.cli.bench.modes import MODES
 from dsd_core.errors import PluginFailed
 from tests.conftest import TinyModel
 from tests.end_to_end.conftest import Commands

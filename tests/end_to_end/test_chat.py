@@ -19,8 +19,8 @@ from pathlib import Path
 import pytest
 from transformers import PreTrainedTokenizerFast
 
-from dsd_client.conversation_options import MAX_NEW_TOKENS
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
+from dsd_client.swarm.conversation_options import MAX_NEW_TOKENS
 from testbed.processes import spawn
 from tests.conftest import POSITIONS, TinyModel
 from tests.end_to_end.conftest import SECONDS, Commands, ended
@@ -319,7 +319,7 @@ def test_resume_continues_the_saved_chat(commands: Commands, join: list[str]) ->
     assert "hello: this chat is damaged" in chat("", "--resume")[1]
 
 
-IN_SMALL_SESSIONS = "from dsd_client.commands import chat; chat.INITIAL_CONTEXT_TOKENS = 40"
+IN_SMALL_SESSIONS = "from dsd_client.cli.commands import chat; chat.INITIAL_CONTEXT_TOKENS = 40"
 
 
 @pytest.mark.faults("commands")

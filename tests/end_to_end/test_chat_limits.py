@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from dsd_client.terminal.keyboard import LINES_NOTICE
+from dsd_client.cli.terminal.keyboard import LINES_NOTICE
 from tests.client.chat_store.sample_chats import saved_chats
 from tests.conftest import POSITIONS
 from tests.end_to_end.conftest import SECONDS, ended

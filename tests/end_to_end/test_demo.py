@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.conversation_options import SPECULATIONS
+from dsd_client.swarm.conversation_options import SPECULATIONS
 from dsd_engine.weights import toy_model
 from tests.end_to_end.conftest import SECONDS, Commands, ended
 

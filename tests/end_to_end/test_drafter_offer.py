@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 from huggingface_hub import constants
 
-from dsd_client.commands.drafter_offer import FILE, offer_drafter, read_answers
+from dsd_client.cli.commands.drafter_offer import FILE, offer_drafter, read_answers
 from dsd_core.network import private_file
 from tests.end_to_end.conftest import SECONDS
 from tests.end_to_end.test_chat import Terminal

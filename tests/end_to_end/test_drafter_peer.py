@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
 from tests.conftest import TinyModel
 from tests.end_to_end.conftest import Commands, ended
 

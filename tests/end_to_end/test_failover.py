@@ -6,8 +6,8 @@ import signal
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalNode
+from dsd_client.cli.emulation.local_swarm import LocalNode
+from dsd_client.swarm.client import Client
 from dsd_core.errors import NoPeers
 from tests.conftest import TinyModel
 from tests.faulty_swarm import PROMPT, FaultySwarm, Reader

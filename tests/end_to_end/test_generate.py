@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from tokenizers import Tokenizer, models
 
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
 from dsd_core.address import Address
 from dsd_core.network.joining.join_token import JoinToken
 from tests.conftest import TinyModel

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalNode, LocalSwarm
+from dsd_client.swarm.client import Client
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.joining.last_swarm import LastSwarm

@@ -8,7 +8,7 @@ import textwrap
 
 import pytest
 
-from dsd_client.emulation.local_swarm import LocalSwarm, spans
+from dsd_client.cli.emulation.local_swarm import LocalSwarm, spans
 from dsd_core.errors import DsdError
 from testbed.processes import spawn
 from tests.conftest import TinyModel
@@ -205,7 +205,7 @@ def test_ctrl_c_during_swarm_startup_leaves_no_process(commands: Commands, targe
     """One node is ready and the other is not."""
     script = """
         import asyncio, json, os, signal, sys
-        from dsd_client.emulation import local_swarm
+        from dsd_client.cli.emulation import local_swarm
         ready = local_swarm._ready
 
         async def half_ready(process, log):

@@ -82,5 +82,5 @@ def test_an_unknown_exporter_is_reported_and_generation_continues(commands: Comm
 
 @pytest.mark.faults("commands")
 def test_importing_the_client_does_not_import_opentelemetry() -> None:
-    program = "import sys, dsd_client, dsd_client.client, dsd_client.__main__; sys.exit('opentelemetry' in sys.modules)"
+    program = "import sys, dsd_client, dsd_client.swarm.client, dsd_client.__main__; sys.exit('opentelemetry' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program]).returncode == 0

@@ -12,7 +12,7 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
 from dsd_core.network.http_server import listen
 from dsd_engine.weights import toy_model
 from testbed.processes import spawn

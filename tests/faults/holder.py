@@ -8,7 +8,7 @@ import sys
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_node.limits.kv_budget import share_of
 from dsd_node.limits.quotas import MAX_SESSIONS, PEER_SHARE
 

@@ -12,11 +12,11 @@ from itertools import count
 
 import pytest
 
-from dsd_client.bench import deep_turns, timed_run
-from dsd_client.client import Client
-from dsd_client.commands.bench_report import bench_report
-from dsd_client.commands.options import GenerationOptions
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.bench import deep_turns, timed_run
+from dsd_client.cli.commands.bench_report import bench_report
+from dsd_client.cli.commands.options import GenerationOptions
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
+from dsd_client.swarm.client import Client
 from testbed.emulation.thin_model import write_pair
 from testbed.processes import run_to_end
 from tests.engine.weights.gguf import tiny_models

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
+from dsd_client.swarm.client import Client
 from dsd_core.network.joining.last_swarm import LastSwarm
 from tests.conftest import TinyModel, eventually
 

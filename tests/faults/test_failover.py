@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.emulation.link import Way
-from dsd_client.emulation.local_swarm import LocalNode
+from dsd_client.cli.emulation.link import Way
+from dsd_client.cli.emulation.local_swarm import LocalNode
+from dsd_client.swarm.client import Client
 from tests import blockable_node
 from tests.conftest import TinyModel
 from tests.faults.promises import BLOCKED_SECONDS, KILLED_SECONDS, SILENT_SECONDS

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from dsd_client import SamplingParams
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_engine.pytorch.model import resolve
 from dsd_engine.weights import toy_model
-from tests.client.session.test_auditing import heard
+from tests.client.swarm.session.test_auditing import heard
 from tests.conftest import InProcessSwarm
 
 pytestmark = pytest.mark.faults("audits")

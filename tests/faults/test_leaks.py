@@ -12,8 +12,8 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalNode, LocalSwarm
+from dsd_client.swarm.client import Client
 from testbed.processes import KILL, spawn_async
 from tests.conftest import TinyModel, eventually
 from tests.faults import holder

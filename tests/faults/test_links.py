@@ -9,9 +9,9 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.emulation.link import Link, Way
-from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
+from dsd_client.cli.emulation.link import Link, Way
+from dsd_client.cli.emulation.local_swarm import LocalNode, LocalSwarm
+from dsd_client.swarm.client import Client
 from dsd_core.address import Address
 from dsd_core.wire.v1 import stage_pb2
 from tests.conftest import TinyModel

@@ -12,8 +12,8 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalNode, LocalSwarm
+from dsd_client.swarm.client import Client
 from dsd_core.errors import OutOfCapacity
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.rpc.stubs import stage_stub

@@ -4,9 +4,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from dsd_client.capacity import prompt_too_long
-from dsd_client.client import Client
-from dsd_client.peers.peer_view import PeerView, Survey
+from dsd_client.swarm.capacity import prompt_too_long
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.peers.peer_view import PeerView, Survey
 from tests.client.gateway.answer_script import FAILURE
 from tests.client.gateway.chat_page import (
     IS_IDLE,

@@ -3,7 +3,7 @@
 import pytest
 import pytest_asyncio
 
-from dsd_client.chat import answer_reserve
+from dsd_client.processing.output import answer_reserve
 from tests.client.gateway.answer_script import thought
 from tests.client.gateway.chat_page import (
     ask,

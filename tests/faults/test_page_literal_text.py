@@ -4,9 +4,9 @@ import json
 
 import pytest
 
+from tests.client.cli.terminal.literal_cases import FORMATTED, REAL_ANSWERS, VERBATIM, first_loss
 from tests.client.gateway.chat_page import browser, page
 from tests.client.gateway.conftest import client, served_gateway
-from tests.client.terminal.literal_cases import FORMATTED, REAL_ANSWERS, VERBATIM, first_loss
 
 pytestmark = pytest.mark.faults("web")
 

@@ -11,8 +11,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from dsd_client.peers.peer_view import PeerView, Survey, listing
-from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_client.swarm.peers.peer_view import PeerView, Survey, listing
+from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
 from dsd_core.errors import AddressInUse, NoPeers, TimedOut
 from dsd_core.membership.departures import Departure

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from dsd_client.gateway.models.served_model import ServedModel
-from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_core.errors import UsageError
 from dsd_core.membership.orders import Order, OrderedModel, SwitchInfo
 from tests.client.gateway.browser import SECONDS

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from dsd_client import SyncClient
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from tests.client.gateway.test_harnesses import expected, log_probs
-from tests.client.session.test_long_prompts import PROMPT, slow_down
+from tests.client.swarm.session.test_long_prompts import PROMPT, slow_down
 from tests.conftest import LAYERS
 from tests.releases import QUESTION, ROOT, node
 

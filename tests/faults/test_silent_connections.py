@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalNode, LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalNode, LocalSwarm
+from dsd_client.swarm.client import Client
 from dsd_core.network.channels import SERVER_OPTIONS
 from testbed.processes import run_to_end
 from tests.conftest import TinyModel, eventually

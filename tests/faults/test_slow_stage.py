@@ -4,10 +4,10 @@ import time
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_node.stage import downstream, inbox
 from dsd_node.stage.downstream import Downstream
-from tests.client.session.test_long_prompts import slow_down
+from tests.client.swarm.session.test_long_prompts import slow_down
 from tests.conftest import build_model, save, swarm_of
 
 pytestmark = pytest.mark.faults("failover")

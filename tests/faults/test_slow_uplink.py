@@ -6,9 +6,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.emulation.link import Link
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.emulation.link import Link
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
+from dsd_client.swarm.client import Client
 from dsd_core.address import Address
 from dsd_core.wire.activations import Activations
 from dsd_engine.weights import toy_model

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
+from dsd_client.swarm.client import Client
 from dsd_core.errors import StorageFull
 from dsd_core.network.banned_peers import StruckPeers
 from testbed.processes import spawn_async

@@ -7,19 +7,19 @@ import pytest
 import pytest_asyncio
 import torch
 
-from dsd_client.client import Client
-from dsd_client.commands.bench import Bench, bench
-from dsd_client.commands.demo import PROMPTS
-from dsd_client.commands.options import GenerationOptions
-from dsd_client.emulation.local_swarm import LocalSwarm
-from dsd_client.session import lane_link
+from dsd_client.cli.commands.bench import Bench, bench
+from dsd_client.cli.commands.demo import PROMPTS
+from dsd_client.cli.commands.options import GenerationOptions
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.session import lane_link
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.schedules.warm_start import WarmStartCache
 from dsd_engine.weights import toy_model
-from dsd_training.eagle.export import export_head
-from dsd_training.eagle.head import EagleHead
-from dsd_training.eagle.traces import Trace, generate_traces
-from dsd_training.shapes import load_model
+from testbed.training.eagle.export import export_head
+from testbed.training.eagle.head import EagleHead
+from testbed.training.eagle.traces import Trace, generate_traces
+from testbed.training.shapes import load_model
 
 pytestmark = pytest.mark.faults("gguf")
 

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from dsd_client.chat.output_format import TAG, OutputFormat
+from dsd_client.processing.output.output_format import TAG, OutputFormat
 from dsd_engine.chat.tool_formats import LFM
 from tests.client.chat.family_turns import FAMILIES, model_of, parts_of, summary
 from tests.scale import count

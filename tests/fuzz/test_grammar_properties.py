@@ -11,10 +11,10 @@ import jsonschema_rs
 import numpy as np
 import pytest
 
-from dsd_client.chat.output_format import OutputFormat, tag_ids
-from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.tools.grammar import completion_grammar
-from dsd_client.detokenizer import Detokenizer
+from dsd_client.processing.detokenizer import Detokenizer
+from dsd_client.processing.output.output_format import OutputFormat, tag_ids
+from dsd_client.processing.output.output_structure import OutputStructure
 from dsd_core.errors import UsageError
 from dsd_core.speculation.sampling.target import Grammar
 from dsd_engine.chat import tool_formats as formats

@@ -25,7 +25,7 @@ from tests.scale import count
 pytestmark = pytest.mark.scaled("core")
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = ("dsd_core", "dsd_engine", "dsd_node", "dsd_client", "dsd_training", "benchmarks")
+PACKAGES = ("dsd_core", "dsd_engine", "dsd_node", "dsd_client", "testbed/training", "benchmarks")
 
 MODULES = {"pickle", "cPickle", "_pickle", "marshal", "shelve", "dill", "cloudpickle", "joblib", "yaml", "jsonpickle"}
 CALLS = {"eval", "exec", "compile", "__import__"}

@@ -5,7 +5,7 @@ from dataclasses import replace
 import grpc.aio
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import Code, DsdError, OutOfCapacity, ProtocolError, Refused
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.record import Capacity, PlacementInfo

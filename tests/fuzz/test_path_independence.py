@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from tokenizers import AddedToken
 
-from dsd_client.chat.output_format import TAG, OutputFormat, tag_ids
 from dsd_client.chat.reasoning_budget import with_budget
-from dsd_client.chat.reasoning_effort import BUDGET
 from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
+from dsd_client.processing.output.output_format import TAG, OutputFormat, tag_ids
+from dsd_client.processing.reasoning_effort import BUDGET
 from dsd_core.speculation.sampling.target import Grammar
 from dsd_engine.chat import tool_formats as formats
 from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING, INKLING_REASONING, REASONING_TAGS

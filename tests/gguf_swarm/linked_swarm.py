@@ -5,8 +5,8 @@ from itertools import count, permutations
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.session.lane_link import LaneLink
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.session.lane_link import LaneLink
 from dsd_core.address import Address
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_node.uplink import links

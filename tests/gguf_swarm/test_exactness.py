@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from dsd_client import SamplingParams
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from tests.conftest import InProcessSwarm, TinyModel
 from tests.engine.weights.gguf.twin import Twin
 

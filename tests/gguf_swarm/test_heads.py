@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import pytest_asyncio
 
-from dsd_client.client import Client
-from dsd_client.commands import remember
+from dsd_client.cli.commands import remember
+from dsd_client.swarm.client import Client
 from dsd_core.speculation.events import Prune
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.session import Session

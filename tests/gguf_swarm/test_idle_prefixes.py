@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from dsd_client.session import prefix_lookup
+from dsd_client.swarm.session import prefix_lookup
 from dsd_core.errors import DsdError
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
 from dsd_engine.llama_cpp.span import LlamaSpan

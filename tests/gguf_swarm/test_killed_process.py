@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.address import Address
 from dsd_core.system.tasks import cancel_all
 from dsd_engine.llama_cpp.ipc import process

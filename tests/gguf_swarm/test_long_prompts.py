@@ -1,6 +1,6 @@
 """Interrupted and shared prefills on llama.cpp."""
 
-from tests.client.session.test_long_prompts import (  # noqa: F401  # collected here with the GGUF target
+from tests.client.swarm.session.test_long_prompts import (  # noqa: F401  # collected here with the GGUF target
     caching,
     test_a_copy_succeeds_if_it_runs_before_another_session_truncates_its_prefix,
     test_a_planned_copy_never_gets_the_tokens_of_a_session_that_took_its_prefix_over,

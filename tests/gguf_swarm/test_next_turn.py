@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from testbed.emulation.virtual_gpu.machine import pc
 from tests.virtual_gpu import Planned
 

@@ -15,7 +15,7 @@ import pytest
 import pytest_asyncio
 
 import dsd_core
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.schedules import replanning
 from dsd_engine.llama_cpp.ipc import process

@@ -4,14 +4,14 @@ from typing import Any
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import Refused
 from testbed.simulation.world import in_real_time
-from tests.client.drafters import test_remote_drafter as drafting
-from tests.client.drafters.conftest import start_drafter  # noqa: F401  # a fixture
-from tests.client.session import test_auditing as audits
-from tests.client.session import test_failover as failover
-from tests.client.session.test_failover import replicas  # noqa: F401  # a fixture
+from tests.client.swarm.drafters import test_remote_drafter as drafting
+from tests.client.swarm.drafters.conftest import start_drafter  # noqa: F401  # a fixture
+from tests.client.swarm.session import test_auditing as audits
+from tests.client.swarm.session import test_failover as failover
+from tests.client.swarm.session.test_failover import replicas  # noqa: F401  # a fixture
 from tests.conftest import InProcessSwarm
 from tests.engine.weights.gguf.twin import Twin
 

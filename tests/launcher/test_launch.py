@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import ModelNotFound, NoPeers, Refused, UsageError
 from dsd_core.local_state.home_files import Setup, State
 from dsd_launcher.agents import claude_files, launch

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from dsd_client.__main__ import cli as client_cli
-from dsd_client.peers.exclusions import parse_trusted
+from dsd_client.swarm.peers.exclusions import parse_trusted
 from dsd_core.address import Address
 from dsd_core.cli import settings
 from dsd_core.errors import UsageError

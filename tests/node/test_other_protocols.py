@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.commands.status import status
+from dsd_client.cli.commands.status import status
 from dsd_client.gateway.models.waiting import ClientOpener
-from dsd_client.peers.peer_list import PeerList
+from dsd_client.swarm.peers.peer_list import PeerList
 from dsd_core.errors import DsdError
 from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.system.tasks import in_background

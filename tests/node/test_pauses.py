@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from dsd_client.commands.status import status
+from dsd_client.cli.commands.status import status
 from dsd_core.errors import DsdError, NoPeers, Refused
 from dsd_core.membership.record import Role, State
 from dsd_node import control

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import grpc.aio
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.session.lane_source import LaneSource
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.session.lane_source import LaneSource
 from dsd_core.errors import DsdError, OutOfCapacity, Refused, StorageFull, UsageError
 from dsd_core.network.status import LOADING
 from dsd_engine.llama_cpp.runtime import GgufRuntime

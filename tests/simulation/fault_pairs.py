@@ -8,7 +8,7 @@ from dataclasses import replace
 from itertools import combinations, pairwise, product
 from typing import NamedTuple
 
-from dsd_client.session.lane_link import LaneLink
+from dsd_client.swarm.session.lane_link import LaneLink
 from dsd_core.errors import DsdError
 from dsd_node.sizing import Sizing
 from testbed.simulation.machine import Computer

@@ -8,7 +8,7 @@ from itertools import chain
 from random import Random
 from typing import Any
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.network.access.control import AccessControl
 from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.ledger import Ledger

@@ -7,7 +7,7 @@ from collections import Counter, deque
 from contextlib import suppress
 from weakref import WeakKeyDictionary
 
-from dsd_client.session.lane_source import LaneSource
+from dsd_client.swarm.session.lane_source import LaneSource
 from dsd_core.errors import DsdError
 from dsd_core.speculation.frames import Frame, Grant
 from dsd_node.placement.current_model import Cause, Move

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import DsdError
 from dsd_core.network.access.control import AccessControl
 from dsd_core.network.joining.last_swarm import LastSwarm

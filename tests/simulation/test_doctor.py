@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.commands.status import status
+from dsd_client.cli.commands.status import status
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
 from dsd_core.local_state.home_files import Phase, Setup, State

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.peers.swarm import Swarm
+from dsd_client.swarm.peers.swarm import Swarm
 from dsd_core.activations.choice import LAN_ROUND_TRIP
 from dsd_core.address import Address
 from dsd_core.membership.membership import MembershipConfig

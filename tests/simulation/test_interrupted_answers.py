@@ -2,7 +2,7 @@
 
 import asyncio
 
-from dsd_client.session.setup import BRANCH_SLACK
+from dsd_client.swarm.session.setup import BRANCH_SLACK
 from dsd_node.sizing import Sizing
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import MIB, FakeModel

@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.failover.search import PipelineSearch
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.failover.search import PipelineSearch
 from dsd_core.errors import Refused
 from dsd_core.network.access.control import AccessControl
 from dsd_core.planning.absence import patience_seconds
@@ -159,7 +159,7 @@ def test_a_request_that_floods_its_stages_with_lanes_is_noticed(monkeypatch):
 
 
 def wait_at_most(monkeypatch, seconds):
-    patience = "dsd_client.failover.budget.patience_seconds"
+    patience = "dsd_client.swarm.failover.budget.patience_seconds"
     monkeypatch.setattr(patience, lambda price=math.inf: min(seconds, patience_seconds(price)))
 
 

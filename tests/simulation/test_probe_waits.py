@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.failover.timers import PROBE_WAIT_SECONDS
-from dsd_client.peers.pipeline_choice import RouteConstraints
+from dsd_client.swarm.failover.timers import PROBE_WAIT_SECONDS
+from dsd_client.swarm.peers.pipeline_choice import RouteConstraints
 from testbed.simulation.world import simulated
 from tests.simulation.fault_pairs import COMPUTER, MAX_SECONDS, PROMPT, TOKENS, Fault, inflict, start_replicas
 

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.peers.contact import Contact
-from dsd_client.peers.directory import MAX_UNLISTED_SECONDS
-from dsd_client.peers.informants import PeerDiscovery
+from dsd_client.swarm.peers.contact import Contact
+from dsd_client.swarm.peers.directory import MAX_UNLISTED_SECONDS
+from dsd_client.swarm.peers.informants import PeerDiscovery
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
 from dsd_core.network.access.control import AccessControl

@@ -8,7 +8,7 @@ from contextlib import aclosing, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import DsdError, PromptTooLong
 from dsd_core.system.tasks import TaskSet
 from testbed.simulation.machine import Load, Machine

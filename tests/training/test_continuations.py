@@ -4,9 +4,9 @@ from pathlib import Path
 import torch
 
 from dsd_engine.weights.toy_model import DRAFTER
-from dsd_training.continuations import continuations, read_texts
-from dsd_training.shapes import load_model
-from dsd_training.vocabulary import END_ID, load_tokenizer
+from testbed.training.continuations import continuations, read_texts
+from testbed.training.shapes import load_model
+from testbed.training.vocabulary import END_ID, load_tokenizer
 
 
 def test_batched_continuations_equal_single_ones_in_prompt_order() -> None:

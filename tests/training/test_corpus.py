@@ -3,8 +3,8 @@ from pathlib import Path
 from random import Random
 from textwrap import indent
 
-from dsd_training.corpus import Difficulty, Document, gsm8k, library_functions, made_up
-from dsd_training.curriculum import Library, target_mix
+from testbed.training.corpus import Difficulty, Document, gsm8k, library_functions, made_up
+from testbed.training.curriculum import Library, target_mix
 
 
 def _gsm8k_file(folder: Path) -> Path:

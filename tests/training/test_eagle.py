@@ -7,12 +7,12 @@ import torch
 
 from dsd_engine.weights.toy_model import TARGET
 from dsd_engine.weights.toy_model.word_problems import DataSplit, draw
-from dsd_training.continuations import continuations
-from dsd_training.eagle.head import EagleHead
-from dsd_training.eagle.traces import TAPS, generate_traces, load_traces, save_traces
-from dsd_training.learner import Learner
-from dsd_training.shapes import load_model
-from dsd_training.vocabulary import END_ID, load_tokenizer
+from testbed.training.continuations import continuations
+from testbed.training.eagle.head import EagleHead
+from testbed.training.eagle.traces import TAPS, generate_traces, load_traces, save_traces
+from testbed.training.learner import Learner
+from testbed.training.shapes import load_model
+from testbed.training.vocabulary import END_ID, load_tokenizer
 
 SOLVED = draw(Random(0), DataSplit.TRAIN, 2)
 TEXTS = [f"{SOLVED.prompt} {SOLVED.solution[:-1]}", "Question: Tom has", "def add(a, b):"]

@@ -5,9 +5,9 @@ import pytest
 import torch
 from transformers import Qwen3Config, Qwen3ForCausalLM
 
-from dsd_training.learner import Learner, rate
-from dsd_training.losses import Distillation, NextToken
-from dsd_training.packing import Batch
+from testbed.training.learner import Learner, rate
+from testbed.training.losses import Distillation, NextToken
+from testbed.training.packing import Batch
 
 
 def _tiny(seed: int) -> Qwen3ForCausalLM:

@@ -1,7 +1,7 @@
 import pytest
 import torch
 
-from dsd_training.muon import Muon, orthogonalise
+from testbed.training.muon import Muon, orthogonalise
 
 
 def test_orthogonalisation_brings_singular_values_near_one() -> None:

@@ -3,9 +3,9 @@ from itertools import islice
 from tokenizers import Tokenizer
 
 from dsd_engine.weights.toy_model import TARGET
-from dsd_training.corpus import Document
-from dsd_training.packing import Row, batches, encode, rows
-from dsd_training.vocabulary import END_ID, load_tokenizer
+from testbed.training.corpus import Document
+from testbed.training.packing import Row, batches, encode, rows
+from testbed.training.vocabulary import END_ID, load_tokenizer
 
 
 def _row(*tokens: int) -> Row:

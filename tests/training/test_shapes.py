@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from dsd_engine.weights.toy_model import TARGET
-from dsd_training.shapes import drafter_config, export, load_model, narrowed, new_model, target_config
-from dsd_training.vocabulary import load_tokenizer
+from testbed.training.shapes import drafter_config, export, load_model, narrowed, new_model, target_config
+from testbed.training.vocabulary import load_tokenizer
 
 
 def test_narrowing_preserves_distances_between_token_embeddings() -> None:

@@ -2,7 +2,7 @@ import pytest
 from transformers import AutoTokenizer
 
 from dsd_engine.weights.toy_model import DRAFTER, TARGET
-from dsd_training.vocabulary import END, END_ID, VOCAB_SIZE, load_tokenizer
+from testbed.training.vocabulary import END, END_ID, VOCAB_SIZE, load_tokenizer
 
 _TEXTS = (
     "",

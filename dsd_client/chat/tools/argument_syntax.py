@@ -6,7 +6,7 @@ Where strings have no quotes, one cannot contain its own closing tag unless that
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from dsd_client.chat.output_format import CHARACTERS_PER_TOKEN, TAG, ReasoningBudget, tokens_in
+from dsd_client.processing.output.output_format import CHARACTERS_PER_TOKEN, TAG, ReasoningBudget, tokens_in
 from dsd_core.errors import UsageError
 from dsd_engine.chat.tool_formats import ITEM, NAMESPACE, PYTHON_LITERALS, QUOTE, Keyed
 from dsd_engine.grammar.cases import Case

@@ -3,11 +3,11 @@
 from collections.abc import Mapping
 from dataclasses import replace
 
-from dsd_client.chat.output_format import TAG, OutputFormat
 from dsd_client.chat.tools.argument_syntax import NEWLINE, BracedSyntax, KeyedSyntax, NestedSyntax, TaggedRules
 from dsd_client.chat.tools.harmony_grammar import harmony_grammar
 from dsd_client.chat.tools.inkling_grammar import inkling_grammar
 from dsd_client.chat.tools.python_syntax import KeywordSyntax
+from dsd_client.processing.output.output_format import TAG, OutputFormat
 from dsd_engine.chat.python_calls import Pythonic
 from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING, INKLING_REASONING
 from dsd_engine.chat.tool_formats import CallFormat, Keyed, Nested, Variants

@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping
 
-from dsd_client.chat.harmony_parser import CHANNEL, CONSTRAIN, END, FUNCTIONS, MESSAGE
-from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.tools.argument_syntax import TaggedRules
+from dsd_client.processing.output.harmony_parser import CHANNEL, CONSTRAIN, END, FUNCTIONS, MESSAGE
+from dsd_client.processing.output.output_format import OutputFormat
 from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING
 from dsd_engine.grammar.json_syntax import JsonSyntax
 from dsd_engine.grammar.schema import Schema

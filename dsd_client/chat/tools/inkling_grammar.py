@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
-from dsd_client.chat.output_format import OutputFormat
 from dsd_client.chat.tools.argument_syntax import TaggedRules
+from dsd_client.processing.output.output_format import OutputFormat
 from dsd_engine.chat.reasoning_formats import INKLING_END, INKLING_REASONING
 from dsd_engine.chat.template import INKLING_AUTHOR
 from dsd_engine.chat.tool_formats import INKLING

@@ -20,7 +20,7 @@ from dsd_client.chat.messages import (
 )
 from dsd_client.gateway.anthropic.tools import ToolChange
 from dsd_client.gateway.protocol.content import Content, content_of
-from dsd_client.images.parts import image_in
+from dsd_client.processing.images.parts import image_in
 
 Effort = Literal["low", "medium", "high", "xhigh", "max"]
 

@@ -7,7 +7,6 @@ from typing import Annotated, Any, ClassVar, Literal
 from pydantic import Field, StrictBool, model_validator
 
 from dsd_client.chat.messages import MISPLACED, Body, Message, Text, text_of
-from dsd_client.chat.reasoning_effort import UNENFORCED_SWITCH, reasoning_variables
 from dsd_client.chat.rendering import Ending
 from dsd_client.gateway.anthropic.blocks import Effort, InputMessage, ReadableBlock
 from dsd_client.gateway.anthropic.server_state import ContextManagement, Resumption, Thread
@@ -16,6 +15,7 @@ from dsd_client.gateway.protocol.extension import DsdOptions, overrides
 from dsd_client.gateway.protocol.inference import MAX_STOPS, MAX_TOOLS, Chat, InferenceRequest
 from dsd_client.gateway.protocol.prompt_options import with_latest_reasoning
 from dsd_client.gateway.protocol.unsupported import THINKING_OFF, NeutralValues, refuse_unsupported, refused
+from dsd_client.processing.reasoning_effort import UNENFORCED_SWITCH, reasoning_variables
 
 BILLING_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
 """The line with which Claude Code starts its system prompt. It changes between requests, so no prefix would ever be cached."""

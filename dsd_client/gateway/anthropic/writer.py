@@ -4,8 +4,6 @@ import uuid
 from collections.abc import Sequence
 from typing import Any
 
-from dsd_client.chat.output_parser import OutputPart, ReasoningDelta
-from dsd_client.chat.tools.parser import ToolCallFragment, partial_arguments
 from dsd_client.gateway.anthropic.errors import error_body
 from dsd_client.gateway.anthropic.requests import MessagesRequest
 from dsd_client.gateway.anthropic.schemas import MessageUsage, StopReason
@@ -14,7 +12,9 @@ from dsd_client.gateway.http.sse import encode_typed_event
 from dsd_client.gateway.protocol.errors import Failure
 from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling, Stalled
 from dsd_client.gateway.protocol.telemetry import Json, telemetry
-from dsd_client.results import Result
+from dsd_client.processing.output.output_parser import OutputPart, ReasoningDelta
+from dsd_client.processing.output.tool_calls.parser import ToolCallFragment, partial_arguments
+from dsd_client.processing.results import Result
 from dsd_core.speculation.events import FinishReason
 
 SIGNATURE = "unsigned"

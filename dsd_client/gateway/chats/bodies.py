@@ -17,7 +17,7 @@ from dsd_client.gateway.chats.person_chats import UserMessage
 from dsd_client.gateway.http.edge import MAX_BODY_BYTES, MAX_UPLOAD_BYTES, RETRY_SECONDS
 from dsd_client.gateway.openai.fields import Effort, ReasoningBudget, TokenLimit
 from dsd_client.gateway.protocol.bounds import LONG, MAX_INLINE_BYTES, USUAL, ValueCounter, require_bounded
-from dsd_client.surrogates import replace_surrogates
+from dsd_client.processing.surrogates import replace_surrogates
 from dsd_core.errors import OutOfCapacity
 
 MAX_HELD_BYTES = 2 * MAX_UPLOAD_BYTES

@@ -9,7 +9,6 @@ from typing import Any
 
 from dsd_client.chat_store.records import Chat, Cut
 from dsd_client.chat_store.store import ChatStore
-from dsd_client.conversation_options import ChatKey
 from dsd_client.gateway.chats.messages import Json, request_messages
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.gateway import Gateway, stream_failure
@@ -20,6 +19,7 @@ from dsd_client.gateway.models.switch_consent import consent_to_switch
 from dsd_client.gateway.openai.requests import ChatRequest
 from dsd_client.gateway.openai.routes import translate_chat
 from dsd_client.gateway.protocol.events import ResponseWriter
+from dsd_client.swarm.conversation_options import ChatKey
 
 FIXED_FIELDS = {"stream": True, "truncation": "reasoning", "dsd": {"tokens": True}}
 """In a full context, the gateway leaves out old reasoning. Whether a turn goes too is for the user to decide."""

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from dsd_client.gateway.models.model_pool import ModelPool
-from dsd_client.peers.forgetting import forget_chats
-from dsd_client.peers.swarm_choice import SwarmChoice
+from dsd_client.swarm.peers.forgetting import forget_chats
+from dsd_client.swarm.peers.swarm_choice import SwarmChoice
 from dsd_core.errors import DsdError
 
 log = logging.getLogger(__name__)

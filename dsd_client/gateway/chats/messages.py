@@ -5,7 +5,7 @@ from typing import Any
 
 from dsd_client.chat_store.messages import LoadAttachment, in_openai_format, messages_of
 from dsd_client.chat_store.records import Chat, Output, Turn
-from dsd_client.images.files import MAX_IMAGES
+from dsd_client.processing.images.files import MAX_IMAGES
 
 MAX_IMAGE_BYTES = 32 << 20
 """The most bytes of images that one answer holds in memory. The page scales an image down to about 1 MiB."""

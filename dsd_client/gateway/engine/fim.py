@@ -6,11 +6,11 @@ from functools import lru_cache
 from itertools import accumulate
 from typing import Any
 
-from dsd_client.chat.control_tokens import ControlTokens
 from dsd_client.chat.history import added_prefix
 from dsd_client.chat.truncation import stable_cut
-from dsd_client.prompt_length import refuse_oversized
-from dsd_client.target_model import TargetModel
+from dsd_client.processing.control_tokens import ControlTokens
+from dsd_client.processing.prompt_length import refuse_oversized
+from dsd_client.processing.target_model import TargetModel
 from dsd_core.errors import PromptTooLong
 
 

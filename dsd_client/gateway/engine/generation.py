@@ -6,13 +6,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from dsd_client.capacity import KvCacheTooSmall, prompt_too_long, reduced_capacity
-from dsd_client.chat.answer_reserve import answer_warnings
-from dsd_client.chat.output_format import OutputFormat
-from dsd_client.chat.output_parser import OutputParser
-from dsd_client.chat.output_structure import OutputStructure
-from dsd_client.client import Client
-from dsd_client.conversation_options import ConversationOptions
 from dsd_client.gateway.engine.admission import Admission, Turn
 from dsd_client.gateway.engine.score_cache import ScoreCache
 from dsd_client.gateway.models.served_model import ServedModel
@@ -26,8 +19,15 @@ from dsd_client.gateway.protocol.events import (
     Stalled,
     Started,
 )
-from dsd_client.results import Chunk, PromptScores, Result
-from dsd_client.session.queueing import position_text
+from dsd_client.processing.output.answer_reserve import answer_warnings
+from dsd_client.processing.output.output_format import OutputFormat
+from dsd_client.processing.output.output_parser import OutputParser
+from dsd_client.processing.output.output_structure import OutputStructure
+from dsd_client.processing.results import Chunk, PromptScores, Result
+from dsd_client.swarm.capacity import KvCacheTooSmall, prompt_too_long, reduced_capacity
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.conversation_options import ConversationOptions
+from dsd_client.swarm.session.queueing import position_text
 from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.speculation.events import FinishReason
 

@@ -4,8 +4,8 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from dsd_client.chat.output_structure import OutputStructure
-from dsd_client.detokenizer import StopScanner
+from dsd_client.processing.detokenizer import StopScanner
+from dsd_client.processing.output.output_structure import OutputStructure
 
 
 @dataclass(frozen=True, slots=True)

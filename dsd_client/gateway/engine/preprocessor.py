@@ -9,14 +9,11 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from dataclasses import replace
 from functools import partial
 
-from dsd_client.capacity import prompt_too_long
 from dsd_client.chat.messages import InvalidRequest
 from dsd_client.chat.old_reasoning import TokenLimits
-from dsd_client.chat.output_structure import OutputStructure
 from dsd_client.chat.reasoning_setting import with_default
 from dsd_client.chat.request import PreparedChat, ToolChoice, prepare_chat
 from dsd_client.chat.truncation import truncated_length
-from dsd_client.conversation_options import MAX_NEW_TOKENS, ConversationOptions
 from dsd_client.gateway.config import GatewayConfig
 from dsd_client.gateway.engine.fim import detect_fim_tokens
 from dsd_client.gateway.engine.generation import GenerationRequest
@@ -25,7 +22,10 @@ from dsd_client.gateway.engine.long_requests import MAX_SHORT_CHARACTERS, Queues
 from dsd_client.gateway.engine.prompt_cuts import after_preceding, cut_around_cursor, cut_infill, cut_preceding
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.protocol.inference import MAX_BATCH, Chat, InferenceRequest, Infill, RawPrompts
-from dsd_client.prompt_length import Encode, refuse_oversized
+from dsd_client.processing.output.output_structure import OutputStructure
+from dsd_client.processing.prompt_length import Encode, refuse_oversized
+from dsd_client.swarm.capacity import prompt_too_long
+from dsd_client.swarm.conversation_options import MAX_NEW_TOKENS, ConversationOptions
 from dsd_core.errors import ErrorText, PromptTooLong, UsageError
 from dsd_core.speculation.sampling.sampling import SamplingParams
 

@@ -6,8 +6,8 @@ from dataclasses import replace
 from dsd_client.chat.history import added_prefix
 from dsd_client.chat.truncation import MIN_COMPLETION_DIVISOR
 from dsd_client.gateway.engine.fim import FimTokens
-from dsd_client.images.prompt import ImagePrompt, tiles_of
-from dsd_client.target_model import TargetModel
+from dsd_client.processing.images.prompt import ImagePrompt, tiles_of
+from dsd_client.processing.target_model import TargetModel
 
 HEAD_DIVISOR = 4
 """A cut keeps the first tokens, up to this fraction of its result, since they hold the system prompt and the instructions."""

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_client.client import Client
-from dsd_client.results import PromptScores
+from dsd_client.processing.results import PromptScores
+from dsd_client.swarm.client import Client
 
 MAX_PROMPTS, MAX_LOG_PROBS = 256, 1 << 18
 """Limits on the cached prompts and on their log-probabilities in all. The oldest prompts are evicted first."""

@@ -9,7 +9,7 @@ import secrets
 from collections import deque
 from typing import Any
 
-from dsd_client.images.files import DROPPED, IMAGE_MAGIC, MAX_IMAGE_BYTES, MAX_IMAGES, OVERSIZED, is_inline_image
+from dsd_client.processing.images.files import DROPPED, IMAGE_MAGIC, MAX_IMAGE_BYTES, MAX_IMAGES, OVERSIZED, is_inline_image
 
 MEDIA_START = re.compile(
     rb'(?:"(?:data|url|image_url|image|file_data|result|base64|b64_json|bytes)" ?: ?"(?=(?:data:[^",]{0,200},)?[\w+/\\-]{256})'

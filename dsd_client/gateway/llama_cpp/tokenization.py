@@ -9,7 +9,6 @@ from fastapi.responses import JSONResponse
 from pydantic import Field, StrictBool
 from typing_extensions import TypedDict
 
-from dsd_client.chat.control_tokens import ControlTokens
 from dsd_client.chat.messages import Body, FunctionTool, InvalidRequest, Message, Text
 from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.gateway import Gateway
@@ -17,8 +16,9 @@ from dsd_client.gateway.http.endpoint import caller_of
 from dsd_client.gateway.openai.fields import TemplateFields
 from dsd_client.gateway.openai.log_probabilities import text_of
 from dsd_client.gateway.protocol.inference import MAX_TOOLS, InferenceRequest
-from dsd_client.target_model import TargetModel
-from dsd_client.token_bytes import token_bytes
+from dsd_client.processing.control_tokens import ControlTokens
+from dsd_client.processing.target_model import TargetModel
+from dsd_client.processing.token_bytes import token_bytes
 
 
 class TokenizeRequest(TemplateFields):

@@ -17,7 +17,7 @@ from dsd_client.gateway.protocol.events import (
     Started,
 )
 from dsd_client.gateway.protocol.telemetry import Json, telemetry
-from dsd_client.results import Stats
+from dsd_client.processing.results import Stats
 from dsd_core.speculation.events import FinishReason
 
 

@@ -4,11 +4,11 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from dsd_client.chat.output_format import detect_reasoning_format
 from dsd_client.gateway.engine.fim import detect_fim_tokens
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.models.model_pool import MAX_LOADED_MODELS
 from dsd_client.gateway.models.served_model import ServedModel, advertised_name
+from dsd_client.processing.output.output_format import detect_reasoning_format
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import ModelIdentity, State
 from dsd_core.planning.needs import SwarmModel

@@ -12,9 +12,9 @@ from dsd_client.gateway.models.model_router import ABSENCE_SECONDS, MAX_WAITING,
 from dsd_client.gateway.models.served_model import ServedModel, advertised_name, is_name_of
 from dsd_client.gateway.models.switch_consent import has_consent, owners_app
 from dsd_client.gateway.protocol.errors import NotReady
-from dsd_client.peers.swarm import Swarm
-from dsd_client.peers.swarm_listing import SwarmListing
-from dsd_client.peers.switch_calls import FOUNDER_IS_AWAY, Inventory, report_demand, take_inventory
+from dsd_client.swarm.peers.swarm import Swarm
+from dsd_client.swarm.peers.swarm_listing import SwarmListing
+from dsd_client.swarm.peers.switch_calls import FOUNDER_IS_AWAY, Inventory, report_demand, take_inventory
 from dsd_core.errors import DsdError, ErrorText, ModelNotFound, OutOfCapacity, PeerLost, Refused, TimedOut
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model

@@ -10,11 +10,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
-from dsd_client.client import Client
 from dsd_client.gateway.models.served_model import ServedModel, advertised_name
-from dsd_client.peers.model_choice import open_served
-from dsd_client.peers.swarm import Swarm
-from dsd_client.target_model import TargetModel
+from dsd_client.processing.target_model import TargetModel
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.peers.model_choice import open_served
+from dsd_client.swarm.peers.swarm import Swarm
 from dsd_core.errors import ErrorText, NoPeers, OutOfCapacity, PeerLost, TimedOut, UsageError, VocabularyMismatch
 from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
 from dsd_core.network.joining.last_swarm import LastSwarm

@@ -12,7 +12,7 @@ from dsd_client.gateway.engine.admission import MAX_ADMITTED
 from dsd_client.gateway.models.model_pool import ModelPool
 from dsd_client.gateway.models.served_model import ServedModel, advertised_name, is_name_of
 from dsd_client.gateway.protocol.errors import NotReady
-from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_core.errors import DsdError, ModelNotFound
 from dsd_core.membership.record import PeerRecord, is_same_model
 from dsd_core.planning.needs import SwarmModel

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path, PurePosixPath, PureWindowsPath
 
-from dsd_client.client import Client
 from dsd_client.gateway.engine.score_cache import ScoreCache
 from dsd_client.gateway.protocol.errors import NotReady
+from dsd_client.swarm.client import Client
 from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS
 from dsd_core.system.tasks import cancel_all
 from dsd_engine.chat.template import NO_TEMPLATE, template_source

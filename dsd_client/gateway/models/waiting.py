@@ -7,10 +7,10 @@ from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
 from typing import Any
 
-from dsd_client.client import Client
 from dsd_client.gateway.models.model_picker import ModelPicker
-from dsd_client.peers.swarm import Swarm
-from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.peers.swarm import Swarm
+from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_core.errors import DsdError, Refused
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds

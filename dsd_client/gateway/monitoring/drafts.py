@@ -4,9 +4,9 @@ from collections.abc import Iterable
 
 from typing_extensions import TypedDict
 
-from dsd_client.client import Client
 from dsd_client.gateway.models.served_model import advertised_name
-from dsd_client.results import Stats
+from dsd_client.processing.results import Stats
+from dsd_client.swarm.client import Client
 
 SOURCES = {"recall": "the draft cache", "ngram": "n-gram lookup", "swarm": "a drafter node"}
 

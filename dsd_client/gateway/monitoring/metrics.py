@@ -8,7 +8,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, gene
 
 from dsd_client.gateway.engine.admission import Admission
 from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished
-from dsd_client.results import Result, Stats
+from dsd_client.processing.results import Result, Stats
 from dsd_core.prefix_cache.misses import MissReason
 from dsd_core.speculation.events import Origin
 

@@ -3,8 +3,8 @@
 import asyncio
 import math
 
-from dsd_client.client import Client
 from dsd_client.gateway.gateway import Gateway
+from dsd_client.swarm.client import Client
 from dsd_core.errors import DsdError, Refused, TimedOut
 
 FRESH_SECONDS = 5.0

@@ -8,13 +8,13 @@ from typing import Any
 from typing_extensions import TypedDict
 
 from dsd_client.chat.reasoning_setting import reasoning_offer
-from dsd_client.client import Client
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.models.served_model import advertised_name
 from dsd_client.gateway.monitoring.drafts import Drafts, drafts_of
-from dsd_client.peers.peer_list import MAX_PROBED_PEERS
-from dsd_client.peers.peer_view import REFUSED, PeerView, Survey, coverage, listing
-from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.peers.peer_list import MAX_PROBED_PEERS
+from dsd_client.swarm.peers.peer_view import REFUSED, PeerView, Survey, coverage, listing
+from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, NotCovered, cause_of
 from dsd_core.membership.departures import Departure

@@ -7,7 +7,6 @@ from typing import Annotated, Any, Literal, get_args
 from pydantic import Field, StrictBool, WithJsonSchema, model_validator
 
 from dsd_client.chat.messages import Body, FunctionTool, InvalidRequest, Message, Role, Text
-from dsd_client.chat.reasoning_effort import reasoning_variables
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.ollama.options import DEFAULT_PENALTY_WINDOW, Options
@@ -20,6 +19,7 @@ from dsd_client.gateway.protocol.inference import (
     Infill,
     RawPrompts,
 )
+from dsd_client.processing.reasoning_effort import reasoning_variables
 from dsd_core.speculation.frames import MAX_TOP_COUNT
 from dsd_engine.grammar.schema import ANY_OBJECT
 

@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 
-from dsd_client.chat.output_parser import OutputPart, reasoning_in, text_in
-from dsd_client.chat.tools.parser import ToolCallFragment
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.engine.prompt_cuts import without_bos
 from dsd_client.gateway.models.served_model import ServedModel
@@ -17,8 +15,10 @@ from dsd_client.gateway.openai.log_probabilities import LogProbabilities
 from dsd_client.gateway.protocol.errors import Failure
 from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling, Stalled
 from dsd_client.gateway.protocol.telemetry import Json, telemetry
-from dsd_client.images.prompt import without_images
-from dsd_client.results import Result, Token
+from dsd_client.processing.images.prompt import without_images
+from dsd_client.processing.output.output_parser import OutputPart, reasoning_in, text_in
+from dsd_client.processing.output.tool_calls.parser import ToolCallFragment
+from dsd_client.processing.results import Result, Token
 from dsd_core.speculation.events import FinishReason
 
 NDJSON = "application/x-ndjson"

@@ -6,8 +6,6 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Any, Protocol
 
-from dsd_client.chat.output_parser import OutputParser, OutputPart, reasoning_in, text_in
-from dsd_client.chat.tools.parser import ToolCallFragment
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities, prompt_offsets
 from dsd_client.gateway.openai.schemas import (
     AssistantMessage,
@@ -19,7 +17,9 @@ from dsd_client.gateway.openai.schemas import (
     Usage,
 )
 from dsd_client.gateway.protocol.events import ChunkEvent, Finished
-from dsd_client.results import PromptScores, Token
+from dsd_client.processing.output.output_parser import OutputParser, OutputPart, reasoning_in, text_in
+from dsd_client.processing.output.tool_calls.parser import ToolCallFragment
+from dsd_client.processing.results import PromptScores, Token
 from dsd_core.speculation import events
 
 Json = dict[str, Any]

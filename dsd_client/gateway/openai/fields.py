@@ -11,7 +11,6 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from pydantic import AfterValidator, Field, Strict, StrictBool, WithJsonSchema, field_validator, model_validator
 
 from dsd_client.chat.messages import Body, Message, Text
-from dsd_client.chat.reasoning_effort import reasoning_variables
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.protocol.bounds import require_bounded
@@ -20,7 +19,8 @@ from dsd_client.gateway.protocol.inference import MAX_STOPS, Chat, InferenceRequ
 from dsd_client.gateway.protocol.numbers import NumericBody
 from dsd_client.gateway.protocol.prompt_options import with_current_reasoning
 from dsd_client.gateway.protocol.unsupported import is_reasoning_disabled, refusal, refuse_unsupported, refused
-from dsd_client.surrogates import replace_surrogates
+from dsd_client.processing.reasoning_effort import reasoning_variables
+from dsd_client.processing.surrogates import replace_surrogates
 from dsd_core.speculation.sampling.sampling import MAX_LOGIT_BIAS
 from dsd_core.wire.codec import MAX_BIASES
 from dsd_engine.grammar.schema import ANY_OBJECT, Schema

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any
 
-from dsd_client.detokenizer import Detokenizer, special_ids
 from dsd_client.gateway.openai.schemas import CompletionLogprobs, TokenLogprob, TopLogprob
-from dsd_client.results import PromptToken, Token
-from dsd_client.token_bytes import token_bytes
+from dsd_client.processing.detokenizer import Detokenizer, special_ids
+from dsd_client.processing.results import PromptToken, Token
+from dsd_client.processing.token_bytes import token_bytes
 from dsd_core.speculation.frames import Candidate
 
 MIN_LOGPROB = -9999.0

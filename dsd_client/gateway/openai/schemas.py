@@ -4,7 +4,7 @@ from typing import Any, Literal, NotRequired
 
 from typing_extensions import TypedDict
 
-from dsd_client.message_types import ToolCall
+from dsd_client.processing.message_types import ToolCall
 
 FinishReason = Literal["stop", "length", "tool_calls"]
 

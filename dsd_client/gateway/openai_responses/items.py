@@ -7,16 +7,16 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, Tag, TypeAdapter, field_validator
 
+from dsd_client.chat.documents.parts import document_in
 from dsd_client.chat.messages import CUSTOM_INPUT, MISPLACED, Body, ForeignPart, MessageBody, Text, by_type, other_than, text_of
-from dsd_client.documents.parts import document_in
 from dsd_client.gateway.openai.fields import Reasoning
 from dsd_client.gateway.openai_responses.text_options import TextOptions
 from dsd_client.gateway.openai_responses.tools import Tool, function_name
 from dsd_client.gateway.protocol.content import Content, content_of
 from dsd_client.gateway.protocol.inference import MAX_TOOLS
 from dsd_client.gateway.protocol.unsupported import refusal
-from dsd_client.images.files import DROPPED
-from dsd_client.images.parts import image_in
+from dsd_client.processing.images.files import DROPPED
+from dsd_client.processing.images.parts import image_in
 
 
 class TextItemPart(ForeignPart):

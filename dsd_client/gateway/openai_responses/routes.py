@@ -8,8 +8,6 @@ from typing import Any
 from fastapi import APIRouter, Request, Response
 from fastapi.responses import JSONResponse
 
-from dsd_client.chat.output_format import OutputFormat
-from dsd_client.chat.output_parser import OutputParser
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.endpoint import STREAM, StreamForm, caller_of, generate
@@ -19,6 +17,8 @@ from dsd_client.gateway.openai_responses.requests import ResponseRequest
 from dsd_client.gateway.openai_responses.schemas import ForgottenResponse, InputTokens, ResponseBody
 from dsd_client.gateway.openai_responses.writer import OutputItemsWriter
 from dsd_client.gateway.protocol.errors import Failure
+from dsd_client.processing.output.output_format import OutputFormat
+from dsd_client.processing.output.output_parser import OutputParser
 
 
 def responses_routes(gateway: Gateway) -> APIRouter:

@@ -7,8 +7,6 @@ from copy import deepcopy
 from typing import Any
 
 from dsd_client.chat.messages import CUSTOM_INPUT
-from dsd_client.chat.output_parser import OutputParser, OutputPart, ReasoningDelta
-from dsd_client.chat.tools.parser import ToolCallFragment, partial_arguments
 from dsd_client.gateway.http.sse import encode_typed_event
 from dsd_client.gateway.openai.choices import usage
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities
@@ -18,7 +16,9 @@ from dsd_client.gateway.openai_responses.tools import DeclaredTool
 from dsd_client.gateway.protocol.errors import Failure
 from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling, Stalled
 from dsd_client.gateway.protocol.telemetry import Json, telemetry
-from dsd_client.results import Token
+from dsd_client.processing.output.output_parser import OutputParser, OutputPart, ReasoningDelta
+from dsd_client.processing.output.tool_calls.parser import ToolCallFragment, partial_arguments
+from dsd_client.processing.results import Token
 from dsd_core.speculation.events import FinishReason
 
 PREFIXES = {"message": "msg", "function_call": "fc", "custom_tool_call": "ctc", "reasoning": "rs"}

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from dsd_client.gateway.protocol.errors import Failure
-from dsd_client.results import Chunk, PromptScores, Result
+from dsd_client.processing.results import Chunk, PromptScores, Result
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from typing import Annotated, Literal, cast
 from pydantic import Field
 
 from dsd_client.chat.messages import Body
-from dsd_client.conversation_options import ConversationOptions, ScheduleName
+from dsd_client.swarm.conversation_options import ConversationOptions, ScheduleName
 
 
 class DsdOptions(Body):

@@ -7,7 +7,7 @@ from typing import Any
 from dsd_client.chat.messages import Message
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.request import ToolChoice
-from dsd_client.conversation_options import ConversationOptions
+from dsd_client.swarm.conversation_options import ConversationOptions
 from dsd_engine.grammar.schema import Schema
 
 MAX_BATCH = 1024

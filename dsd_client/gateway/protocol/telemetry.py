@@ -7,7 +7,7 @@ from statistics import fmean
 from typing import Any
 
 from dsd_client.gateway.protocol.events import Finished
-from dsd_client.results import Stats, Token
+from dsd_client.processing.results import Stats, Token
 
 Json = dict[str, Any]
 

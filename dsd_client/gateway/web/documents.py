@@ -6,8 +6,8 @@ from fastapi import APIRouter, Request
 from pydantic import Field
 from typing_extensions import TypedDict
 
+from dsd_client.chat.documents.files import InlineFile, InvalidDocument
 from dsd_client.chat.messages import Body, InvalidRequest, Text
-from dsd_client.documents.files import InlineFile, InvalidDocument
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.edge import while_connected
 from dsd_client.gateway.http.endpoint import caller_of

@@ -7,8 +7,8 @@ from typing_extensions import TypedDict
 from dsd_client.gateway.models.served_model import advertised_name
 from dsd_client.gateway.monitoring.swarm_view import Load
 from dsd_client.gateway.web.repository import Repository
-from dsd_client.peers.diagnosis import with_join
-from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_client.swarm.peers.diagnosis import with_join
+from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
 from dsd_core.membership.names import ID_CHARACTERS
 from dsd_core.membership.record import PeerRecord, State

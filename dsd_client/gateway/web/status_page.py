@@ -17,13 +17,13 @@ from functools import partial
 from importlib.resources import files
 from typing import cast
 
-from dsd_client.client import Client
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.edge import SECURITY_HEADERS
 from dsd_client.gateway.monitoring.swarm_view import load_of
 from dsd_client.gateway.web.public_status import PublicStatus, public_status
 from dsd_client.gateway.web.repository import Repository, public_repository
-from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
 from dsd_core.membership.recommendation import recommended_drafter

@@ -1,7 +1,7 @@
 """The toy target and drafter that ship with DSD, so that it works offline.
 
 `README.md` in this directory is their model card. Importing this package loads neither torch nor transformers.
-`word_problems.py` has the synthetic problems on which `dsd_training/` trains them.
+`word_problems.py` has the synthetic problems on which `testbed/training/` trains them.
 """
 
 from pathlib import Path

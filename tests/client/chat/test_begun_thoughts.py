@@ -8,13 +8,13 @@ from tokenizers import Tokenizer, decoders, models
 from transformers import PreTrainedTokenizerFast
 
 from dsd_client.chat.history import ChatHistory
-from dsd_client.chat.output_format import detect_reasoning_format, tag_ids
-from dsd_client.chat.output_parser import OutputParser, reasoning_in, text_in
 from dsd_client.chat.reasoning_budget import with_budget
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.tools.grammar import completion_grammar
-from dsd_client.target_model import TargetModel
-from dsd_client.token_bytes import partial_tokens, token_bytes
+from dsd_client.processing.output.output_format import detect_reasoning_format, tag_ids
+from dsd_client.processing.output.output_parser import OutputParser, reasoning_in, text_in
+from dsd_client.processing.target_model import TargetModel
+from dsd_client.processing.token_bytes import partial_tokens, token_bytes
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_engine.chat.reasoning_formats import INKLING_REASONING, REASONING_TAGS
 from dsd_engine.grammar.vocabulary import read_vocabulary

@@ -3,8 +3,8 @@
 import pytest
 from transformers import PreTrainedTokenizerFast
 
-from dsd_client.arguments import conversation_options
 from dsd_client.chat.history import ChatHistory
+from dsd_client.swarm.arguments import conversation_options
 from dsd_core.errors import UsageError
 from dsd_core.speculation.prefix import common_prefix
 from dsd_core.speculation.sampling.sampling import SamplingParams

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from tokenizers import AddedToken
 
-from dsd_client.chat.output_format import TAG, OutputFormat, tag_ids
 from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
-from dsd_client.detokenizer import Detokenizer
+from dsd_client.processing.detokenizer import Detokenizer
+from dsd_client.processing.output.output_format import TAG, OutputFormat, tag_ids
 from dsd_core.speculation.sampling.target import Grammar
 from dsd_engine.chat import tool_formats as forms
 from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING, MUSE_REASONING, REASONING_TAGS

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dsd_client.chat.output_format import TAG, OutputFormat
 from dsd_client.chat.tools.grammar import completion_grammar
-from dsd_client.chat.tools.parser import ToolCallFragment, ToolCallParser
+from dsd_client.processing.output.output_format import TAG, OutputFormat
+from dsd_client.processing.output.tool_calls.parser import ToolCallFragment, ToolCallParser
 from dsd_core.speculation.ids import TokenId
 from dsd_core.speculation.sampling.target import Grammar
 from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING, REASONING_TAGS, ReasoningTags

@@ -10,8 +10,8 @@ import pytest_asyncio
 from pydantic import BaseModel, Field, PydanticUserError, ValidationError, field_validator
 
 from dsd_client import Call, FinishReason, SamplingParams, image_part
-from dsd_client.client import Client
-from dsd_client.conversation_options import MAX_NEW_TOKENS
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.conversation_options import MAX_NEW_TOKENS
 from dsd_core.errors import UsageError
 from tests.conftest import build_model, build_tokenizer, save, swarm_of
 

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 from transformers import PreTrainedTokenizerFast
 
-from dsd_client.chat.control_tokens import ControlTokens
 from dsd_client.chat.history import ChatHistory
-from dsd_client.target_model import TargetModel
+from dsd_client.processing.control_tokens import ControlTokens
+from dsd_client.processing.target_model import TargetModel
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_engine.model.shape import ModelShape
 from tests.conftest import END, TEXT, build_tokenizer

@@ -5,10 +5,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dsd_client.chat.output_format import OutputFormat, tag_ids
 from dsd_client.chat.reasoning_budget import with_budget
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
+from dsd_client.processing.output.output_format import OutputFormat, tag_ids
 from dsd_core.speculation.sampling.target import Grammar
 from dsd_engine.chat import tool_formats as forms
 from dsd_engine.chat.support import chat_support

@@ -7,7 +7,7 @@ import pytest
 from transformers import PreTrainedTokenizerFast
 
 from dsd_client.chat.history import ChatHistory
-from dsd_client.target_model import TargetModel
+from dsd_client.processing.target_model import TargetModel
 from dsd_core.errors import UsageError
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_engine.model.shape import ModelShape

@@ -15,14 +15,14 @@ from dsd_client.chat.image_marks import FIRST_MARK
 from dsd_client.chat.messages import InvalidRequest, Message
 from dsd_client.chat.request import ToolChoice, prepare_chat
 from dsd_client.chat_store.messages import in_openai_format
-from dsd_client.conversation_options import IMAGE_MAX_TOKENS
 from dsd_client.gateway.anthropic.blocks import InputMessage
 from dsd_client.gateway.openai_responses.items import MessageItem, as_messages
-from dsd_client.images import encoder
-from dsd_client.images.encoder import ImageEncoder
-from dsd_client.images.files import MAX_IMAGE_BYTES, MAX_IMAGES, InvalidImage, file_bytes
-from dsd_client.images.prompt import tiles_of, without_images
-from dsd_client.target_model import TargetModel
+from dsd_client.processing.images import encoder
+from dsd_client.processing.images.encoder import ImageEncoder
+from dsd_client.processing.images.files import MAX_IMAGE_BYTES, MAX_IMAGES, InvalidImage, file_bytes
+from dsd_client.processing.images.prompt import tiles_of, without_images
+from dsd_client.processing.target_model import TargetModel
+from dsd_client.swarm.conversation_options import IMAGE_MAX_TOKENS
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.speculation.images import Image
 from dsd_core.speculation.sampling.sampling import SamplingParams

@@ -6,9 +6,9 @@ import random
 import numpy as np
 import pytest
 
-from dsd_client.chat.output_format import OutputFormat, tag_ids
-from dsd_client.chat.output_parser import OutputParser, reasoning_in, text_in
 from dsd_client.chat.tools.grammar import completion_grammar
+from dsd_client.processing.output.output_format import OutputFormat, tag_ids
+from dsd_client.processing.output.output_parser import OutputParser, reasoning_in, text_in
 from dsd_core.speculation.sampling.target import Grammar
 from dsd_engine.chat.reasoning_formats import REASONING_TAGS
 from dsd_engine.chat.tool_formats import GRANITE, GRANITE_3_1, MINIMAX, MINIMAX_M3, NAMESPACE

@@ -11,7 +11,7 @@ from dsd_client.chat.old_reasoning import TokenLimits, shorten, without_old_reas
 from dsd_client.chat.prompt_settings import prompt_settings
 from dsd_client.chat.rendering import Ending
 from dsd_client.chat.truncation import truncate
-from dsd_client.commands.chat_context import drop_old_reasoning, offer_truncation
+from dsd_client.cli.commands.chat_context import drop_old_reasoning, offer_truncation
 from dsd_core.speculation.prefix import common_prefix
 from tests.client.chat.reasoning_templates import SWITCHED, THREE_EFFORTS
 from tests.client.chat.test_templates import target_with

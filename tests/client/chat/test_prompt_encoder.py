@@ -8,14 +8,14 @@ import pytest
 from tokenizers import AddedToken, normalizers
 from transformers import PreTrainedTokenizerFast
 
-from dsd_client import token_cache
 from dsd_client.chat import prompt_encoder
-from dsd_client.chat.control_tokens import ControlTokens
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.prompt_encoder import PromptEncoder
 from dsd_client.chat.truncation import truncate
-from dsd_client.target_model import TargetModel
-from dsd_client.token_cache import TokenCache
+from dsd_client.processing import token_cache
+from dsd_client.processing.control_tokens import ControlTokens
+from dsd_client.processing.target_model import TargetModel
+from dsd_client.processing.token_cache import TokenCache
 from dsd_core.errors import PromptTooLong
 from dsd_engine.llama_cpp.tokenizer.vocabulary import load_vocabulary
 from dsd_engine.llama_cpp.tokenizer.vocabulary_process import VocabularyProcess

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dsd_client.chat.tools.python_arguments import PythonArguments
+from dsd_client.processing.output.tool_calls.python_arguments import PythonArguments
 
 
 def read(source, step):

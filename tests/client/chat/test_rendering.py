@@ -8,7 +8,7 @@ import pytest
 from dsd_client.chat import abridgement, rendering
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.rendering import Ending, render_chat
-from dsd_client.target_model import TargetModel
+from dsd_client.processing.target_model import TargetModel
 from dsd_core.errors import UsageError
 from dsd_engine.chat.sandbox import render
 from tests.client.chat.histories import NULLABLE, random_chat

@@ -4,14 +4,14 @@ from dataclasses import replace
 
 import pytest
 
+from dsd_client.chat.documents.files import Document
 from dsd_client.chat.history import ChatHistory
-from dsd_client.chat.saved_chats import OpenChat, SavedChat
 from dsd_client.chat_store.messages import answer_of
 from dsd_client.chat_store.records import Answer, Cut, Turn
+from dsd_client.chat_store.saved_chats import OpenChat, SavedChat
 from dsd_client.chat_store.store import ChatStore
-from dsd_client.commands.chat_files import ChatList
-from dsd_client.documents.files import Document
-from dsd_client.target_model import TargetModel
+from dsd_client.cli.commands.chat_files import ChatList
+from dsd_client.processing.target_model import TargetModel
 from dsd_core.errors import StorageFull, UsageError
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_engine.model.shape import ModelShape
@@ -60,7 +60,7 @@ def test_a_chat_grows_in_the_store_until_a_new_one_begins(current, store):
 
 
 def test_what_has_arrived_is_stored_while_the_answer_runs(current, store, monkeypatch):
-    monkeypatch.setattr("dsd_client.chat.saved_chats.SAVE_SECONDS", 0)
+    monkeypatch.setattr("dsd_client.chat_store.saved_chats.SAVE_SECONDS", 0)
     for prompt in ("one", "two"):
         current.ask({"role": "user", "content": prompt})
         current.extend("", "Hm.")
@@ -88,7 +88,7 @@ def test_a_retry_keeps_the_earlier_answer_and_undo_returns_to_it(current, store,
 
 
 def test_without_history_a_resumed_chat_is_steered_only_in_memory(store, tmp_path, monkeypatch):
-    monkeypatch.setattr("dsd_client.chat.saved_chats.SAVE_SECONDS", 0)
+    monkeypatch.setattr("dsd_client.chat_store.saved_chats.SAVE_SECONDS", 0)
     store.add(chat("c", "one", "two"))
     before = on_disk(tmp_path)
     current = OpenChat(store, pytest.fail, writes=False)
@@ -220,7 +220,7 @@ def test_a_chat_that_was_deleted_elsewhere_does_not_return(current, store, notes
 
 
 def test_a_number_means_what_was_listed_and_a_title_stays_one_line(store, monkeypatch):
-    monkeypatch.setattr("dsd_client.commands.chat_files.MAX_LISTED", 3)
+    monkeypatch.setattr("dsd_client.cli.commands.chat_files.MAX_LISTED", 3)
     for number in range(5):
         store.add(chat(f"c{number}", f"Question {number}", updated=number))
     store.update("c4", title="two\nlines")

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.chat.answer_reserve import answer_reserve
-from dsd_client.chat.output_format import OutputFormat, ReasoningBudget
-from dsd_client.chat.output_parser import OutputParser, reasoning_in, text_in
-from dsd_client.chat.second_closing import MIN_HELD_TOKENS
-from dsd_client.results import Token
+from dsd_client.processing.output.answer_reserve import answer_reserve
+from dsd_client.processing.output.output_format import OutputFormat, ReasoningBudget
+from dsd_client.processing.output.output_parser import OutputParser, reasoning_in, text_in
+from dsd_client.processing.output.second_closing import MIN_HELD_TOKENS
+from dsd_client.processing.results import Token
 from dsd_core.speculation.events import Origin
 from dsd_engine.chat.reasoning_formats import REASONING_TAGS
 from dsd_engine.chat.tool_formats import TAGGED

@@ -10,9 +10,9 @@ import pytest
 
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.messages import CalledFunction, Message, ToolCall, to_template_messages
-from dsd_client.chat.output_format import detect_reasoning_format
-from dsd_client.chat.output_parser import OutputParser, ReasoningDelta
-from dsd_client.target_model import TargetModel
+from dsd_client.processing.output.output_format import detect_reasoning_format
+from dsd_client.processing.output.output_parser import OutputParser, ReasoningDelta
+from dsd_client.processing.target_model import TargetModel
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_engine.chat import tool_formats as forms
 from dsd_engine.chat.tool_formats import CallFormat, detect_tool_format

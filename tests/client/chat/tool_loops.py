@@ -4,8 +4,8 @@ import random
 from itertools import count, pairwise
 from os.path import commonprefix
 
-from dsd_client.chat.reasoning_effort import LEVELS
 from dsd_client.chat.rendering import Ending, render_chat
+from dsd_client.processing.reasoning_effort import LEVELS
 
 MIN_SHARED = 0.9
 REMINDERS = ("none", "system", "user", "budget")

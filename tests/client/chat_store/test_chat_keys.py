@@ -6,13 +6,13 @@ import time
 
 import pytest
 
-from dsd_client.chat.saved_chats import OpenChat
 from dsd_client.chat_store.chat_keys import FOLDER, MAX_UNUSED_SECONDS
 from dsd_client.chat_store.guests import list_guests
 from dsd_client.chat_store.records import Chat, ChatHeader, Turn
+from dsd_client.chat_store.saved_chats import OpenChat
 from dsd_client.chat_store.store import ChatStore
-from dsd_client.commands.chat_guests import run_guests
-from dsd_client.drafters.recall import DraftCaches
+from dsd_client.cli.commands.chat_guests import run_guests
+from dsd_client.swarm.drafters.recall import DraftCaches
 from dsd_core.system import atomic_file
 
 pytestmark = pytest.mark.quick

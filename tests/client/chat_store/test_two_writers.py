@@ -10,13 +10,13 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from dsd_client.chat.saved_chats import OpenChat, SavedChat
 from dsd_client.chat_store import database, writers
 from dsd_client.chat_store.errors import ChatConflict, ChatNotFound
 from dsd_client.chat_store.records import Turn, fingerprint, new_id
+from dsd_client.chat_store.saved_chats import OpenChat, SavedChat
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.chat_store.writers import Writer
-from dsd_client.commands.chat_files import ChatList, show_last_turn
+from dsd_client.cli.commands.chat_files import ChatList, show_last_turn
 from dsd_client.gateway.chats.person_chats import PersonChats, UserMessage
 from dsd_client.gateway.http.sse import encode_event
 from dsd_core.system.tasks import TaskSet
@@ -26,7 +26,7 @@ NO_TOKENS = SavedChat("", None, [], [], "")
 HOLDER = """
 import sys
 from pathlib import Path
-from dsd_client.chat.saved_chats import OpenChat
+from dsd_client.chat_store.saved_chats import OpenChat
 from dsd_client.chat_store.store import ChatStore
 current = OpenChat(ChatStore(Path(sys.argv[1])), print)
 current.open("c")
@@ -330,7 +330,7 @@ async def run_until_deleted(store, chat_id, draw, steps):
 @pytest.mark.parametrize(("seed", "chats"), [(0, 1), (1, 25), (2, 25)])
 async def test_no_interleaving_of_two_writers_loses_or_mixes_an_answer(tmp_path, monkeypatch, seed, chats):
     monkeypatch.setattr(database, "SETTINGS", (*database.SETTINGS, "PRAGMA synchronous = OFF"))
-    monkeypatch.setattr("dsd_client.chat.saved_chats.SAVE_SECONDS", 0)
+    monkeypatch.setattr("dsd_client.chat_store.saved_chats.SAVE_SECONDS", 0)
     monkeypatch.setattr("dsd_client.gateway.chats.running_answer.SAVE_SECONDS", 0.001)
     draw, refused = random.Random(seed), set()
     for number in range(chats):

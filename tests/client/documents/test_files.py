@@ -6,11 +6,11 @@ import random
 
 import pytest
 
-from dsd_client.documents import extractor, files
-from dsd_client.documents.extractor import decode_text
-from dsd_client.documents.files import InlineFile, InvalidDocument, clean_name
-from dsd_client.documents.parts import document_in
-from dsd_client.images.files import DROPPED, OVERSIZED
+from dsd_client.chat.documents import extractor, files
+from dsd_client.chat.documents.extractor import decode_text
+from dsd_client.chat.documents.files import InlineFile, InvalidDocument, clean_name
+from dsd_client.chat.documents.parts import document_in
+from dsd_client.processing.images.files import DROPPED, OVERSIZED
 
 pytestmark = pytest.mark.quick
 

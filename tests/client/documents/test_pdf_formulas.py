@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.documents.omissions import Omission
-from dsd_client.documents.pdf_page.characters import UNKNOWN
-from dsd_client.documents.pdf_page.formulas.matrices import fold_matrix
-from dsd_client.documents.pdf_page.formulas.parts import UNCLEAR, Parts
-from dsd_client.documents.pdf_page.lines import Box, Line, Span
-from dsd_client.documents.pdf_text import extract_pdf
+from dsd_client.chat.documents.omissions import Omission
+from dsd_client.chat.documents.pdf_page.characters import UNKNOWN
+from dsd_client.chat.documents.pdf_page.formulas.matrices import fold_matrix
+from dsd_client.chat.documents.pdf_page.formulas.parts import UNCLEAR, Parts
+from dsd_client.chat.documents.pdf_page.lines import Box, Line, Span
+from dsd_client.chat.documents.pdf_text import extract_pdf
 from testbed.pdfs import pdf, placed
 
 FOLDER = Path(__file__).parent / "typeset"

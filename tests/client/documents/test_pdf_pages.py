@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from dsd_client.documents.omissions import Omission, warnings_for
-from dsd_client.documents.pdf_page.bidi import reading_order
-from dsd_client.documents.pdf_text import extract_pdf
+from dsd_client.chat.documents.omissions import Omission, warnings_for
+from dsd_client.chat.documents.pdf_page.bidi import reading_order
+from dsd_client.chat.documents.pdf_text import extract_pdf
 from testbed.pdfs import SCAN, full_pages, pdf, placed, text_page
 
 LABELS = placed(72, 750, "Hours") + placed(72, 726, "Rate")

@@ -6,11 +6,11 @@ import sys
 
 import pytest
 
-from dsd_client.documents import extractor, pdf_process, pdf_text
-from dsd_client.documents.extractor import Extractor
-from dsd_client.documents.files import MAX_DOCUMENT_BYTES, Document, InvalidDocument
-from dsd_client.documents.omissions import Omission
-from dsd_client.documents.pdf_text import extract_pdf
+from dsd_client.chat.documents import extractor, pdf_process, pdf_text
+from dsd_client.chat.documents.extractor import Extractor
+from dsd_client.chat.documents.files import MAX_DOCUMENT_BYTES, Document, InvalidDocument
+from dsd_client.chat.documents.omissions import Omission
+from dsd_client.chat.documents.pdf_text import extract_pdf
 from dsd_core.errors import DsdError, Fault, OutOfCapacity
 from testbed.pdfs import LOCKED, SCAN, bomb, full_pages, pdf, text_page, text_pdf
 from tests.conftest import eventually

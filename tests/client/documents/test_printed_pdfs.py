@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.documents.files import InvalidDocument
-from dsd_client.documents.omissions import Omission
-from dsd_client.documents.pdf_text import extract_pdf
+from dsd_client.chat.documents.files import InvalidDocument
+from dsd_client.chat.documents.omissions import Omission
+from dsd_client.chat.documents.pdf_text import extract_pdf
 from testbed.printers import PROGRAMS, printed
 
 FOLDER = Path(__file__).parent / "printed"

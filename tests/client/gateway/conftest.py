@@ -10,9 +10,9 @@ import pytest
 import pytest_asyncio
 from openai import AsyncOpenAI
 
-from dsd_client.client import Client
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.server import serve
+from dsd_client.swarm.client import Client
 from dsd_core.network.http_server import listen
 from tests.client.gateway.scripted import KEY, Scripted, ScriptedClient, scripted_model
 from tests.conftest import InProcessSwarm, TinyModel, swarm_of

@@ -4,7 +4,7 @@ import json
 
 from tokenizers import AddedToken
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from tests.conftest import build_model, build_tokenizer, save
 
 TEMPLATE = """{% for tool in tools or [] %}{{ tool.function | tojson }}

@@ -5,9 +5,9 @@ from contextlib import asynccontextmanager
 import httpx
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.session import relaxation, token_classes
-from dsd_client.session.output_stream import NO_GUARANTEE
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.session import relaxation, token_classes
+from dsd_client.swarm.session.output_stream import NO_GUARANTEE
 from dsd_core.speculation.acceptance.acceptance import SAFE_MODES
 from tests.client.gateway.conftest import served
 from tests.client.gateway.scripted import AT_ONCE

@@ -7,11 +7,11 @@ from itertools import pairwise
 
 import pytest
 
-from dsd_client.chat.output_parser import OutputParser
-from dsd_client.chat.tools.parser import partial_arguments
 from dsd_client.gateway.engine import generation
 from dsd_client.gateway.openai_responses import writer
 from dsd_client.gateway.openai_responses.requests import ResponseRequest
+from dsd_client.processing.output.output_parser import OutputParser
+from dsd_client.processing.output.tool_calls.parser import partial_arguments
 from tests.client.gateway.scripted import AT_ONCE, KEY, call
 
 PATH = "/v1/responses"

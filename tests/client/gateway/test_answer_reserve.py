@@ -9,8 +9,8 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import SamplingParams
-from dsd_client.chat.answer_reserve import CLOSED_REASONING, LIMIT_BEFORE_ANSWER, answer_reserve
-from dsd_client.client import Client
+from dsd_client.processing.output.answer_reserve import CLOSED_REASONING, LIMIT_BEFORE_ANSWER, answer_reserve
+from dsd_client.swarm.client import Client
 from tests.client.gateway.conftest import served
 from tests.client.gateway.scripted import events_in
 from tests.gguf_swarm.test_hybrid import computed, halves, hybrid  # noqa: F401 (fixtures)
@@ -48,7 +48,7 @@ async def client(halves, hybrid):  # noqa: F811
 
 @pytest.fixture
 def low_limits(monkeypatch):
-    monkeypatch.setattr("dsd_client.chat.answer_reserve.MIN_RESERVE", LIMIT // 4)
+    monkeypatch.setattr("dsd_client.processing.output.answer_reserve.MIN_RESERVE", LIMIT // 4)
 
 
 @asynccontextmanager

@@ -9,9 +9,9 @@ from openai.types.chat import ChatCompletionChunk
 
 from dsd_client import SamplingParams
 from dsd_client.chat.history import ChatHistory
-from dsd_client.client import Client
 from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.protocol.telemetry import _json_safe
+from dsd_client.swarm.client import Client
 from tests.client.gateway.conftest import ServedGateway, served
 from tests.conftest import END, LAYERS, POSITIONS, InProcessSwarm, TinyModel
 

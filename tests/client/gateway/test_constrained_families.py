@@ -6,7 +6,7 @@ import pytest
 from openai import APIError
 
 from dsd_client import SamplingParams
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import ProtocolError, UsageError
 from dsd_engine.grammar.matcher import Matcher
 from tests.client.gateway.conftest import served

@@ -10,8 +10,8 @@ import pytest_asyncio
 from click.testing import CliRunner
 
 from dsd_client.__main__ import cli
-from dsd_client.client import Client
-from dsd_client.peers.stage import Stage
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.peers.stage import Stage
 from dsd_core.errors import OutOfCapacity, PromptTooLong
 from dsd_node.limits.quotas import Limits
 from tests.client.gateway.conftest import served
@@ -130,7 +130,7 @@ async def test_a_refusal_names_a_setting_only_if_the_model_has_that_context(smal
 
 
 async def test_a_request_that_may_lose_only_reasoning_is_refused_like_any_other(small, monkeypatch):
-    monkeypatch.setattr("dsd_client.prompt_length.PIECE_CHARACTERS", 256)
+    monkeypatch.setattr("dsd_client.processing.prompt_length.PIECE_CHARACTERS", 256)
     body = {"messages": [{"role": "user", "content": LONG}], "max_tokens": 1}
     usual = await small.post("/v1/chat/completions", json=body)
     of_the_page = await small.post("/v1/chat/completions", json=body | {"truncation": "reasoning"})
@@ -165,7 +165,7 @@ async def test_prompt_too_long_is_also_out_of_capacity_in_the_sdk(small):
 async def test_a_request_probes_each_stage_once(small, monkeypatch):
     probes, at = [], Stage.at
     monkeypatch.setattr(Stage, "at", lambda *given: probes.append(given[0]) or at(*given))
-    monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", 600.0)
+    monkeypatch.setattr("dsd_client.swarm.peers.roster.PEER_CACHE_SECONDS", 600.0)
     small.sdk._swarm.invalidate_pipelines()
     assert (await complete(small, 5, temperature=1.0, min_p=0.1, presence_penalty=0.5)).status_code == 200
     assert len(probes) == len(set(probes)) == 2
@@ -178,7 +178,7 @@ async def test_a_blank_model_name_counts_as_absent(small, name):
 
 @pytest.mark.faults("sessions")
 async def test_the_context_follows_the_largest_pipeline(new_swarm, coder, monkeypatch):
-    monkeypatch.setattr("dsd_client.peers.roster.PEER_CACHE_SECONDS", 0.0)
+    monkeypatch.setattr("dsd_client.swarm.peers.roster.PEER_CACHE_SECONDS", 0.0)
     fast, slow = await start(new_swarm, coder, SMALL), await start(new_swarm, coder, 0)
     monkeypatch.setattr(Stage, "offer", property(lambda stage, offer=Stage.offer.fget: _slowed(offer(stage), stage, slow)))
     async with gateway_of(new_swarm, coder) as http:
@@ -191,7 +191,7 @@ async def test_the_context_follows_the_largest_pipeline(new_swarm, coder, monkey
         assert await advertised(http) == LARGE, "an agent must not compact its history for a reboot"
         assert [(await complete(http, length)).status_code for length in (1, SMALL, LARGE)] == [200, 503, 400]
         monkeypatch.setattr("dsd_core.planning.absence.MAX_ABSENCE_SECONDS", 0.5)
-        monkeypatch.setattr("dsd_client.peers.context_length.is_worth_waiting", lambda seconds: True)
+        monkeypatch.setattr("dsd_client.swarm.peers.context_length.is_worth_waiting", lambda seconds: True)
         await asyncio.sleep(0.5)
         assert await advertised(http) == SMALL
         assert [(await complete(http, length)).status_code for length in (SMALL, LARGE)] == [503, 400]

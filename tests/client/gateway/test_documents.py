@@ -7,7 +7,7 @@ import json
 import pytest
 
 from dsd_client.chat import document_parts
-from dsd_client.documents.files import MAX_DOCUMENT_BYTES
+from dsd_client.chat.documents.files import MAX_DOCUMENT_BYTES
 from dsd_client.gateway.http import backlog, edge
 from dsd_client.gateway.openai_responses import store as response_store
 from dsd_client.gateway.openai_responses.items import MessageItem, OutputItem

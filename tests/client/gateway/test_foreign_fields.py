@@ -7,12 +7,12 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from dsd_client.client import Client
 from dsd_client.gateway.openai.requests import ChatRequest, CompletionRequest
 from dsd_client.gateway.openai.routes import translate_chat, translate_completion
 from dsd_client.gateway.openai_responses.requests import ResponseRequest
 from dsd_client.gateway.openai_responses.routes import translate_response
 from dsd_client.gateway.protocol.unsupported import NEUTRAL_VALUES
+from dsd_client.swarm.client import Client
 from tests.client.gateway.conftest import served
 from tests.conftest import build_model, build_tokenizer, save, swarm_of
 

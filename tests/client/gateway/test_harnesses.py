@@ -7,16 +7,16 @@ import httpx
 import pytest
 import torch
 
-from dsd_client.client import Client
 from dsd_client.gateway.engine import preprocessor, score_cache
 from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.engine.score_cache import ScoreCache
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities, prompt_offsets
-from dsd_client.results import PromptToken
+from dsd_client.processing.results import PromptToken
+from dsd_client.swarm.client import Client
 from dsd_core.errors import OutOfCapacity, PromptTooLong, UsageError
 from dsd_core.speculation.frames import Candidate
 from tests.client.gateway.conftest import served
-from tests.client.session.test_long_prompts import PROMPT, caching, slow_down  # noqa: F401  # a fixture
+from tests.client.swarm.session.test_long_prompts import PROMPT, caching, slow_down  # noqa: F401  # a fixture
 from tests.conftest import END, POSITIONS
 
 

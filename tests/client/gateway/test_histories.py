@@ -6,7 +6,7 @@ import random
 import pytest
 
 from dsd_client.gateway.http.edge import MAX_BODY_BYTES
-from dsd_client.surrogates import replace_surrogates
+from dsd_client.processing.surrogates import replace_surrogates
 from tests.client.gateway.scripted import call
 
 CHAT, RESPONSES, MESSAGES = "/v1/chat/completions", "/v1/responses", "/v1/messages"

@@ -12,11 +12,11 @@ import pytest
 import pytest_asyncio
 from openai import AsyncOpenAI
 
-from dsd_client.client import Client
 from dsd_client.gateway.engine import generation
 from dsd_client.gateway.engine.admission import Admission, AdmissionConfig
 from dsd_client.gateway.engine.generation import CompletionGroup, GenerationRequest
 from dsd_client.gateway.monitoring import readiness
+from dsd_client.swarm.client import Client
 from dsd_core.network.http_server import HttpServer
 from dsd_node.limits.quotas import Limits
 from testbed.simulation.world import simulated
@@ -255,8 +255,8 @@ async def test_each_api_ends_a_failed_stream_with_its_own_error_format(
 @pytest.mark.faults("sessions")
 @pytest.mark.parametrize("path", ["/v1/responses", "/v1/messages"])
 async def test_typed_streams_say_why_they_have_stalled(fragile, new_swarm, monkeypatch, path):
-    monkeypatch.setattr("dsd_client.session.driver.POLL_SECONDS", 0.01)
-    monkeypatch.setattr("dsd_client.peers.peer_list.describe_outage", lambda *_: "laptop is gone")
+    monkeypatch.setattr("dsd_client.swarm.session.driver.POLL_SECONDS", 0.01)
+    monkeypatch.setattr("dsd_client.swarm.peers.peer_list.describe_outage", lambda *_: "laptop is gone")
     async with in_mid_stream(fragile, path) as lines:
         await new_swarm.nodes[0].kill()
         assert sum(['"dsd":{"waiting":"laptop is gone"}' in line async for line in lines]) == 1

@@ -7,7 +7,7 @@ import pytest
 import pytest_asyncio
 from openai import AsyncOpenAI
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from tests.client.gateway.conftest import ServedGateway, served
 from tests.conftest import TinyModel, swarm_of
 

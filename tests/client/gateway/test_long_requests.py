@@ -10,7 +10,7 @@ from dsd_client.chat import messages
 from dsd_client.gateway.engine import long_requests
 from dsd_client.gateway.engine.long_requests import MAX_SHORT_CHARACTERS, SerialQueue
 from dsd_client.gateway.http import large_bodies
-from dsd_client.target_model import TargetModel
+from dsd_client.processing.target_model import TargetModel
 from dsd_core.errors import OutOfCapacity
 from tests.client.gateway.conftest import served
 from tests.conftest import eventually

@@ -8,7 +8,7 @@ import pytest
 
 from dsd_client.gateway.http import edge, media
 from dsd_client.gateway.http.media import MediaExtractor
-from dsd_client.images.files import DROPPED, MAX_IMAGES, InvalidImage, file_bytes
+from dsd_client.processing.images.files import DROPPED, MAX_IMAGES, InvalidImage, file_bytes
 
 CHAT = "/v1/chat/completions"
 

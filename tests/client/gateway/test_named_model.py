@@ -9,8 +9,8 @@ from dsd_client.gateway.models import model_picker
 from dsd_client.gateway.models.model_picker import ModelPicker
 from dsd_client.gateway.models.model_router import ModelRouter
 from dsd_client.gateway.models.switch_consent import owners_app
-from dsd_client.peers.swarm_listing import SwarmListing
-from dsd_client.peers.switch_calls import FOUNDER_IS_AWAY, Inventory
+from dsd_client.swarm.peers.swarm_listing import SwarmListing
+from dsd_client.swarm.peers.switch_calls import FOUNDER_IS_AWAY, Inventory
 from dsd_core.errors import ModelNotFound
 from dsd_core.membership.record import State
 from dsd_core.planning.switch.stored import StoredModel, StoredSpan

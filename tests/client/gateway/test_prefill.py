@@ -2,10 +2,10 @@
 
 import pytest
 
-from dsd_client.client import Client
 from dsd_client.gateway.engine import generation
+from dsd_client.swarm.client import Client
 from tests.client.gateway.conftest import served
-from tests.client.session.test_long_prompts import PROMPT, caching, slow_down  # noqa: F401  # a fixture
+from tests.client.swarm.session.test_long_prompts import PROMPT, caching, slow_down  # noqa: F401  # a fixture
 
 
 @pytest.mark.sampled("sessions")

@@ -9,12 +9,12 @@ from click.testing import CliRunner
 
 from dsd_client import SamplingParams
 from dsd_client.__main__ import cli
-from dsd_client.chat.answer_reserve import NO_ANSWER, ONLY_REASONING, STOP_BEFORE_ANSWER
-from dsd_client.chat.output_format import OutputFormat
-from dsd_client.chat.output_parser import OutputParser, text_in
-from dsd_client.chat.output_structure import OutputStructure
-from dsd_client.commands.chat_reasoning import CLOSED_NOTICE, DROPPED_NOTICE
-from dsd_client.session.auditing import Auditor
+from dsd_client.cli.commands.chat_reasoning import CLOSED_NOTICE, DROPPED_NOTICE
+from dsd_client.processing.output.answer_reserve import NO_ANSWER, ONLY_REASONING, STOP_BEFORE_ANSWER
+from dsd_client.processing.output.output_format import OutputFormat
+from dsd_client.processing.output.output_parser import OutputParser, text_in
+from dsd_client.processing.output.output_structure import OutputStructure
+from dsd_client.swarm.session.auditing import Auditor
 from dsd_engine.chat.reasoning_formats import REASONING_TAGS
 from tests.client.chat_store.sample_chats import saved_chats
 from tests.client.gateway.conftest import served
@@ -87,7 +87,7 @@ async def test_the_chat_follows_its_flag_and_think(reasoning_swarm, tmp_path):
 
 @pytest.mark.faults("commands")
 async def test_the_chat_closes_reasoning_and_then_drops_it_from_a_full_context(reasoning_swarm, tmp_path, monkeypatch):
-    monkeypatch.setattr("dsd_client.chat.answer_reserve.MIN_RESERVE", 16)
+    monkeypatch.setattr("dsd_client.processing.output.answer_reserve.MIN_RESERVE", 16)
     addresses, model = reasoning_swarm
     options = [*(f"--join={each}" for each in addresses), f"--model={model}", f"--data-dir={tmp_path}", "--drafter=none"]
     done = await asyncio.to_thread(CliRunner().invoke, cli, ["chat", *options, "--temperature=0"], input="one\ntwo\n")
@@ -106,7 +106,7 @@ async def test_the_chat_closes_reasoning_and_then_drops_it_from_a_full_context(r
     ids=["saved", "flag", "command"],
 )
 async def test_a_budget_leaves_the_chat_room_to_answer(reasoning_swarm, tmp_path, monkeypatch, flags, command):
-    monkeypatch.setattr("dsd_client.chat.answer_reserve.MIN_RESERVE", 16)
+    monkeypatch.setattr("dsd_client.processing.output.answer_reserve.MIN_RESERVE", 16)
     monkeypatch.setenv("DSD_REASONING", "400")  # as `dsd chat` passes on that of `dsd up`
     addresses, model = reasoning_swarm
     options = [*(f"--join={each}" for each in addresses), f"--model={model}", f"--data-dir={tmp_path}", "--drafter=none"]

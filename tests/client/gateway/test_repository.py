@@ -11,7 +11,7 @@ import pytest
 
 from dsd_client.gateway.web.public_status import public_status
 from dsd_client.gateway.web.repository import Repository, is_public, recorded_repository
-from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_core.release import RELEASE
 from dsd_engine.weights.hub.http import httpx
 

@@ -9,9 +9,6 @@ import openai as sdk
 import pytest
 from openai import AsyncOpenAI
 
-from dsd_client.chat.output_format import OutputFormat
-from dsd_client.chat.output_parser import OutputParser
-from dsd_client.client import Client
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities
 from dsd_client.gateway.openai_responses import store as response_store
 from dsd_client.gateway.openai_responses.items import Item, MessageItem, OutputItem
@@ -19,7 +16,10 @@ from dsd_client.gateway.openai_responses.requests import LOGPROBS, ResponseReque
 from dsd_client.gateway.openai_responses.store import ResponseStore
 from dsd_client.gateway.openai_responses.writer import OutputItemsWriter
 from dsd_client.gateway.protocol.events import ChunkEvent
-from dsd_client.results import Chunk, Token
+from dsd_client.processing.output.output_format import OutputFormat
+from dsd_client.processing.output.output_parser import OutputParser
+from dsd_client.processing.results import Chunk, Token
+from dsd_client.swarm.client import Client
 from dsd_core.speculation.events import Origin
 from dsd_engine.chat.reasoning_formats import ReasoningTags
 from tests.client.gateway.conftest import ServedGateway, served

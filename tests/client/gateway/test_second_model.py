@@ -17,9 +17,9 @@ from dsd_client.gateway.models.switch_consent import owners_app
 from dsd_client.gateway.openai.routes import model_entry
 from dsd_client.gateway.protocol.errors import NotReady
 from dsd_client.gateway.protocol.inference import InferenceRequest, Infill, RawPrompts
-from dsd_client.peers.other_models import refusals_of_other_models
-from dsd_client.peers.swarm_listing import SwarmListing
-from dsd_client.peers.switch_calls import Inventory
+from dsd_client.swarm.peers.other_models import refusals_of_other_models
+from dsd_client.swarm.peers.swarm_listing import SwarmListing
+from dsd_client.swarm.peers.switch_calls import Inventory
 from dsd_core.errors import ModelNotFound
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.orders import Order, OrderedModel

@@ -17,7 +17,7 @@ from dsd_client.gateway.web import status_page
 from dsd_client.gateway.web.public_status import MAX_LISTED_MACHINES, entry_addresses, public_status, published_address
 from dsd_client.gateway.web.repository import Repository
 from dsd_client.gateway.web.status_page import StatusPage
-from dsd_client.peers.swarm_listing import SwarmListing
+from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
 from dsd_core.errors import NoPeers
 from dsd_core.membership.departures import Departure

@@ -4,7 +4,7 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from tests.client.chat.test_prompt_encoder import tokenized, turns_in  # noqa: F401
 from tests.client.gateway.conftest import served
 from tests.conftest import swarm_of

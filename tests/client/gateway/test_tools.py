@@ -10,7 +10,7 @@ import pytest_asyncio
 from openai import AsyncOpenAI
 from tokenizers import AddedToken
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_engine.chat.tool_formats import TAGGED, detect_tool_format
 from tests.client.gateway.conftest import served
 from tests.conftest import build_model, build_tokenizer, save, swarm_of

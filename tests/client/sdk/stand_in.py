@@ -7,7 +7,7 @@ from typing import ClassVar
 
 from dsd_client.chat.chat_answer import Call, ChatAnswer, ChatChunk
 from dsd_client.chat.chat_arguments import read_tools
-from dsd_client.results import Chunk, PromptScores
+from dsd_client.processing.results import Chunk, PromptScores
 
 RESULT = PromptScores((), 0, 0, (), 0.0).as_result()
 

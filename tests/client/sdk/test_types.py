@@ -11,8 +11,8 @@ import pytest
 
 import dsd_client
 from dsd_client import Client, SyncClient
-from dsd_client.chat.reasoning_effort import EFFORTS
-from dsd_client.conversation_options import AcceptanceMode
+from dsd_client.processing.reasoning_effort import EFFORTS
+from dsd_client.swarm.conversation_options import AcceptanceMode
 from dsd_core.speculation.acceptance.acceptance import MODES
 
 ROOT = Path(__file__).parents[3]

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from dsd_client.peers.peer_list import list_stages
+from dsd_client.swarm.peers.peer_list import list_stages
 from dsd_core.membership.departures import MAX_DEPARTURES, REMEMBER_SECONDS, Departure
 from dsd_core.membership.events import DeparturesListed, ExchangeSucceeded, ForwardedRecord, Gossip, ProbeFinished, Tick
 from dsd_core.membership.record import Role, State

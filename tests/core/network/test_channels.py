@@ -6,7 +6,7 @@ import socket
 import grpc.aio
 import pytest
 
-from dsd_client.emulation.link import Link, Way
+from dsd_client.cli.emulation.link import Link, Way
 from dsd_core.address import Address
 from dsd_core.network.channels import CLIENT_OPTIONS, GOSSIP_OPTIONS, SERVER_OPTIONS, settled
 from tests.conftest import time_limit

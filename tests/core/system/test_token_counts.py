@@ -6,7 +6,7 @@ import click
 import pytest
 
 from dsd_client.__main__ import cli as client_cli
-from dsd_client.terminal.status_table import _count
+from dsd_client.cli.terminal.status_table import _count
 from dsd_core.cli.option_types import TokenCount
 from dsd_core.errors import UsageError
 from dsd_core.local_state.home_files import Setup

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.bench.questions import read_questions
-from dsd_client.commands.generate import read_schema
-from dsd_client.documents.extractor import decode_text
+from dsd_client.chat.documents.extractor import decode_text
+from dsd_client.cli.bench.questions import read_questions
+from dsd_client.cli.commands.generate import read_schema
 from dsd_client.gateway.http.keys import read_keys
 from dsd_core.cli.settings import read_table
 from dsd_core.errors import DsdError

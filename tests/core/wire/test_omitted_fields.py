@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import DsdError
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.rpc.stage import StageService

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import Refused
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import NO_HOLDING, PlacementInfo, Role

@@ -11,10 +11,10 @@ from typing import Any
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalSwarm, spans
+from dsd_client.cli.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.server import serve
+from dsd_client.swarm.client import Client
 from tests.faults.clients.namespace import Namespace, loopback_namespace
 from tests.faults.clients.scripted_model import CHAT_TEMPLATE, CONTEXT_TOKENS, LAYERS, Step, save_scripted_model
 

@@ -15,9 +15,9 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalSwarm, spans
+from dsd_client.cli.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.gateway.protocol.inference import InferenceRequest
+from dsd_client.swarm.client import Client
 from testbed.processes import run_to_end, spawn_async
 from tests.client.gateway.conftest import ServedGateway, served
 from tests.faults.clients.installation import LOOPBACK_ONLY, TORCH, cached, npm_install, pip_install, uv_install

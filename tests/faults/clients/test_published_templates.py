@@ -5,8 +5,8 @@ import random
 import pytest
 
 from dsd_client.chat.messages import Message, to_template_messages
-from dsd_client.chat.reasoning_effort import LEVELS, reasoning_variables
 from dsd_client.chat.rendering import Ending, render_chat, render_with_offsets
+from dsd_client.processing.reasoning_effort import LEVELS, reasoning_variables
 from dsd_engine.chat.sandbox import render
 from tests.client.chat.tool_loops import TOOLS, check_tool_loop
 from tests.faults.clients.published_templates import LLAMA_CPP, TRL, published_templates

@@ -8,7 +8,7 @@ import httpx
 import numpy as np
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_engine.weights.hub.catalogue import CATALOGUE
 from tests.client.gateway.conftest import served
 from tests.client.gateway.scripted import Scripted

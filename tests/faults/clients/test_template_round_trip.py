@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from dsd_client.chat.chat_answer import ChatAnswer
-from dsd_client.chat.output_format import detect_reasoning_format, tag_ids
-from dsd_client.chat.output_parser import OutputParser
 from dsd_client.chat.tools.grammar import completion_grammar
-from dsd_client.detokenizer import Detokenizer
+from dsd_client.processing.detokenizer import Detokenizer
+from dsd_client.processing.output.output_format import detect_reasoning_format, tag_ids
+from dsd_client.processing.output.output_parser import OutputParser
 from dsd_core.speculation.sampling.target import Grammar
 from dsd_engine.chat.template import apply_template
 from dsd_engine.chat.tool_formats import detect_tool_format

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.planning.memory.layout import GpuShare, MemoryLayout
 from dsd_core.speculation.drafting import vocabulary_ranges
 from dsd_engine.llama_cpp.heads.source import find_head

@@ -4,10 +4,10 @@ import random
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from testbed.emulation.virtual_gpu.machine import pc
-from tests.client.session.test_auditing import heard
-from tests.client.session.test_default_audits import draw, known_stages, pin_route  # noqa: F401
+from tests.client.swarm.session.test_auditing import heard
+from tests.client.swarm.session.test_default_audits import draw, known_stages, pin_route  # noqa: F401
 from tests.virtual_gpu import Planned
 
 pytestmark = pytest.mark.rotating

@@ -4,7 +4,7 @@
 import numpy as np
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import PeerLost, UsageError
 from dsd_engine.llama_cpp.heads.source import find_head
 from dsd_engine.loader.find import find_model

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 import pytest
 import pytest_asyncio
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.system.tasks import cancel_all
 from dsd_node.limits.quotas import Limits
 from testbed.emulation.virtual_gpu.machine import pc

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_engine.weights.gguf.draft_heads import MTP_PASS_ROWS
 from testbed.emulation.virtual_gpu.counts import Role
 from testbed.emulation.virtual_gpu.machine import pc

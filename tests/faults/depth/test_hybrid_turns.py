@@ -2,7 +2,7 @@
 
 from random import Random
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from testbed.emulation.virtual_gpu.counts import Role
 from testbed.emulation.virtual_gpu.machine import pc
 from tests.conftest import eventually

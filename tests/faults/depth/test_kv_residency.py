@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import numpy as np
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import OutOfCapacity
 from dsd_engine.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
 from dsd_engine.model.prefix_archive import BLOCK_TOKENS

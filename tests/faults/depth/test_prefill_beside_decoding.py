@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.system.tasks import cancel_all
 from dsd_node.stage import batch, synthetic_pass
 from dsd_node.stage.calibration import calibrate

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_engine.model import host_memory
 from dsd_engine.weights.gguf.recurrent import MAX_SNAPSHOTS
 from testbed.emulation.virtual_gpu.card import MIB, CardSpec

@@ -7,8 +7,8 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalSwarm, spans
+from dsd_client.cli.emulation.local_swarm import LocalSwarm, spans
+from dsd_client.swarm.client import Client
 from dsd_engine.llama_cpp.embeddings.source import ModelSource, provide
 from dsd_engine.loader.embedding_catalogue import DEFAULT_EMBEDDER
 from testbed.reference.portable_file import write_portable

@@ -9,7 +9,7 @@ from itertools import count
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_engine.llama_cpp.native import library
 from testbed.emulation.wine import running_node
 from tests.engine.llama_cpp.heads.tiny_heads import LAYERS, tiny_target

@@ -1,3 +1,3 @@
-"""All of `tests/client/session/test_auditing.py` on llama.cpp's engine."""
+"""All of `tests/client/swarm/session/test_auditing.py` on llama.cpp's engine."""
 
-from tests.client.session.test_auditing import *  # noqa: F403
+from tests.client.swarm.session.test_auditing import *  # noqa: F403

@@ -3,11 +3,11 @@
 import pytest
 import pytest_asyncio
 
-from dsd_client.chat import answer_reserve
-from dsd_client.chat.output_format import OutputFormat
-from dsd_client.chat.output_structure import OutputStructure
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
+from dsd_client.processing.output import answer_reserve
+from dsd_client.processing.output.output_format import OutputFormat
+from dsd_client.processing.output.output_structure import OutputStructure
+from dsd_client.swarm.client import Client
 from dsd_core.speculation.schedules import ahead_choice
 from dsd_engine.chat.reasoning_formats import REASONING_TAGS
 from dsd_engine.loader.find import find_model

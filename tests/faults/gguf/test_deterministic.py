@@ -4,8 +4,8 @@ import asyncio
 import os
 from contextlib import closing
 
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
+from dsd_client.swarm.client import Client
 from dsd_engine.gpu_check.serving_check import SAMPLE_GGUF
 from dsd_engine.loader.find import find_model
 from tests.engine.llama_cpp.recurrent.random_trees import prefill

@@ -14,8 +14,8 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import Result, SamplingParams
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalSwarm, spans
+from dsd_client.cli.emulation.local_swarm import LocalSwarm, spans
+from dsd_client.swarm.client import Client
 from dsd_core.errors import PeerLost, UsageError
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
 from dsd_engine.llama_cpp.planning.devices import CPU, devices_in

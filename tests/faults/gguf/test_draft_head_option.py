@@ -8,8 +8,8 @@ from contextlib import contextmanager
 import numpy as np
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
+from dsd_client.swarm.client import Client
 from dsd_core.errors import InvalidSpan, InvalidWeights, ModelNotFound, UnsupportedModel, UsageError
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.private_json import write_json

@@ -1,7 +1,7 @@
-"""The tests of `tests/client/session/test_failover.py` on llama.cpp's engine."""
+"""The tests of `tests/client/swarm/session/test_failover.py` on llama.cpp's engine."""
 
 from testbed.simulation.world import in_real_time
-from tests.client.session.test_failover import *  # noqa: F403
+from tests.client.swarm.session.test_failover import *  # noqa: F403
 
 globals().update({name: in_real_time(test) for name, test in globals().items() if name.startswith("test_")})
 # It waits ten minutes for the node's return, and never reaches the engine.

@@ -5,7 +5,7 @@ from textwrap import dedent
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.speculation.lane import Lane
 from tests.engine.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
 

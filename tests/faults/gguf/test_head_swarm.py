@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.commands.bench import Bench, bench
-from dsd_client.commands.options import GenerationOptions
+from dsd_client.cli.commands.bench import Bench, bench
+from dsd_client.cli.commands.options import GenerationOptions
+from dsd_client.swarm.client import Client
 from dsd_core.activations.formats import Activations
 from dsd_core.errors import DsdError
 from dsd_core.wire.v1 import stage_pb2

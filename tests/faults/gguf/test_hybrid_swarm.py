@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.peers.pipeline_costs import pipeline_costs
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.peers.pipeline_costs import pipeline_costs
 from dsd_core.errors import OutOfCapacity
 from dsd_core.speculation.audit import AUDIT_TOLERANCE_NATS
 from dsd_node.limits.quotas import Limits
-from tests.client.session import test_auditing as audits
-from tests.client.session import test_failover as failover
+from tests.client.swarm.session import test_auditing as audits
+from tests.client.swarm.session import test_failover as failover
 from tests.conftest import InProcessSwarm
 from tests.engine.llama_cpp.recurrent.tiny_hybrid import TinyHybrid, tiny_hybrid
 from tests.engine.weights.gguf.tiny_models import write

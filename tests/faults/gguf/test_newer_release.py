@@ -10,7 +10,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import UsageError
 from dsd_core.planning.memory.memory_plan import LARGE_PASS_ROWS
 from dsd_core.planning.memory.packing import Demand, Packer

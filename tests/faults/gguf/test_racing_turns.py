@@ -7,8 +7,8 @@ from contextlib import closing, suppress
 import numpy as np
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.session import prefix_lookup
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.session import prefix_lookup
 from dsd_core.system.tasks import cancel_all
 from dsd_engine.llama_cpp import shared_cache
 from dsd_engine.llama_cpp.span import LlamaSpan

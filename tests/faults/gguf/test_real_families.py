@@ -8,8 +8,8 @@ from huggingface_hub import hf_hub_download
 from tokenizers import Tokenizer
 
 from dsd_client import SamplingParams
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
+from dsd_client.swarm.client import Client
 from dsd_engine.llama_cpp.source import find
 from dsd_engine.weights.gguf import span_files
 from dsd_engine.weights.gguf.span_files import root as nodes_root

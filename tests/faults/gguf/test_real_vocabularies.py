@@ -1,12 +1,12 @@
-"""All of `tests/client/session/test_exact_words.py` on the vocabularies of real models, which llama.cpp's source contains."""
+"""All of `tests/client/swarm/session/test_exact_words.py` on the vocabularies of real models, which llama.cpp's source contains."""
 
 from contextlib import closing
 
 import pytest
 
 from dsd_engine.llama_cpp.tokenizer.vocabulary import load_vocabulary
-from tests.client.session.test_exact_words import *  # noqa: F403
-from tests.client.session.test_exact_words import Rule
+from tests.client.swarm.session.test_exact_words import *  # noqa: F403
+from tests.client.swarm.session.test_exact_words import Rule
 from tests.faults.gguf.source_build import vocabulary_file
 
 VOCABULARIES = ("llama-spm", "llama-bpe", "qwen2", "gemma-4", "gpt-2", "deepseek-llm", "phi-3", "starcoder")

@@ -11,9 +11,9 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import Result, SamplingParams
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalSwarm, spans
-from dsd_client.session.setup import NEAR_TIE_NATS
+from dsd_client.cli.emulation.local_swarm import LocalSwarm, spans
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.session.setup import NEAR_TIE_NATS
 from tests.conftest import Reference
 from tests.scale import count
 

@@ -10,8 +10,8 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import SamplingParams
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
+from dsd_client.swarm.client import Client
 from dsd_core.errors import ModelNotFound
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import find

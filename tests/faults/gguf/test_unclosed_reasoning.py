@@ -2,9 +2,9 @@
 
 import pytest
 
-from dsd_client.chat import answer_reserve
-from dsd_client.chat.output_format import OutputFormat
-from dsd_client.chat.output_structure import OutputStructure
+from dsd_client.processing.output import answer_reserve
+from dsd_client.processing.output.output_format import OutputFormat
+from dsd_client.processing.output.output_structure import OutputStructure
 from dsd_engine.chat.reasoning_formats import REASONING_TAGS
 from tests.client.gateway.test_reasoning import ending_at
 from tests.faults.gguf.test_late_inputs import rig, snapshots

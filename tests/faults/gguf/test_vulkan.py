@@ -14,8 +14,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dsd_client.bench.timed_run import _chat_prompt
-from dsd_client.client import Client
+from dsd_client.cli.bench.timed_run import _chat_prompt
+from dsd_client.swarm.client import Client
 from dsd_engine.llama_cpp.ipc import worker_warnings
 from dsd_engine.llama_cpp.ipc.process import gpus_of
 from dsd_engine.llama_cpp.native import library

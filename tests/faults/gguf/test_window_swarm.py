@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import pytest_asyncio
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from tests.conftest import InProcessSwarm
 from tests.engine.llama_cpp.recurrent.tiny_hybrid import TinyHybrid, tiny_hybrid
 from tests.gguf_swarm.test_hybrid import MODES

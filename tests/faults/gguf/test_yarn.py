@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from huggingface_hub import constants
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import DsdError
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.loader.find import find_model

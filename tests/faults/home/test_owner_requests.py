@@ -8,7 +8,7 @@ from dataclasses import replace
 import httpx
 import psutil
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import DsdError, OutOfCapacity, UsageError
 from dsd_core.system.tasks import in_background
 from dsd_engine.llama_cpp.runtime import GgufRuntime

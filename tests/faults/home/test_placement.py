@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.session import speed_check
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.session import speed_check
 from dsd_core.address import Address
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.planning.partition.members import Speed

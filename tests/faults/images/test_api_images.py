@@ -16,14 +16,14 @@ import pytest
 import pytest_asyncio
 from PIL import Image
 
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
 from dsd_client.gateway.engine import generation
-from dsd_client.images.files import MAX_IMAGES
+from dsd_client.processing.images.files import MAX_IMAGES
+from dsd_client.swarm.client import Client
 from dsd_engine.llama_cpp.projector.projector import GgufProjector
 from tests.client.gateway.conftest import served
 from tests.client.gateway.model_lists import chat_models
-from tests.client.images.test_decoding import BAD_FILES, BLUE, RED, picture, saved
+from tests.client.processing.images.test_decoding import BAD_FILES, BLUE, RED, picture, saved
 from tests.end_to_end.conftest import SECONDS, commands
 from tests.faults.images.tiny_projectors import write_pair
 

@@ -5,7 +5,7 @@ import json
 
 import httpx
 
-from dsd_client.emulation.local_swarm import LocalSwarm, spans
+from dsd_client.cli.emulation.local_swarm import LocalSwarm, spans
 from testbed.pictures import picture
 from tests.end_to_end.conftest import commands
 from tests.faults.images.test_api_images import APIS, answer, part

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 import pytest_asyncio
 from PIL import Image
 
-from dsd_client.images.files import MAX_IMAGES, file_bytes
+from dsd_client.processing.images.files import MAX_IMAGES, file_bytes
 from tests.client.gateway.chat_page import (
     browser,
     exchange,
@@ -21,7 +21,7 @@ from tests.client.gateway.chat_page import (
 )
 from tests.client.gateway.conftest import client, served, served_gateway
 from tests.client.gateway.page_storage import open_stored
-from tests.client.images.test_decoding import BLUE, RED, corners, near, picture, saved
+from tests.client.processing.images.test_decoding import BLUE, RED, corners, near, picture, saved
 from tests.faults.test_page import VERSION_1
 from tests.faults.test_page_machines import assert_fits, is_visible, until_text
 

@@ -15,9 +15,9 @@ from huggingface_hub import constants
 
 from dsd_client import SamplingParams, image_part
 from dsd_client.chat.history import ChatHistory
-from dsd_client.client import Client
-from dsd_client.images.prompt import tiles_of, without_images
-from dsd_client.peers.stage import Stage
+from dsd_client.processing.images.prompt import tiles_of, without_images
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.peers.stage import Stage
 from dsd_core.errors import InvalidWeights, ModelNotFound, PromptTooLong, Refused, UnsupportedModel, UsageError
 from dsd_core.speculation.audit import AUDIT_TOLERANCE_NATS, QUANTISED
 from dsd_core.wire.activations import Activations
@@ -25,8 +25,8 @@ from testbed.pictures import picture
 from testbed.processes import run_to_end
 from testbed.reference.mtmd_loop import MARKER, MtmdLoop
 from tests.client.conftest import far  # noqa: F401
-from tests.client.session import test_auditing as audits
-from tests.client.session import test_failover as failover
+from tests.client.swarm.session import test_auditing as audits
+from tests.client.swarm.session import test_failover as failover
 from tests.conftest import InProcessSwarm
 from tests.engine.llama_cpp.recurrent.tiny_hybrid import TinyHybrid
 from tests.faults.images.tiny_projectors import CONTEXT, FAMILIES, write_pair, write_projector
@@ -252,7 +252,7 @@ async def test_audits_recompute_the_image_and_pass_honest_stages(rig, monkeypatc
 
 async def test_compressed_activations_keep_the_answer(rig, monkeypatch):
     parts, activations = (SIGN, "Compressed"), Activations.ROT8
-    monkeypatch.setattr("dsd_client.session.lane_link.image_format", lambda _: activations)
+    monkeypatch.setattr("dsd_client.swarm.session.lane_link.image_format", lambda _: activations)
     for node in rig.swarm.nodes:
         monkeypatch.setattr(node.service, "_activations", lambda: activations)
     async with Client(rig.swarm.addresses, str(rig.model), audit=None) as client:
@@ -366,7 +366,7 @@ async def test_without_a_projector_a_note_takes_the_place_of_an_image(rig, tmp_p
 
 TEXT_ONLY = """
 import sys
-from dsd_client.sync_client import SyncClient
+from dsd_client.cli.sync_client import SyncClient
 with SyncClient(sys.argv[2:], sys.argv[1]) as client:
     client.chat([{"role": "user", "content": "Hi"}], max_new_tokens=2)
     print([name for name in sys.modules if name.startswith("PIL") or "cpp.projector" in name or "mtmd" in name])

@@ -9,7 +9,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dsd_client.images.encoder import ImageEncoder
+from dsd_client.processing.images.encoder import ImageEncoder
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, UsageError
 from dsd_core.system.tasks import cancel_all
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess

@@ -5,8 +5,8 @@ import sys
 import pytest
 
 from dsd_client import SamplingParams, image_part
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalSwarm, spans
+from dsd_client.cli.emulation.local_swarm import LocalSwarm, spans
+from dsd_client.swarm.client import Client
 from dsd_core.errors import ModelNotFound
 from dsd_engine.loader.find import find_model
 from dsd_engine.weights.hub.remote import download_checkpoint

@@ -62,7 +62,7 @@ class User:
             "POWERSHELL_UPDATECHECK": "Off",
         }
         self.environment["PATH"] = f"{self.shims}:{self.environment['PATH']}"
-        for name in ("constraints.txt", "README.md", "LICENSE", "dsd_client/client.py"):
+        for name in ("constraints.txt", "README.md", "LICENSE", "dsd_client/swarm/client.py"):
             (self.checkout / name).touch()
         (self.checkout / "pyproject.toml").write_text(PROJECT)
         self.write("first")

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.chat.answer_reserve import CLOSED_REASONING
+from dsd_client.processing.output.answer_reserve import CLOSED_REASONING
 from testbed.emulation.virtual_gpu.card import GIB, MIB
 from testbed.emulation.virtual_gpu.hollow_catalogue import SMALL_REPOSITORY, _qwen_projector, files_of
 from testbed.emulation.virtual_gpu.hollow_hub import hollow_hub

@@ -10,7 +10,7 @@ import tomllib
 
 import pytest
 
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
 from dsd_core.system.install_command import TORCH_REQUIREMENTS
 from tests.faults.clients.installation import uv
 from tests.releases import QUESTION, ROOT

@@ -6,7 +6,7 @@ import sys
 import time
 
 from dsd_client import SamplingParams
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.cli import command
 from dsd_core.errors import DsdError
 

@@ -23,8 +23,8 @@ from dsd_node.membership.own_record import OwnRecord
 from dsd_node.membership.swarm_membership import SwarmMembership
 from tests.client.gateway.model_lists import chat_models
 from tests.client.gateway.scripted import events_in
-from tests.client.peers import test_discovery
-from tests.client.peers.test_discovery import Members, members, named
+from tests.client.swarm.peers import test_discovery
+from tests.client.swarm.peers.test_discovery import Members, members, named
 from tests.conftest import LAYERS, build_model, build_tokenizer, eventually, save
 
 __all__ = ["members"]
@@ -104,7 +104,7 @@ class Nodes:
 @pytest_asyncio.fixture(loop_scope="session")
 async def nodes(members, models, monkeypatch):
     started = Nodes(members, models)
-    monkeypatch.setattr("dsd_client.peers.roster.latest_order", lambda records, secret: started.order)
+    monkeypatch.setattr("dsd_client.swarm.peers.roster.latest_order", lambda records, secret: started.order)
     # With shorter gossip rounds, a busy machine makes the nodes suspect each other.
     monkeypatch.setattr(test_discovery, "SwarmMembership", lambda *arguments, round_seconds: SwarmMembership(*arguments))
     for interval in ("POLL_SECONDS", "SWITCHABLE_POLL_SECONDS", "STEADY_POLL_SECONDS"):

@@ -7,7 +7,7 @@ import time
 from dataclasses import replace
 from unittest.mock import Mock
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import ModelNotFound, OutOfCapacity, StorageFull
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.network.access.founder import sign_order, verified_order

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_engine.weights import toy_model
 from testbed.emulation.wine import running_node
 from tests.faults.windows.suite import ISOLATED, SMOKE, run_suite

@@ -7,7 +7,7 @@ from dataclasses import asdict, replace
 import pytest
 from click.testing import CliRunner
 
-from dsd_client.commands.home_swarm import with_home_swarm
+from dsd_client.cli.commands.home_swarm import with_home_swarm
 from dsd_core.address import Address
 from dsd_core.errors import NoPeers, UsageError
 from dsd_core.local_state.node_files import STATE_FILE, NodeState

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.address import Address
 from dsd_core.errors import AddressInUse, DsdError, InvalidSpan, ModelNotFound, UsageError
 from dsd_core.membership.ids import parse_peer_id

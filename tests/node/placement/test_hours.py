@@ -6,7 +6,7 @@ from datetime import datetime
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import UsageError
 from dsd_core.reporting.missing_machines import describe_departure
 from dsd_node import pauses

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.address import Address
 from dsd_core.errors import ModelNotFound, NoPeers
 from dsd_core.membership.record import Role, State

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import ModelUnavailable, UsageError
 from dsd_core.planning.needs import SwarmModel
 from dsd_engine.loader.find import find_model, find_pinned, find_wanted

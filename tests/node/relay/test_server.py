@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 import grpc.aio
 import pytest
 
-from dsd_client.emulation.link import Link
+from dsd_client.cli.emulation.link import Link
 from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity, Refused
 from dsd_core.network.banned_peers import BannedPeers

@@ -15,7 +15,7 @@ from dsd_core.system.tasks import in_background
 from dsd_node.relay.client import HANDOVER_SECONDS, MAX_RETRY_SECONDS, NEARER_SECONDS, RelayClient
 from dsd_node.relay.survey import MAX_PINGED, PAUSE_SECONDS, PING_SECONDS
 from testbed.simulation.world import simulated
-from tests.client.peers.continents import Continents
+from tests.client.swarm.peers.continents import Continents
 
 
 class Node:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.session import lane_link
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.session import lane_link
 from dsd_core.errors import DsdError
 from testbed.simulation.world import simulated
 

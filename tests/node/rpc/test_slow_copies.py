@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.session import lane_link, prefix_lookup
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.session import lane_link, prefix_lookup
 from dsd_node.rpc import stage
 from dsd_node.stage import scheduler
 from dsd_node.stage.disk.cache import DiskPrefixCache

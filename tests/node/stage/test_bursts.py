@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.session.lane_source import LaneSource
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.session.lane_source import LaneSource
 from testbed.simulation.world import simulated
 from tests.conftest import swarm_of
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_client.bench.expert_cache import between, table_rows
+from dsd_client.cli.bench.expert_cache import between, table_rows
 from dsd_core.membership.record import State
 from dsd_core.sizes import GIB
 from dsd_core.wire.profile import ExpertCacheStats, GraphCounts, expert_cache_from_wire, profile_to_wire

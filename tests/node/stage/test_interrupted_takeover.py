@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.errors import PeerLost
 from dsd_core.speculation.prefix_hashes import BLOCK, PrefixHashes
 from dsd_node.stage.kv_allocator import KvRequest

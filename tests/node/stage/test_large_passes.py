@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.session import lane_link, setup
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.session import lane_link, setup
 from dsd_core.system.tasks import cancel_all
 from dsd_node.rpc import stage as stage_service
 from dsd_node.stage import outbox

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.peers.pipeline_costs import pipeline_costs
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.peers.pipeline_costs import pipeline_costs
 from dsd_core.network import cpu_tag
 from dsd_core.speculation.costs import CostCurve
 from dsd_core.wire.costs import costs_from_wire

@@ -6,8 +6,8 @@
 import numpy as np
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.session import prefix_index, prefix_lookup
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.session import prefix_index, prefix_lookup
 from dsd_core.membership.ids import PeerId
 from dsd_core.prefix_cache import history
 from dsd_core.prefix_cache.eviction import Reuse

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.network.identity import Identity
 from dsd_engine.weights.gguf import span_files
 from dsd_node.commands.start import serve

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_node.switching.requests import Step
 from tests.node.placement.test_hours import survey_until
 from tests.node.switching.swarm import LARGE, SMALL, started

@@ -9,7 +9,7 @@ from unittest.mock import NonCallableMock
 import pytest
 import pytest_asyncio
 
-from dsd_client.emulation.link import Link
+from dsd_client.cli.emulation.link import Link
 from dsd_core.address import Address
 from dsd_core.errors import Code, ProtocolError, Refused, TimedOut
 from dsd_core.network.links.paths import RelayAddress

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from dsd_client.client import Client
-from dsd_client.peers.stage import coarsest_dtype
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.peers.stage import coarsest_dtype
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.system.tasks import cancel_all

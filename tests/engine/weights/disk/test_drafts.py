@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from dsd_client.peers.swarm_choice import SwarmChoice
+from dsd_client.swarm.peers.swarm_choice import SwarmChoice
 from dsd_core.network import private_file
 from dsd_core.system import atomic_file
 from dsd_node.directory_lock import DirectoryLock

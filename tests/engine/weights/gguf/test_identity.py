@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
-from dsd_client.client import Client
-from dsd_client.peers.stage import require_model
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.peers.stage import require_model
 from dsd_core.address import Address
 from dsd_core.errors import InvalidWeights, NotCovered, PeerLost, Refused
 from dsd_core.wire.v1 import stage_pb2

@@ -8,7 +8,7 @@ import pytest
 from huggingface_hub import constants
 from safetensors.numpy import load_file, save_file
 
-from dsd_client.target_model import TargetModel
+from dsd_client.processing.target_model import TargetModel
 from dsd_core.errors import UnsupportedModel
 from dsd_engine.chat.template import apply_template
 from dsd_engine.loader.find import find_model

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from huggingface_hub import constants
 
-from dsd_client.commands import demo
+from dsd_client.cli.commands import demo
 from dsd_core.errors import ModelNotFound, ModelUnavailable
 from dsd_engine.llama_cpp.model import GgufModel
 from dsd_engine.llama_cpp.runtime import GgufRuntime

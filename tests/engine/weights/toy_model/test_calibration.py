@@ -14,7 +14,7 @@ from dsd_engine.pytorch.model import resolve
 from dsd_engine.pytorch.span import Span
 from dsd_engine.weights.toy_model import DRAFTER, TARGET
 from dsd_engine.weights.toy_model.word_problems import DataSplit, draw
-from dsd_training.vocabulary import load_tokenizer
+from testbed.training.vocabulary import load_tokenizer
 
 PROMPTS, TOKENS, CANDIDATES = 6, 50, 4
 

@@ -11,9 +11,9 @@ from safetensors import safe_open
 
 from dsd_engine.weights.toy_model import DRAFTER, TARGET
 from dsd_engine.weights.toy_model.word_problems import DataSplit, draw
-from dsd_training.figures import acceptance, answers, greedy_pairs, majority_share, seconds_per_token
-from dsd_training.shapes import MAX_POSITIONS, load_model
-from dsd_training.vocabulary import END_ID, VOCAB_SIZE, load_tokenizer
+from testbed.training.figures import acceptance, answers, greedy_pairs, majority_share, seconds_per_token
+from testbed.training.shapes import MAX_POSITIONS, load_model
+from testbed.training.vocabulary import END_ID, VOCAB_SIZE, load_tokenizer
 
 _FILES = {"config.json", "generation_config.json", "SHA256SUMS", "model.safetensors", "tokenizer.json", "tokenizer_config.json"}
 

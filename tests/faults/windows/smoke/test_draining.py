@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dsd_client.client import Client
+from dsd_client.swarm.client import Client
 from dsd_core.system.event_loop import new_event_loop
 from tests.faults.windows.smoke.programs import IS_WINDOWS, MODEL, eventually, have_ended, run, start_node, windows_only
 

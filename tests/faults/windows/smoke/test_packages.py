@@ -4,7 +4,7 @@ import asyncio
 import os
 from contextlib import closing
 
-from dsd_client.documents.extractor import Extractor
+from dsd_client.chat.documents.extractor import Extractor
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
 from dsd_engine.llama_cpp.native.layouts import RELEASES
 from testbed.pdfs import text_pdf

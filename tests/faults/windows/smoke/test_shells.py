@@ -13,7 +13,7 @@ from tests.faults.windows.smoke.programs import IS_WINDOWS, paste, run, windows_
 TEXT = "Zoë 测试 🙂"
 ECHO_PROMPT = """
 import click
-from dsd_client.commands.prompt_text import prompt_text
+from dsd_client.cli.commands.prompt_text import prompt_text
 from dsd_core.cli import command
 
 @click.command()
@@ -55,7 +55,7 @@ def test_piped_text_in_the_code_page_of_cmd_is_refused_with_the_remedy():
 
 def test_a_pipe_that_stays_silent_is_not_waited_for_forever():
     reader, writer = os.pipe()
-    impatient = "from dsd_client.commands import prompt_text; prompt_text.PIPE_SECONDS = 0.2"
+    impatient = "from dsd_client.cli.commands import prompt_text; prompt_text.PIPE_SECONDS = 0.2"
     with open(reader, "rb") as stdin, open(writer, "wb"):
         assert run("-c", impatient + ECHO_PROMPT, "Hello", stdin=stdin).stdout == b"Hello"
 

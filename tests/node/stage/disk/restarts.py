@@ -4,8 +4,8 @@ import asyncio
 import shutil
 from contextlib import asynccontextmanager, suppress
 
-from dsd_client.client import Client
-from dsd_client.emulation.local_swarm import LocalSwarm
+from dsd_client.cli.emulation.local_swarm import LocalSwarm
+from dsd_client.swarm.client import Client
 from dsd_core.network.transport import Secure
 from dsd_core.system.tasks import cancel_all
 from dsd_node.stage.disk.entry import decode_header

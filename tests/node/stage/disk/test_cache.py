@@ -7,8 +7,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsd_client.session import prefix_lookup
-from dsd_client.session.prefix_index import PrefixIndex
+from dsd_client.swarm.session import prefix_lookup
+from dsd_client.swarm.session.prefix_index import PrefixIndex
 from dsd_core.system import atomic_file
 from dsd_node.rpc import promised_sessions
 from dsd_node.stage.disk.store import MAX_SIMILAR_ENTRIES

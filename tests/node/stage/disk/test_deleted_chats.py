@@ -6,9 +6,9 @@ import pytest
 
 from dsd_client.chat_store.chat_keys import ChatKeys
 from dsd_client.chat_store.sealing import OWNER
-from dsd_client.client import Client
-from dsd_client.peers import forgetting
-from dsd_client.session import prefix_index, prefix_lookup
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.peers import forgetting
+from dsd_client.swarm.session import prefix_index, prefix_lookup
 from dsd_node.stage import known_chats
 from dsd_node.stage.disk import cache
 from dsd_node.stage.disk.store import PrefixStore

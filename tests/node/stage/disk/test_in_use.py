@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_client.session import prefix_lookup
+from dsd_client.swarm.session import prefix_lookup
 from dsd_core.system.tasks import in_background
 from dsd_engine.pytorch.kv_cache import KvStore
 from dsd_node.stage.disk import cache

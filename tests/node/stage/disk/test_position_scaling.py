@@ -4,8 +4,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.session import prefix_lookup
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.session import prefix_lookup
 from dsd_core.errors import Refused
 from dsd_engine.loader.find import find_model
 from tests.node.stage.disk.restarts import Machines

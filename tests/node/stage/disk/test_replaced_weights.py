@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.client import Client
-from dsd_client.session import prefix_lookup
+from dsd_client.swarm.client import Client
+from dsd_client.swarm.session import prefix_lookup
 from dsd_core.network.transport import Secure
 from dsd_engine.loader.find import find_model
 from dsd_engine.pytorch.model import resolve

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from dsd_client import Result
 from dsd_client.cli.emulation.link import Link
 from dsd_client.cli.emulation.local_swarm import LocalNode, LocalSwarm
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.address import Address
 from tests import blockable_node
 
@@ -97,7 +97,7 @@ class Watched:
 class Reader:
     """Reads answers as they come, and rests for `pace_seconds` after each chunk: the answer goes on meanwhile."""
 
-    client: Client
+    client: SwarmClient
     pace_seconds: float = 0.0
     route: tuple[str, ...] = field(default=())
     """Of the answer that is being read; empty between answers."""

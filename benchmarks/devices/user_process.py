@@ -12,13 +12,14 @@ from typing import Any
 import uvloop
 
 from dsd_client import SamplingParams
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 from dsd_core.errors import DsdError
 
 
 async def _serve(joins: list[str], model: str, drafter: str) -> None:
     """Answer one request at a time. The next line, which may be empty, cancels a request that is under way."""
-    async with Client(joins, model, drafter) as client:
+    async with SwarmClient(ClientConfig(joins, model, drafter)) as client:
         print("{}", flush=True)
         async with asyncio.TaskGroup() as tasks:
             answering = None
@@ -32,7 +33,7 @@ async def _serve(joins: list[str], model: str, drafter: str) -> None:
                     answering = tasks.create_task(_answer(client, **json.loads(line)))
 
 
-async def _answer(client: Client, number: int, prompt: str | list[int], temperature: float = 0.0, **options: Any) -> None:
+async def _answer(client: SwarmClient, number: int, prompt: str | list[int], temperature: float = 0.0, **options: Any) -> None:
     reply: dict[str, Any] = {"number": number, "started": time.monotonic()}
     try:
         reply |= (await client.generate(prompt, sampling=SamplingParams(temperature, seed=0), **options)).as_json()

@@ -26,7 +26,8 @@ from dsd_client.cli.bench.comparison import Comparison, compare
 from dsd_client.cli.bench.modes import BLOCKING, DSI, LINEAR, OFF, STREAMING, Mode
 from dsd_client.cli.bench.papers_report import DsiSpeedups, dsi_bound_ms
 from dsd_client.cli.bench.report import ComparisonReport, times
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 from testbed.emulation.linked_swarm import sleeping_drafts, sleeping_prompts, sleeping_swarm
 from testbed.emulation.sleeping_model import Agreement
 from testbed.emulation.sleeping_span import StageTime
@@ -112,7 +113,7 @@ async def _compared(models: Models, lanes: int, workload: Workload, baselines: S
     drafts = sleeping_drafts(models.agreement, models.drafter_ms / 1e3)
     async with (
         sleeping_swarm(1, StageTime(models.target_ms / 1e3, 0.0), lanes=lanes) as linked,
-        Client(linked.swarm.joins, drafter=drafts) as client,
+        SwarmClient(ClientConfig(linked.swarm.joins, drafter=drafts)) as client,
     ):
         return await compare(client, workload.plan(sleeping_prompts(workload.prompts), modes))
 

@@ -26,7 +26,8 @@ from benchmarks.option_types import positive
 from benchmarks.real_models.model_files import model_file
 from dsd_client.cli.bench.expert_cache import measuring_expert_caches
 from dsd_client.cli.bench.stage_profile import graph_counts
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 from dsd_core.errors import DsdError
 from dsd_core.planning.memory.hardware import CPU_BYTES_PER_SECOND, Gpu, Hardware
 from dsd_core.planning.memory.memory_plan import MemoryPlanner
@@ -179,7 +180,9 @@ async def count_chat(rig: Rig, chat: Chat, stages: Sequence[Stage], cpu_share: f
     async with (
         dsd_up_computing(chat.model, machines, *flags, layers=layers) as members,
         httpx.AsyncClient(base_url=members[0].url, timeout=REQUEST_SECONDS, trust_env=False) as http,
-        Client(members[0].home.client_options()["join"], chat.model, "none", data_dir=members[0].home.client_dir) as client,
+        SwarmClient(
+            ClientConfig(members[0].home.client_options()["join"], chat.model, "none", data_dir=members[0].home.client_dir)
+        ) as client,
     ):
         placement = await placement_of(members)
         for stage in stages:

@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dsd_client.processing.images.encoder import ImageEncoder
 from dsd_client.sdk import client, sync_client
 from dsd_client.sdk.sync_client import SyncAnswers as SyncAnswers
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 
 
 class _ClientOfACommand(client.Client):
@@ -36,5 +36,5 @@ class SyncClient(sync_client.SyncClient):
         return self._swarm.images
 
     @property
-    def _swarm(self) -> Client:
+    def _swarm(self) -> SwarmClient:
         return self._client._open_swarm

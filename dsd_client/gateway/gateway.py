@@ -29,7 +29,7 @@ from dsd_client.gateway.protocol.errors import Failure, failure, failure_of
 from dsd_client.gateway.protocol.events import ChunkEvent, Finished, ResponseWriter
 from dsd_client.gateway.protocol.inference import Chat, InferenceRequest
 from dsd_client.processing.images.prompt import release_files
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.own_node import is_served_for, wake_own_node
 from dsd_core.errors import DsdError, ErrorText, PeerLost
 from dsd_core.reporting.swarm_wait import SwarmWait
@@ -40,7 +40,9 @@ log = logging.getLogger(__name__)
 class Gateway:
     """Serves requests through one open `Client` for each model. Until it has one, whatever needs a model raises NotReady."""
 
-    def __init__(self, client: Client | None, config: GatewayConfig, client_options: Mapping[str, Any] | None = None) -> None:
+    def __init__(
+        self, client: SwarmClient | None, config: GatewayConfig, client_options: Mapping[str, Any] | None = None
+    ) -> None:
         """`client_options` are the keyword arguments of the clients that the gateway opens for further models."""
         self.config = config
         self.admission = Admission(config.admission)
@@ -62,7 +64,7 @@ class Gateway:
         if client is not None:
             self.open(client)
 
-    def open(self, client: Client, cleanup: AsyncExitStack | None = None) -> None:
+    def open(self, client: SwarmClient, cleanup: AsyncExitStack | None = None) -> None:
         """Make `client`'s model the default. The gateway calls `cleanup` once the swarm has left that model."""
         self.router.open(ServedModel(client, served_name(client.target.name), cleanup))
 
@@ -76,7 +78,7 @@ class Gateway:
         return self.router.waiting
 
     @property
-    def client(self) -> Client:
+    def client(self) -> SwarmClient:
         """The default model's client."""
         return self.router.default.client
 

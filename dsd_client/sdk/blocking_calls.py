@@ -14,7 +14,7 @@ from dsd_client.sdk.client import CLOSED, Client
 from dsd_client.sdk.event_loop_thread import Errands, EventLoopThread, Job
 from dsd_client.sdk.lazy_resource import CLOSED_DURING_CALL, LazyResource
 from dsd_client.swarm import forks
-from dsd_client.swarm.client import Client as SwarmClient
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.system.tasks import TaskSet
 

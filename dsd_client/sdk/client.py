@@ -46,7 +46,8 @@ from dsd_client.swarm.arguments import (
     require,
     texts_of,
 )
-from dsd_client.swarm.client import Client as SwarmClient
+from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.conversation_options import MAX_NEW_TOKENS, Parsed
 from dsd_client.swarm.deadline import Deadline
 from dsd_client.swarm.own_node import is_served_for, wake_own_node
@@ -134,11 +135,11 @@ class Client:
 
         def create() -> SwarmClient:
             """The defaults are looked up at each attempt to connect, since `dsd up` may start after this program."""
-            return SwarmClient(
+            return SwarmClient(ClientConfig(
                 seeds or os.environ.get(JOIN_VARIABLE, ""), model, drafter, timeout=timeout, data_dir=data_dir,
                 insecure_loopback=insecure_loopback, audit=audit, memory_of_answers=memory_of_answers, keep=keep, mmproj=mmproj,
                 keep_on_disk=keep_on_disk, image_max_tokens=image_max_tokens, trust=trust,
-            )  # fmt: skip
+            ))  # fmt: skip
 
         with self._wording():
             create()  # It checks the arguments.

@@ -8,7 +8,7 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, Unpack, cast
+from typing import TYPE_CHECKING, Any, Self, Unpack, cast
 
 from dsd_client.chat.documents.extractor import Extractor
 from dsd_client.processing.images.encoder import ImageEncoder
@@ -20,8 +20,6 @@ from dsd_client.processing.token_cache import TokenCache
 from dsd_client.swarm.arguments import (
     FUNCTION,
     MAPPING,
-    NUMBER,
-    PATH,
     TEXT,
     WHOLE,
     Request,
@@ -30,12 +28,11 @@ from dsd_client.swarm.arguments import (
     conversation_options,
     raw_prompt,
     require,
-    require_timeout,
     texts_of,
 )
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.conversation_options import (
     MAX_NEW_TOKENS,
-    MIN_IMAGE_TOKENS,
     TIMEOUT_SECONDS,
     ConversationOptions,
     Schema,
@@ -54,7 +51,6 @@ from dsd_client.swarm.peers.pipeline_health import require_healthy_pipeline
 from dsd_client.swarm.peers.swarm import Swarm
 from dsd_client.swarm.peers.swarm_choice import SwarmChoice
 from dsd_client.swarm.peers.swarm_listing import SwarmListing
-from dsd_client.swarm.plugins.checks import require_plugin
 from dsd_client.swarm.session.audited_stages import AuditedStages
 from dsd_client.swarm.session.auditing import Auditor, pipeline_without
 from dsd_client.swarm.session.opening import SessionOpener
@@ -98,56 +94,22 @@ def _log_wait(reason: str | None) -> None:
         logging.getLogger(__name__).warning("waiting: %s", reason)
 
 
-class Client:
+class SwarmClient:
     """The internal client of a swarm. Entering `async with` loads the tokenizer and drafter and contacts the peers.
 
-    `dsd_client.Client` wraps it for users, and documents its arguments. All methods raise subclasses of DsdError.
+    `dsd_client.Client` wraps it for users. All methods raise subclasses of DsdError.
     """
 
-    def __init__(
-        self,
-        join: Sequence[str] = (),
-        model: str | os.PathLike[str] | SwarmModel | None = None,
-        drafter: str | os.PathLike[str] | Drafter | DrafterSource | None = None,
-        *,
-        timeout: float | None = None,
-        data_dir: str | os.PathLike[str] | None = None,
-        insecure_loopback: bool = False,
-        audit: float | Literal["auto"] | None = "auto",
-        memory_of_answers: bool = True,
-        keep: bool = True,
-        keep_on_disk: bool = True,
-        mmproj: str | os.PathLike[str] | None = None,
-        image_max_tokens: int | None = None,
-        trust: Sequence[str] | None = None,
-    ) -> None:
-        if timeout is not None:
-            require_timeout(timeout)
-        audit_rate = None if audit == "auto" else audit
-        require(NUMBER, audit=audit_rate)
-        require(WHOLE, image_max_tokens=image_max_tokens)
-        require(PATH, model=None if isinstance(model, SwarmModel) else model, data_dir=data_dir, mmproj=mmproj)
-        if isinstance(drafter, Drafter):
-            require_plugin("drafter", drafter, "guess")
-        elif not hasattr(drafter, "open"):
-            require((str | os.PathLike, "a string, a path, or a Drafter with a method guess"), drafter=drafter)
-        if audit_rate is not None and not 0 < audit_rate <= 1:
-            raise UsageError(f"the share of audited blocks is {audit}", "it must be above 0 and at most 1, auto or off")
-        if image_max_tokens is not None and image_max_tokens < MIN_IMAGE_TOKENS:
-            raise UsageError(f"the token limit of an image is {image_max_tokens}", f"it must be at least {MIN_IMAGE_TOKENS}")
-        self._mmproj = None if mmproj is None else os.fspath(mmproj)
-        self._image_max_tokens = image_max_tokens
+    def __init__(self, config: ClientConfig) -> None:
+        self.config = config
         self.documents = Extractor()
-        join = join.split() if isinstance(join, str) else texts_of("join", join)
+        join = config.join.split() if isinstance(config.join, str) else texts_of("join", config.join)
         with as_usage_error("data_dir or trust cannot be used"):
-            self._choice = SwarmChoice(join, model, data_dir, insecure_loopback, trust)
-        # Without TLS all peers share one identity, so a wrong verdict cannot be attributed.
-        self._audits, self._audit_rate = audit is not None and not insecure_loopback, audit_rate
+            self._choice = SwarmChoice(join, config.model, config.data_dir, config.insecure_loopback, config.trust)
+        drafter = config.drafter
         self._drafts = os.path.abspath(os.path.expanduser(drafter)) if isinstance(drafter, os.PathLike) else drafter
-        self._timeout, self._absence_seconds = (TIMEOUT_SECONDS, math.inf) if timeout is None else (timeout, timeout)
-        self._memory_of_answers = memory_of_answers
-        self._keeps = keep
-        self._keeps_on_disk = keep_on_disk
+        self._timeout = config.timeout or TIMEOUT_SECONDS
+        self._absence_seconds = config.timeout or math.inf
         self._token_cache = TokenCache()
         self._process = os.getpid()
         self._swarm: Swarm | None = None
@@ -158,7 +120,7 @@ class Client:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._cleanup: AsyncExitStack | None = None
 
-    async def __aenter__(self) -> "Client":
+    async def __aenter__(self) -> Self:
         self._process, self._loop, cleanup = os.getpid(), asyncio.get_running_loop(), AsyncExitStack()
         try:
             await self._open(cleanup)
@@ -182,28 +144,30 @@ class Client:
             await run_shielded(cleanup.aclose())
 
     async def _open(self, cleanup: AsyncExitStack) -> None:
+        config = self.config
         opened(self)
         cleanup.callback(closed, self)
         models = await cleanup.enter_async_context(AsyncExitStack())  # Requests use them until the connections have closed.
         thread = models.enter_context(closing(ComputeThread("drafter")))  # Its job may wait for a worker until that is closed.
         swarm = self._swarm = self._choice.connect()
         cleanup.push_async_callback(swarm.close)
-        prefixes = PrefixIndex.load(self._choice.data_dir, uses_disks=self._keeps_on_disk) if self._keeps else None
+        prefixes = PrefixIndex.load(self._choice.data_dir, uses_disks=config.keep_on_disk) if config.keep else None
         model = await self._open_model(swarm)
-        images = ImageEncoder.of(model, self._mmproj, self._image_max_tokens)
+        mmproj = None if config.mmproj is None else os.fspath(config.mmproj)
+        images = ImageEncoder.of(model, mmproj, config.image_max_tokens)
         models.push_async_callback(asyncio.to_thread, images.close)
-        if self._mmproj is not None:
+        if mmproj is not None:
             await asyncio.to_thread(images.projector)  # A wrong name is reported now, not at the first image.
         target = await asyncio.to_thread(TargetModel.of, model)
         models.push_async_callback(asyncio.to_thread, target.close)
-        auditor = await self._start_auditor(swarm, target, cleanup) if self._audits else None
+        auditor = await self._start_auditor(swarm, target, cleanup) if config.audits else None
         self._context_length = await self._first_context_length(swarm, target)
         self._opened = SessionOpener(swarm, target, images, prefixes, auditor, self._timeout, self._absence_seconds)
         await asyncio.to_thread(sweep_if_due)  # A machine without a node has caches too.
-        lasting, keep = self._memory_of_answers, self._keeps
         self._load_drafter = partial(
-            choose_drafter, model=model, target=target, swarm=swarm, thread=thread, keep=keep, lasting=lasting
-        )
+            choose_drafter, model=model, target=target, swarm=swarm, thread=thread, keep=config.keep,
+            lasting=config.memory_of_answers,
+        )  # fmt: skip
         self._drafter_candidates = partial(drafter_candidates, model, target.tokenizer)
         self._sizing_for = partial(sizing_for, model=model, target=target, swarm=swarm, thread=thread)
         await self._use_drafter(self._drafts)
@@ -224,7 +188,7 @@ class Client:
             disputes.restore(self._choice.data_dir, target.shape)
         auditor = Auditor(
             partial(pipeline_without, swarm, target.shape), self._choice.banned, StruckPeers(self._choice.data_dir),
-            floor=self._audit_rate, arithmetic=target.arithmetic, exclusion_of=swarm.exclusion_of, audited=audited,
+            floor=self.config.audit_rate, arithmetic=target.arithmetic, exclusion_of=swarm.exclusion_of, audited=audited,
             disputes=disputes,
         )  # fmt: skip
         retrials = Retrials(auditor, swarm, target)
@@ -293,11 +257,11 @@ class Client:
     @property
     def caches_prefixes(self) -> bool:
         """Whether the client asks the stages to keep its prompts in their prefix caches."""
-        return self._keeps
+        return self.config.keep
 
     def token_cache(self, caller: str) -> TokenCache:
         """Return the cache of a caller's tokenized messages. Without `keep`, it is a new one for each request."""
-        return self._token_cache.of(caller) if self._keeps else TokenCache()
+        return self._token_cache.of(caller) if self.config.keep else TokenCache()
 
     async def forget_chats(self, names: Sequence[str]) -> None:
         """Drop the prefixes, drafts and audits of the deleted chats with these `ChatKey.name`s, here and on the nodes."""

@@ -5,7 +5,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.errors import DsdError, Fault
 from dsd_core.local_state.resting_node import WAKE_SECONDS, resting_node
 
@@ -32,7 +32,7 @@ async def wake_own_node(can_do_without: Callable[[], Awaitable[bool]]) -> None:
                 await asyncio.sleep(POLL_SECONDS)
 
 
-async def is_served_for(connection: AbstractAsyncContextManager[Client]) -> bool:
+async def is_served_for(connection: AbstractAsyncContextManager[SwarmClient]) -> bool:
     """Return whether nodes serve all layers of a client's model. Raises the errors of `connection` that no peer has caused."""
     try:
         async with connection as client:

@@ -6,7 +6,8 @@ from contextlib import asynccontextmanager
 from dsd_client.cli.bench.comparison import Comparison, compare
 from dsd_client.cli.bench.modes import MODES, Mode
 from dsd_client.cli.emulation.linked_swarm import LinkedSwarm, linked_swarm
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 from dsd_engine.pytorch.model import resolve
 from dsd_engine.weights import toy_model
 from testbed.emulation.sleeping_drafter import SleepingDrafts
@@ -41,5 +42,5 @@ async def compare_at(
 ) -> Comparison:
     """Set the one-way delay of a sleeping swarm and compare decoding modes with a fresh client."""
     await linked.links.set_delay(delay_ms / 1e3)
-    async with Client(linked.swarm.joins, drafter=drafts) as client:
+    async with SwarmClient(ClientConfig(linked.swarm.joins, drafter=drafts)) as client:
         return await compare(client, workload.plan(sleeping_prompts(workload.prompts), modes))

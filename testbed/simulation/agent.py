@@ -8,7 +8,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, replace
 from random import Random
 
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.errors import DsdError, PromptTooLong
 from testbed.simulation.machine import Computer, Machine
 from testbed.simulation.model import GIB, LLAMA_70B, MIB
@@ -59,7 +59,7 @@ class Turn:
 class Agent:
     """One conversation, which has `tokens` tokens at its first turn. Each turn adds a tool's result and an answer."""
 
-    def __init__(self, world: World, client: Client, name: str, tokens: int) -> None:
+    def __init__(self, world: World, client: SwarmClient, name: str, tokens: int) -> None:
         self.client = client
         self.turns: list[Turn] = []
         self.route: list[Machine] = []

@@ -25,7 +25,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network.joining.seed_records import seed_records
 from dsd_core.network.seeds import Seeds
@@ -79,11 +80,11 @@ class World:
         return self.machines[name]
 
     @asynccontextmanager
-    async def client(self, on: Machine | None = None, **options: Any) -> AsyncIterator[Client]:
+    async def client(self, on: Machine | None = None, **options: Any) -> AsyncIterator[SwarmClient]:
         """Open a client, by default without a drafter. With `on`, the whole block runs on that machine."""
         before = PROCESS.set(self.new_process(on) if on else PROCESS.get())
         try:
-            async with Client(**{"join": [await self.join_token()], "drafter": "none"} | options) as client:
+            async with SwarmClient(ClientConfig(**{"join": [await self.join_token()], "drafter": "none"} | options)) as client:
                 yield client
         finally:
             PROCESS.reset(before)

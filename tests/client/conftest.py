@@ -9,16 +9,17 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.peers import stage
 from dsd_core.speculation.schedules import schedule
 from dsd_core.speculation.schedules.ahead_choice import AheadChoice
 from dsd_core.speculation.schedules.estimates import Estimates
 from tests.conftest import InProcessSwarm, TinyModel
+from tests.swarm_client import swarm_client
 
 PROMPT = "question: how many shells does mia have? answer: the quick"
 
-Clients = Callable[..., Awaitable[Client]]
+Clients = Callable[..., Awaitable[SwarmClient]]
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
@@ -32,13 +33,13 @@ async def swarms(
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def clients(swarms: dict[int, InProcessSwarm], target: TinyModel, drafter: TinyModel) -> AsyncIterator[Clients]:
     """A client by number of stages and drafter."""
-    opened: dict[tuple[Any, ...], Client] = {}
+    opened: dict[tuple[Any, ...], SwarmClient] = {}
     async with AsyncExitStack() as stack:
 
-        async def client(stages: int = 2, drafter_name: str | None = None) -> Client:
+        async def client(stages: int = 2, drafter_name: str | None = None) -> SwarmClient:
             name = drafter_name or str(drafter)
             if (stages, name) not in opened:
-                one = Client(swarms[stages].addresses, str(target), name)
+                one = swarm_client(swarms[stages].addresses, str(target), name)
                 opened[stages, name] = await stack.enter_async_context(one)
             return opened[stages, name]
 

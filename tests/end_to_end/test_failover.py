@@ -7,10 +7,10 @@ import signal
 import pytest
 
 from dsd_client.cli.emulation.local_swarm import LocalNode
-from dsd_client.swarm.client import Client
 from dsd_core.errors import NoPeers
 from tests.conftest import TinyModel
 from tests.faulty_swarm import PROMPT, FaultySwarm, Reader
+from tests.swarm_client import swarm_client
 
 TOKENS = 80
 
@@ -26,7 +26,7 @@ async def test_requests_fail_over_from_killed_and_terminated_nodes_until_none_is
     """Each half of the model has two nodes. One gets SIGKILL, one SIGTERM, and a third SIGTERM twice."""
     reference = target.greedy(PROMPT, TOKENS)
     async with FaultySwarm(str(target)) as swarm:
-        async with Client(swarm.joins, str(target), "none", timeout=60) as client:
+        async with swarm_client(swarm.joins, str(target), "none", timeout=60) as client:
             reader, stopping = Reader(client, pace_seconds=0.01), list[asyncio.Task[int]]()
 
             async def kill_the_first() -> None:
@@ -43,7 +43,7 @@ async def test_requests_fail_over_from_killed_and_terminated_nodes_until_none_is
             assert await stopping[0] == 0
 
         monkeypatch.setattr("dsd_core.planning.absence.MAX_ABSENCE_SECONDS", 0.01)
-        async with Client(swarm.joins, str(target), "none") as client:
+        async with swarm_client(swarm.joins, str(target), "none") as client:
             reader = Reader(client, pace_seconds=0.01)
 
             async def tell_twice() -> None:

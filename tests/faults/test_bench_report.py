@@ -16,10 +16,10 @@ from dsd_client.cli.bench import deep_turns, timed_run
 from dsd_client.cli.commands.bench_report import bench_report
 from dsd_client.cli.commands.options import GenerationOptions
 from dsd_client.cli.emulation.local_swarm import LocalSwarm
-from dsd_client.swarm.client import Client
 from testbed.emulation.thin_model import write_pair
 from testbed.processes import run_to_end
 from tests.engine.weights.gguf import tiny_models
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("commands")
 
@@ -45,7 +45,7 @@ async def test_the_report_describes_a_private_swarm_and_names_nothing_private(tm
         LocalSwarm(model, ["0:2"], threads=1, options=[[*named, "zebra-attic", "--private"]]) as first,
         LocalSwarm(model, ["2:5"], threads=1, options=[[*named, "zebra-cellar", "--join", *first.joins]]) as second,
     ):
-        async with Client(second.joins, model, "none") as client:
+        async with swarm_client(second.joins, model, "none") as client:
             peers = await client.peers()
         short = ["--limit", "2", "--max-new-tokens", "8"]
         code, out, err = await bench(tmp_path, "--join", *second.joins, "--drafter", model, *short)

@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from dsd_client.cli.emulation.local_swarm import LocalSwarm
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.network.joining.last_swarm import LastSwarm
 from tests.conftest import TinyModel, eventually
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("failover")
 
@@ -28,7 +29,7 @@ async def test_restarted_nodes_rejoin_after_the_seed_is_gone(target: TinyModel, 
         for span, home in zip(spans, homes, strict=True):
             running.append(await _node(model, span, home, "--join", seed.join))
         try:
-            async with Client([seed.join], model, "ngram", data_dir=tmp_path / "client") as client:
+            async with swarm_client([seed.join], model, "ngram", data_dir=tmp_path / "client") as client:
                 expected = await _ask(client)
             await _are_known(running, homes)
             seed.process.kill()
@@ -37,11 +38,11 @@ async def test_restarted_nodes_rejoin_after_the_seed_is_gone(target: TinyModel, 
                 index = again % len(homes)
                 running[index].nodes[0].process.kill()
                 await running[index].__aexit__()
-                async with Client((), model, "ngram", data_dir=tmp_path / "client") as client:
+                async with swarm_client((), model, "ngram", data_dir=tmp_path / "client") as client:
                     assert await _ask(client) == expected
                 running[index] = await _node(model, spans[index], homes[index])
                 await _are_known(running, homes)
-                async with Client((), model, "ngram", data_dir=tmp_path / "client") as client:
+                async with swarm_client((), model, "ngram", data_dir=tmp_path / "client") as client:
                     assert await _ask(client) == expected
         finally:
             for swarm in running:
@@ -64,5 +65,5 @@ def _remembers(home: Path, addresses: set[str]) -> bool:
     return kept is not None and addresses <= {str(address) for address, _ in kept.seeds}
 
 
-async def _ask(client: Client) -> list[int]:
+async def _ask(client: SwarmClient) -> list[int]:
     return list((await client.generate(PROMPT, max_new_tokens=16)).token_ids)

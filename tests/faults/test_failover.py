@@ -11,12 +11,12 @@ import pytest
 
 from dsd_client.cli.emulation.link import Way
 from dsd_client.cli.emulation.local_swarm import LocalNode
-from dsd_client.swarm.client import Client
 from tests import blockable_node
 from tests.conftest import TinyModel
 from tests.faults.promises import BLOCKED_SECONDS, KILLED_SECONDS, SILENT_SECONDS
 from tests.faulty_swarm import PROMPT, FaultySwarm, LinkedFaultySwarm, Reader
 from tests.scale import count
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("failover")
 
@@ -37,7 +37,7 @@ no answer, six seconds later, and the answer must last so long."""
 async def test_every_answer_is_exact_while_nodes_are_killed(target: TinyModel) -> None:
     """A serving node is killed and restarted every five seconds. Half of the sessions have a standby lane."""
     reference = target.greedy(PROMPT, TOKENS)
-    async with FaultySwarm(str(target)) as swarm, Client(swarm.joins, str(target), "none", timeout=120) as client:
+    async with FaultySwarm(str(target)) as swarm, swarm_client(swarm.joins, str(target), "none", timeout=120) as client:
         readers = [Reader(client, PACE_SECONDS) for _ in range(READERS)]
         reroutes: list[int] = []
         hits: list[int] = []
@@ -125,7 +125,7 @@ async def stalls_after(fault: Fault, target: TinyModel, times: int) -> list[floa
     hop_seconds = SLOW_SECONDS if fault is mute else QUICK_SECONDS
     reference = target.greedy(PROMPT, TOKENS)
     stalls: list[float] = []
-    async with LinkedFaultySwarm(str(target)) as swarm, Client(swarm.joins, str(target), "none", timeout=120) as client:
+    async with LinkedFaultySwarm(str(target)) as swarm, swarm_client(swarm.joins, str(target), "none", timeout=120) as client:
         for number in range(times):
             swarm.slow_down(QUICK_SECONDS)
             reader, hit = Reader(client), list[LocalNode]()
@@ -151,7 +151,7 @@ async def stalls_after(fault: Fault, target: TinyModel, times: int) -> list[floa
 async def test_a_rolling_restart_leaves_every_answer_exact(target: TinyModel) -> None:
     """Under load, each node in turn gets SIGTERM and is restarted."""
     reference = target.greedy(PROMPT, TOKENS)
-    async with FaultySwarm(str(target)) as swarm, Client(swarm.joins, str(target), "none", timeout=120) as client:
+    async with FaultySwarm(str(target)) as swarm, swarm_client(swarm.joins, str(target), "none", timeout=120) as client:
         readers = [Reader(client, pace_seconds=0.02) for _ in range(READERS)]
         done, reroutes = asyncio.Event(), list[int]()
 

@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 
 from dsd_client import SamplingParams
-from dsd_client.swarm.client import Client
 from dsd_engine.pytorch.model import resolve
 from dsd_engine.weights import toy_model
 from tests.client.swarm.session.test_auditing import heard
 from tests.conftest import InProcessSwarm
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("audits")
 
@@ -30,7 +30,7 @@ async def test_honest_nodes_get_no_audit_strikes(new_swarm: InProcessSwarm, dtyp
     for _ in range(3):
         model = SimpleNamespace(source=source, runtime=partial(source.runtime, "cpu"))
         await new_swarm.start(model, range(source.num_layers), dtype=dtype)  # type: ignore[arg-type]
-    async with Client(new_swarm.addresses, audit=1.0) as client:
+    async with swarm_client(new_swarm.addresses, audit=1.0) as client:
         auditor = client._shared.auditor
         assert auditor is not None
         for prompt in PROMPTS:

@@ -13,12 +13,13 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from dsd_client.cli.emulation.local_swarm import LocalNode, LocalSwarm
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from testbed.processes import KILL, spawn_async
 from tests.conftest import TinyModel, eventually
 from tests.faults import holder
 from tests.faulty_swarm import PROMPT
 from tests.ports import free_port
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("load")
 
@@ -49,7 +50,7 @@ async def test_sessions_leak_no_memory_threads_files_or_tasks(target: TinyModel)
     reference = target.greedy(PROMPT, TOKENS)
     abandoned = 0
 
-    async def use(client: Client, number: int) -> None:
+    async def use(client: SwarmClient, number: int) -> None:
         nonlocal abandoned
         tokens: list[int] = []
         async for chunk in client.stream(PROMPT, max_new_tokens=TOKENS):
@@ -59,7 +60,7 @@ async def test_sessions_leak_no_memory_threads_files_or_tasks(target: TinyModel)
                 return
         reference.assert_same(tokens)
 
-    async def use_many(client: Client, sessions: int) -> None:
+    async def use_many(client: SwarmClient, sessions: int) -> None:
         for first in range(0, sessions, AT_ONCE):
             await asyncio.gather(*(use(client, number) for number in range(first, first + AT_ONCE)))
 
@@ -68,7 +69,7 @@ async def test_sessions_leak_no_memory_threads_files_or_tasks(target: TinyModel)
         LocalSwarm(str(target), ["2:4"], threads=1, options=[["--join", *first.joins]]) as last,
     ):
         nodes = [*first.nodes, *last.nodes]
-        async with Client(first.joins, str(target), "ngram") as client:
+        async with swarm_client(first.joins, str(target), "ngram") as client:
             await use_many(client, WARM_SESSIONS)
             await _all_is_free(client)
             tasks = len(asyncio.all_tasks())
@@ -84,7 +85,7 @@ async def test_sessions_leak_no_memory_threads_files_or_tasks(target: TinyModel)
         assert abandoned == (WARM_SESSIONS + SESSIONS) // 2
 
 
-async def _all_is_free(client: Client) -> None:
+async def _all_is_free(client: SwarmClient) -> None:
     """Returns when every node says so in its record, which it renews now and then."""
     async with asyncio.timeout(60):
         while True:
@@ -120,7 +121,7 @@ async def test_sessions_of_a_killed_or_frozen_client_are_freed_in_time(
             while any(await _held(http)):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
         print(f"{sessions} sessions free after {time.monotonic() - since:.2f} s")
-        async with Client(swarm.joins, str(target), "none", data_dir=tmp_path) as same_key, AsyncExitStack() as stack:
+        async with swarm_client(swarm.joins, str(target), "none", data_dir=tmp_path) as same_key, AsyncExitStack() as stack:
             for _ in range(holder.SESSIONS):
                 await stack.enter_async_context(same_key.conversation(positions=holder.TOKENS, speculation="off"))
             assert (await _held(http))[0] == holder.SESSIONS

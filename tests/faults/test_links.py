@@ -11,13 +11,14 @@ import pytest
 
 from dsd_client.cli.emulation.link import Link, Way
 from dsd_client.cli.emulation.local_swarm import LocalNode, LocalSwarm
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.address import Address
 from dsd_core.wire.v1 import stage_pb2
 from tests.conftest import TinyModel
 from tests.faults.promises import BACK_SECONDS, PARTITION_SECONDS
 from tests.faulty_swarm import PROMPT, LinkedFaultySwarm, Reader
 from tests.scale import count
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("failover")
 
@@ -40,7 +41,7 @@ SERVER_CHOSE_TLS_1_3 = bytes.fromhex("002b00020304")
 async def test_a_node_serves_again_soon_after_a_partition_heals(target: TinyModel) -> None:
     """A node is cut off for half a minute. Ten seconds after it is reachable again, requests go through it."""
     reference, back_after = target.greedy(PROMPT, TOKENS), list[float]()
-    async with LinkedFaultySwarm(str(target)) as swarm, Client(swarm.joins, str(target), "none", timeout=60) as client:
+    async with LinkedFaultySwarm(str(target)) as swarm, swarm_client(swarm.joins, str(target), "none", timeout=60) as client:
         for number in range(PARTITIONS):
             reader, hit = Reader(client), list[LocalNode]()
 
@@ -61,7 +62,7 @@ async def test_a_node_serves_again_soon_after_a_partition_heals(target: TinyMode
     assert statistics.median(back_after) <= BACK_SECONDS
 
 
-async def _seconds_until_answered_by(client: Client, node: LocalNode) -> float:
+async def _seconds_until_answered_by(client: SwarmClient, node: LocalNode) -> float:
     since = time.monotonic()
     route: tuple[str, ...] = ()
     async for chunk in client.stream(PROMPT, max_new_tokens=1):
@@ -88,7 +89,7 @@ async def test_answers_stay_exact_despite_jitter_stalls_and_resets(target: TinyM
     reference = target.greedy(PROMPT, TOKENS)
     async with (
         LinkedFaultySwarm(str(target), BadLink) as swarm,
-        Client(swarm.joins, str(target), "ngram", timeout=120) as client,
+        swarm_client(swarm.joins, str(target), "ngram", timeout=120) as client,
     ):
         hits, reroutes = 0, list[int]()
         readers = [Reader(client) for _ in range(READERS)]
@@ -141,7 +142,7 @@ async def test_tls_hides_the_prompt_and_model_name_from_a_wiretap(target: TinyMo
             options[-1] += ["--insecure-loopback"] * in_the_clear
         swarm = await stack.enter_async_context(LocalSwarm(str(target), ["0:2", "2:4"], threads=1, options=options))
         joins = swarm.addresses if in_the_clear else swarm.joins
-        async with Client(joins, str(target), "none", insecure_loopback=in_the_clear) as client:
+        async with swarm_client(joins, str(target), "none", insecure_loopback=in_the_clear) as client:
             result = await client.generate(CANARY, max_new_tokens=16)
             assert len(result.token_ids) == 16
     prompt = stage_pb2.Frame(tokens=CANARY).SerializeToString()

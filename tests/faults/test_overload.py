@@ -13,7 +13,7 @@ import grpc.aio
 import pytest
 
 from dsd_client.cli.emulation.local_swarm import LocalNode, LocalSwarm
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.errors import OutOfCapacity
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_core.network.rpc.stubs import stage_stub
@@ -27,6 +27,7 @@ from dsd_engine.weights import toy_model
 from tests.faults.promises import REFUSAL_SECONDS, open_request
 from tests.faulty_swarm import PROMPT
 from tests.scale import count
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("load")
 
@@ -70,7 +71,7 @@ class Load:
     """Askers without pause."""
 
     node: LocalNode
-    clients: Sequence[Client]
+    clients: Sequence[SwarmClient]
     reference: list[int]
     tokens: int = 0
     answers: list[int] = field(default_factory=list)
@@ -164,7 +165,7 @@ async def test_overload_is_queued_fairly(quiet: None) -> None:
         AsyncExitStack() as stack,
     ):
         [node] = swarm.nodes
-        clients = [Client(swarm.joins, drafter="none", timeout=TIMEOUT_SECONDS) for _ in range(PEERS)]
+        clients = [swarm_client(swarm.joins, drafter="none", timeout=TIMEOUT_SECONDS) for _ in range(PEERS)]
         for client in clients:
             await stack.enter_async_context(client)
         reference = list((await clients[0].generate(PROMPT, max_new_tokens=TOKENS, speculation="off")).token_ids)

@@ -5,7 +5,6 @@ from unittest.mock import AsyncMock
 import pytest
 
 from dsd_client.swarm.capacity import prompt_too_long
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.peers.peer_view import PeerView, Survey
 from tests.client.gateway.answer_script import FAILURE
 from tests.client.gateway.chat_page import (
@@ -31,6 +30,7 @@ from tests.client.gateway.chat_page import (
 from tests.client.gateway.conftest import client, served, served_gateway
 from tests.client.gateway.page_storage import open_stored, stored_keys
 from tests.client.gateway.test_page import MARKDOWN
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("web")
 
@@ -434,7 +434,7 @@ async def test_lost_layers_are_shown(browser, target, new_swarm):
     await new_swarm.start(target, range(2))
     lost = await new_swarm.start(target, range(2, 4))
     async with (
-        Client(new_swarm.addresses, str(target), "none", timeout=2) as client,
+        swarm_client(new_swarm.addresses, str(target), "none", timeout=2) as client,
         served(client, max_new_tokens=4) as gateway,
         ready_page(browser, gateway) as page,
     ):

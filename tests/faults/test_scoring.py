@@ -5,11 +5,11 @@ import asyncio
 import pytest
 
 from dsd_client import SyncClient
-from dsd_client.swarm.client import Client
 from tests.client.gateway.test_harnesses import expected, log_probs
 from tests.client.swarm.session.test_long_prompts import PROMPT, slow_down
 from tests.conftest import LAYERS
 from tests.releases import QUESTION, ROOT, node
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("failover")
 
@@ -24,7 +24,7 @@ async def test_scoring_fails_over_to_another_stage(target, new_swarm):
         if done and not killing:
             killing.append(asyncio.create_task(next(stage for stage in nodes if stage.sessions).kill()))
 
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         scores = await client.score(PROMPT * 2, on_prefill=kill_once)
     await killing[0]
     assert (log_probs(scores), scores.reroutes) == (expected(target, PROMPT * 2), 1)

@@ -12,12 +12,13 @@ from pathlib import Path
 import pytest
 
 from dsd_client.cli.emulation.local_swarm import LocalNode, LocalSwarm
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.network.channels import SERVER_OPTIONS
 from testbed.processes import run_to_end
 from tests.conftest import TinyModel, eventually
 from tests.faults import silent
 from tests.faulty_swarm import PROMPT
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("load")
 
@@ -37,7 +38,7 @@ def _open_files(node: LocalNode) -> int:
 
 
 @asynccontextmanager
-async def honest_calls(client: Client, target: TinyModel) -> AsyncIterator[list[float]]:
+async def honest_calls(client: SwarmClient, target: TinyModel) -> AsyncIterator[list[float]]:
     """One after the other as long as this lasts, each by a session of its own; how many seconds each took."""
     reference, seconds = target.greedy(PROMPT, TOKENS), list[float]()
 
@@ -63,7 +64,7 @@ def late(seconds: list[float]) -> float:
 @pytest.mark.wall_time
 async def test_silent_connections_are_closed_while_real_requests_succeed(target: TinyModel, tmp_path: Path) -> None:
     """Thousands of connections never start TLS, and thousands more complete it but never send HTTP/2."""
-    async with LocalSwarm(str(target), ["0:4"], threads=1) as swarm, Client(swarm.joins, str(target), "none") as client:
+    async with LocalSwarm(str(target), ["0:4"], threads=1) as swarm, swarm_client(swarm.joins, str(target), "none") as client:
         [node] = swarm.nodes
         async with honest_calls(client, target) as calm:
             await asyncio.sleep(2.0)

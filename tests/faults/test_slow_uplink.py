@@ -8,10 +8,11 @@ import pytest
 
 from dsd_client.cli.emulation.link import Link
 from dsd_client.cli.emulation.local_swarm import LocalSwarm
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.address import Address
 from dsd_core.wire.activations import Activations
 from dsd_engine.weights import toy_model
+from tests.swarm_client import swarm_client
 
 pytestmark = [pytest.mark.faults("sessions"), pytest.mark.rotating]
 
@@ -46,7 +47,7 @@ async def slow_swarm(model: str, activations: Activations, bandwidth: float) -> 
             yield swarm
 
 
-async def measured_bandwidth(client: Client) -> float:
+async def measured_bandwidth(client: SwarmClient) -> float:
     """Wait until a node has measured its link, and return the bytes per second."""
     async with asyncio.timeout(MEASUREMENT_SECONDS):
         while True:
@@ -60,7 +61,7 @@ async def measured_bandwidth(client: Client) -> float:
 async def test_a_swarm_measures_its_link_and_gives_the_same_text_in_every_mode(tmp_path):
     model, prompt = str(tmp_path), [100 + index % 50 for index in range(300)]
     save_wide_model(model, 1024)
-    async with slow_swarm(model, Activations.ROT8, TEN_MBITS) as swarm, Client(swarm.joins, model, "ngram") as client:
+    async with slow_swarm(model, Activations.ROT8, TEN_MBITS) as swarm, swarm_client(swarm.joins, model, "ngram") as client:
         assert await measured_bandwidth(client) == pytest.approx(TEN_MBITS, rel=0.5)
         assert [peer.activations for peer in await client.peers()] == ["rot8", "rot8"], "the second node adopts the format"
         modes = ("off", "blocking", "streaming")

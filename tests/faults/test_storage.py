@@ -15,7 +15,6 @@ from pathlib import Path
 import pytest
 
 from dsd_client.cli.emulation.local_swarm import LocalSwarm
-from dsd_client.swarm.client import Client
 from dsd_core.errors import StorageFull
 from dsd_core.network.banned_peers import StruckPeers
 from testbed.processes import spawn_async
@@ -23,6 +22,7 @@ from tests.conftest import CALLER, TinyModel
 from tests.faulty_swarm import PROMPT
 from tests.hub_server import MODEL, Hub, serving
 from tests.scale import count
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("load")
 
@@ -71,7 +71,7 @@ async def assert_serves(hub: Hub, home: Path, target: TinyModel) -> None:
         assert node.stdout is not None
         async with asyncio.timeout(DEADLINE_SECONDS):
             ready = json.loads(await node.stdout.readline())
-        async with Client([ready["join"]], str(target), "none") as client:
+        async with swarm_client([ready["join"]], str(target), "none") as client:
             target.greedy(PROMPT, TOKENS).assert_same((await client.generate(PROMPT, max_new_tokens=TOKENS)).token_ids)
 
 
@@ -143,7 +143,7 @@ async def test_a_node_with_a_full_data_directory_keeps_serving(target: TinyModel
     async with LocalSwarm(str(target), ["2:4"], threads=1) as seed:
         options += ["--join", *seed.addresses]
         async with LocalSwarm(str(target), ["0:2"], threads=1, options=[options]) as swarm:
-            async with Client(swarm.joins, str(target), "none") as client:
+            async with swarm_client(swarm.joins, str(target), "none") as client:
                 reference.assert_same((await client.generate(PROMPT, max_new_tokens=TOKENS)).token_ids)
             log = swarm.nodes[0].log
             log.seek(0)

@@ -11,7 +11,6 @@ from dsd_client.cli.commands.bench import Bench, bench
 from dsd_client.cli.commands.demo import PROMPTS
 from dsd_client.cli.commands.options import GenerationOptions
 from dsd_client.cli.emulation.local_swarm import LocalSwarm
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import lane_link
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.schedules.warm_start import WarmStartCache
@@ -20,6 +19,7 @@ from testbed.training.eagle.export import export_head
 from testbed.training.eagle.head import EagleHead
 from testbed.training.eagle.traces import Trace, generate_traces
 from testbed.training.shapes import load_model
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("gguf")
 
@@ -50,7 +50,7 @@ async def test_llama_cpp_drafts_match_the_training_code(tmp_path, monkeypatch):
     decode = lane_link.head_drafts_from_wire
     monkeypatch.setattr(lane_link, "head_drafts_from_wire", lambda *given: seen.append(decode(*given)) or seen[-1])
     options = [[], [], ["--draft-head", str(tmp_path / "head.gguf")]]
-    async with LocalSwarm(MODEL, SPANS, options=options) as swarm, Client(swarm.joins, MODEL, "none") as client:
+    async with LocalSwarm(MODEL, SPANS, options=options) as swarm, swarm_client(swarm.joins, MODEL, "none") as client:
         result = await client.generate(prompt, max_new_tokens=8, **FIXED)
     assert result.token_ids == trace.tokens[20:28].tolist()
     assert sum(len(drafts.steps) for drafts in seen) > 20
@@ -65,7 +65,7 @@ async def test_llama_cpp_drafts_match_the_training_code(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("asked", [{}, {"sampling": SamplingParams(temperature=0.8, seed=3)}, {"schema": SCHEMA}], ids=str)
 async def test_the_output_is_unchanged_in_every_mode(swarm, asked):
-    async with Client(swarm.joins) as client:
+    async with swarm_client(swarm.joins) as client:
         plain = await client.generate(PROMPT, max_new_tokens=48, speculation="off", **asked)
         assert not plain.stats.drafts
         for mode in MODES:
@@ -76,13 +76,13 @@ async def test_the_output_is_unchanged_in_every_mode(swarm, asked):
 
 async def test_the_head_is_used_by_default_unless_disabled(swarm):
     for drafter, use, is_used in (("recall", "auto", True), ("recall", "off", False), ("none", "auto", False)):
-        async with Client(swarm.joins, MODEL, drafter) as client:
+        async with swarm_client(swarm.joins, MODEL, drafter) as client:
             stats = (await client.generate(PROMPT, max_new_tokens=32, head_drafts=use)).stats
         assert ("head" in stats.drafts) == ("head_depth" in stats.policy) == is_used
 
 
 async def test_the_prefix_cache_keeps_the_heads_state(swarm):
-    async with Client(swarm.joins, MODEL, "none") as client:
+    async with swarm_client(swarm.joins, MODEL, "none") as client:
         first = (await client.generate(PROMPT * 3, max_new_tokens=48, **FIXED)).stats
         client._shared.warm_starts = WarmStartCache()  # A warm client would choose other drafts.
         again = (await client.generate(PROMPT * 3, max_new_tokens=48, **FIXED)).stats
@@ -92,12 +92,12 @@ async def test_the_prefix_cache_keeps_the_heads_state(swarm):
 
 
 async def test_failover_to_a_stage_without_a_head_keeps_the_output(swarm):
-    async with Client(swarm.joins, MODEL, "none") as client:
+    async with swarm_client(swarm.joins, MODEL, "none") as client:
         plain = await client.generate(PROMPT, max_new_tokens=48)
     node = ["--deterministic"]
     async with (
         LocalSwarm(MODEL, SPANS[-1:] * 2, options=[node + WITH_HEAD, node]) as lasts,
-        Client([*swarm.joins[:2], *lasts.joins], MODEL, "none", audit=None) as client,
+        swarm_client([*swarm.joins[:2], *lasts.joins], MODEL, "none", audit=None) as client,
     ):
         headed, pipeline = lasts.nodes[0], client._swarm.pipeline
 

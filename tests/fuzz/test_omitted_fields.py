@@ -5,7 +5,6 @@ from dataclasses import replace
 import grpc.aio
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.errors import Code, DsdError, OutOfCapacity, ProtocolError, Refused
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.record import Capacity, PlacementInfo
@@ -20,6 +19,7 @@ from dsd_core.wire.records import record_from_wire, record_to_wire
 from tests.conftest import LAYERS, POSITIONS
 from tests.core.membership.conftest import HOLDING, record_of
 from tests.node.conftest import open_raw, refusal
+from tests.swarm_client import swarm_client
 
 REACH = bytes([3, 3, 2, 1])
 PLACEMENT = PlacementInfo(0.002, 0.001, REACH, profile=profile_of(lambda span: SpanEstimate(len(span), 512, False), REACH))
@@ -95,7 +95,7 @@ async def test_a_description_without_a_field_gives_the_right_answer_or_a_typed_e
     for path, said in without_each_field(last.service.describe(first.peer)):
         monkeypatch.setattr(last.service, "describe", lambda *_, said=said: said)
         try:
-            async with Client(new_swarm.addresses, str(target), "none", timeout=2) as client:
+            async with swarm_client(new_swarm.addresses, str(target), "none", timeout=2) as client:
                 answer = await client.generate(prompt, max_new_tokens=3)
         except DsdError:
             refused.add(path)

@@ -5,7 +5,6 @@ from itertools import count, permutations
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session.lane_link import LaneLink
 from dsd_core.address import Address
 from dsd_core.speculation.sampling.sampling import SamplingParams
@@ -13,6 +12,7 @@ from dsd_node.uplink import links
 from tests.conftest import InProcessSwarm, eventually
 from tests.engine.llama_cpp.heads.tiny_heads import LAYERS, TEXT, headed_model
 from tests.gguf_swarm.test_heads import SCHEMA
+from tests.swarm_client import swarm_client
 
 PLAIN = {"speculation": "off"}
 HEAD = {"speculation": "blocking", "lookahead": 3, "head_drafts": "only"}
@@ -69,7 +69,7 @@ async def linked(case, spans, folder):
         try:
             for layers in spans:
                 await swarm.start(model, layers, keep_seconds=600.0, links=True, head=layers.stop == LAYERS)
-            async with Client(swarm.addresses, str(model), audit=None) as client:
+            async with swarm_client(swarm.addresses, str(model), audit=None) as client:
                 await (rig := Rig(swarm, client)).link()
                 yield rig
         finally:

@@ -7,7 +7,6 @@ import pytest
 import pytest_asyncio
 
 from dsd_client.cli.commands import remember
-from dsd_client.swarm.client import Client
 from dsd_core.speculation.events import Prune
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.session import Session
@@ -17,6 +16,7 @@ from tests.conftest import InProcessSwarm, eventually
 from tests.engine.grammar.masks import allowed_ids
 from tests.engine.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
 from tests.scale import count
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.scaled("gguf")
 
@@ -53,7 +53,7 @@ async def stages(headed):
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def client(stages, headed):
-    async with Client(stages.addresses, str(headed), audit=None) as opened:
+    async with swarm_client(stages.addresses, str(headed), audit=None) as opened:
         yield opened
 
 
@@ -170,7 +170,7 @@ async def test_refuted_drafts_get_verdicts_only_if_they_may_still_be_committed(c
 async def test_remember_fills_the_draft_cache_on_a_pipeline_with_a_head(stages, headed):
     memory = remember.DraftCache()
     source = remember.RecallSource(remember.DraftCaches(lambda: memory))
-    async with Client(stages.addresses, str(headed), source, audit=None) as client:
+    async with swarm_client(stages.addresses, str(headed), source, audit=None) as client:
         await remember._complete(client, TEXT[:10], 8, SamplingParams(), until=float("inf"))
     assert len(memory.successors) > 0
 

@@ -7,10 +7,11 @@ import numpy as np
 import pytest
 import pytest_asyncio
 
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from tests.conftest import InProcessSwarm, eventually
 from tests.engine.llama_cpp.recurrent.tiny_hybrid import TinyHybrid, tiny_hybrid
 from tests.node.conftest import open_raw
+from tests.swarm_client import swarm_client
 
 TEXT = np.random.default_rng(0).integers(32, 127, 600).tolist()
 MODES = ("off", "blocking", "streaming")
@@ -32,8 +33,8 @@ async def halves(hybrid: TinyHybrid) -> AsyncIterator[InProcessSwarm]:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def client(halves: InProcessSwarm, hybrid: TinyHybrid) -> AsyncIterator[Client]:
-    async with Client(halves.addresses, str(hybrid), "ngram", audit=None) as opened:
+async def client(halves: InProcessSwarm, hybrid: TinyHybrid) -> AsyncIterator[SwarmClient]:
+    async with swarm_client(halves.addresses, str(hybrid), "ngram", audit=None) as opened:
         yield opened
 
 
@@ -52,7 +53,7 @@ def computed(halves: InProcessSwarm, monkeypatch: pytest.MonkeyPatch) -> list[in
 
 
 @pytest.mark.faults("gguf")
-async def test_concurrent_requests_in_every_mode_match_the_unsplit_model(client: Client, hybrid: TinyHybrid) -> None:
+async def test_concurrent_requests_in_every_mode_match_the_unsplit_model(client: SwarmClient, hybrid: TinyHybrid) -> None:
     prompts = {mode: TEXT[start : start + 200] for start, mode in enumerate(MODES, 1)}
     asked = (client.generate(prompts[mode], max_new_tokens=32, speculation=mode, logprobs=1) for mode in MODES)
     results = await asyncio.gather(*asked)
@@ -79,7 +80,9 @@ async def test_what_a_prompt_leaves_of_the_budget_is_not_spent_on_a_scrap_of_the
 
 
 @pytest.mark.usefixtures("passes_of_whole_blocks")
-async def test_cached_tokens_are_those_that_no_stage_computed(client: Client, hybrid: TinyHybrid, computed: list[int]) -> None:
+async def test_cached_tokens_are_those_that_no_stage_computed(
+    client: SwarmClient, hybrid: TinyHybrid, computed: list[int]
+) -> None:
     async def ask(prompt: list[int], cached: int) -> list[int]:
         computed.clear()
         result = await client.generate(prompt, max_new_tokens=4, speculation="off")
@@ -97,7 +100,7 @@ async def test_cached_tokens_are_those_that_no_stage_computed(client: Client, hy
 
 @pytest.mark.usefixtures("passes_of_whole_blocks")
 async def test_an_edit_in_an_open_session_resumes_from_the_last_checkpoint_before_it(
-    client: Client, hybrid: TinyHybrid, computed: list[int]
+    client: SwarmClient, hybrid: TinyHybrid, computed: list[int]
 ) -> None:
     async with client.conversation(positions=400, speculation="off") as answers:
         for prompt, cached in ((TEXT[10:310], 0), ([*TEXT[10:306], 1, 2], 292), ([*TEXT[10:210], 3], 0)):
@@ -108,7 +111,7 @@ async def test_an_edit_in_an_open_session_resumes_from_the_last_checkpoint_befor
             assert answers.result.stats.cached_tokens == min(computed) == cached
 
 
-async def test_a_second_chat_resumes_from_the_end_of_the_system_prompt(client: Client, computed: list[int]) -> None:
+async def test_a_second_chat_resumes_from_the_end_of_the_system_prompt(client: SwarmClient, computed: list[int]) -> None:
     for question in ("High tide?", "When does the ferry leave?"):
         computed.clear()
         messages = [{"role": "system", "content": "You sail. " * 20}, {"role": "user", "content": question}]
@@ -117,7 +120,9 @@ async def test_a_second_chat_resumes_from_the_end_of_the_system_prompt(client: C
 
 
 @pytest.mark.faults("gguf")
-async def test_the_question_after_a_tool_loop_resumes_from_the_question_before_it(client: Client, hybrid: TinyHybrid) -> None:
+async def test_the_question_after_a_tool_loop_resumes_from_the_question_before_it(
+    client: SwarmClient, hybrid: TinyHybrid
+) -> None:
     async def ask(prompt: list[int], is_tool_step: bool = False) -> int:
         result = await client.generate(prompt, max_new_tokens=1, speculation="off", is_tool_step=is_tool_step)
         hybrid.assert_greedy(prompt, result.token_ids)

@@ -6,7 +6,6 @@ import signal
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.address import Address
 from dsd_core.system.tasks import cancel_all
 from dsd_engine.llama_cpp.ipc import process
@@ -18,6 +17,7 @@ from dsd_node.stage.scheduler import Scheduler
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, eventually
 from tests.engine.weights.gguf.twin import Twin
 from tests.ports import free_port
+from tests.swarm_client import swarm_client
 
 PROMPT = [5, 6, 7, 40, 41]
 TOKENS = 60
@@ -33,7 +33,7 @@ async def test_sessions_recover_on_the_same_node_after_the_worker_is_killed(
 ) -> None:
     node = await new_swarm.start(target, range(LAYERS))
     async with (
-        Client(new_swarm.addresses, str(target), "none", timeout=20) as client,
+        swarm_client(new_swarm.addresses, str(target), "none", timeout=20) as client,
         client.conversation(positions=200, speculation="off") as idle,
         client.conversation(positions=200, speculation="off") as answers,
     ):
@@ -63,7 +63,7 @@ async def test_an_idle_session_is_freed_after_the_worker_is_killed(new_swarm: In
     node = await new_swarm.start(target, range(LAYERS))
     tidying = asyncio.create_task(node.service.sessions.close_idle(every=0.01))
     async with (
-        Client(new_swarm.addresses, str(target), "none") as client,
+        swarm_client(new_swarm.addresses, str(target), "none") as client,
         client.conversation(positions=200, speculation="off") as waiting,
     ):
         async for _ in waiting.ask(PROMPT, max_new_tokens=3):
@@ -118,7 +118,7 @@ async def test_all_sessions_go_on_after_the_worker_fails_in_mid_pass(new_swarm, 
 
     monkeypatch.setattr(LlamaSpan, "_run", run_and_freeze)
     prompts = [PROMPT, PROMPT[::-1], PROMPT[1:], PROMPT[:3]]
-    async with Client(new_swarm.addresses, str(target), "none", timeout=20) as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none", timeout=20) as client:
         results = await asyncio.gather(*(client.generate(each, max_new_tokens=20, speculation="off") for each in prompts))
     for prompt, result in zip(prompts, results, strict=True):
         target.greedy(prompt, 20).assert_same(result.token_ids)
@@ -136,7 +136,7 @@ async def test_a_node_with_a_hung_worker_stops_long_before_the_watchdog_would_en
     monkeypatch.setattr(Scheduler, "canary", lambda self, **options: schedulers.append(self) or run(self, **options))
     serving = asyncio.create_task(serve(NodeConfig(str(target), f"0:{LAYERS}", address, device="cpu")))
     await eventually(lambda: schedulers)
-    async with Client([str(address)], str(target), "none") as client:
+    async with swarm_client([str(address)], str(target), "none") as client:
         await client.generate(PROMPT, max_new_tokens=2)
         scheduler, worker = schedulers[0], schedulers[0].span._worker
         os.kill(worker.pid, signal.SIGSTOP)

@@ -15,13 +15,13 @@ import pytest
 import pytest_asyncio
 
 import dsd_core
-from dsd_client.swarm.client import Client
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.schedules import replanning
 from dsd_engine.llama_cpp.ipc import process
 from dsd_node.uplink import links
 from tests.conftest import InProcessSwarm
 from tests.engine.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
+from tests.swarm_client import swarm_client
 
 SOURCE = str(Path(dsd_core.__file__).parents[1] / "dsd_")
 WARM_UP_ROUNDS, ROUNDS = 6, 16
@@ -92,7 +92,7 @@ async def per_round(rig, monkeypatch, **options):
         await node.engine.run(lambda: sys.setprofile(counting("compute threads")))
     tokens = (WARM_UP_ROUNDS + ROUNDS + 2) * (1 + options.get("lookahead", 0))
     sampling = SamplingParams(temperature=1.0, top_p=0.95, seed=1)
-    async with Client(swarm.addresses, str(model), audit=None) as client:
+    async with swarm_client(swarm.addresses, str(model), audit=None) as client:
         sys.setprofile(counting("event loops"))
         try:
             await client.generate(TEXT[:8], max_new_tokens=tokens, sampling=sampling, **options)
@@ -157,7 +157,7 @@ async def holders_of_frames(rig, monkeypatch, **options):
     monkeypatch.setattr(links, "_time_link", time_lan)
     for node in swarm.nodes:
         await node.engine.run(lambda: sys.setprofile(on_event))
-    async with Client(swarm.addresses, str(model), audit=None) as client:
+    async with swarm_client(swarm.addresses, str(model), audit=None) as client:
         sys.setprofile(on_event)
         try:
             await client.generate(TEXT[:8], max_new_tokens=2 * ROUNDS, **options)

@@ -4,7 +4,6 @@ from typing import Any
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.errors import Refused
 from testbed.simulation.world import in_real_time
 from tests.client.swarm.drafters import test_remote_drafter as drafting
@@ -14,6 +13,7 @@ from tests.client.swarm.session import test_failover as failover
 from tests.client.swarm.session.test_failover import replicas  # noqa: F401  # a fixture
 from tests.conftest import InProcessSwarm
 from tests.engine.weights.gguf.twin import Twin
+from tests.swarm_client import swarm_client
 
 
 @pytest.mark.faults("gguf")
@@ -46,6 +46,6 @@ async def test_a_remote_drafter_gives_the_same_output_as_a_local_one(
 async def test_a_client_with_different_weights_is_refused(one_stage: InProcessSwarm, target: Twin, drafter: Twin) -> None:
     """A fine-tune has the same tensor names and shapes, but different weights."""
     with pytest.raises(Refused, match=r"serves another model, .*; name that one with --model, or join peers") as told:
-        async with Client(one_stage.addresses, str(drafter)):
+        async with swarm_client(one_stage.addresses, str(drafter)):
             pass
     assert "\n" not in str(told.value)

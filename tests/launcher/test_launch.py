@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.errors import ModelNotFound, NoPeers, Refused, UsageError
 from dsd_core.local_state.home_files import Setup, State
 from dsd_launcher.agents import claude_files, launch
@@ -14,6 +13,7 @@ from dsd_launcher.agents.claude_effort import EFFORT_VARIABLE, effort_settings
 from dsd_launcher.agents.settings import AGENTS, OPENCODE_VARIABLE, Endpoint
 from dsd_launcher.home import Home
 from tests.client.gateway.conftest import served
+from tests.swarm_client import swarm_client
 
 KEY = "key-of-the-gateway"
 ENDPOINT = Endpoint("http://127.0.0.1:4180", KEY, "model", 65_536, False, 65_536)
@@ -44,7 +44,7 @@ def claude_home(tmp_path, monkeypatch):
 
 
 async def test_a_short_context_gets_a_warning_and_the_key_is_on_no_command_line(start, one_stage, target, capsys):
-    async with Client(one_stage.addresses, str(target), "none") as client, served(client, api_key=KEY) as gateway:
+    async with swarm_client(one_stage.addresses, str(target), "none") as client, served(client, api_key=KEY) as gateway:
         for agent in AGENTS:
             command, _ = await start(agent, f"{gateway.url}/v1/")
             assert (command[0], command[-1]) == (agent, "--mine")
@@ -66,7 +66,10 @@ async def test_no_agent_starts_with_a_wrong_key_or_before_the_swarm_serves(start
 
 
 async def test_claude_code_starts_with_the_effort_of_the_gateway(start, one_stage, target, claude_home):
-    async with Client(one_stage.addresses, str(target), "none") as client, served(client, reasoning=lambda: "low") as gateway:
+    async with (
+        swarm_client(one_stage.addresses, str(target), "none") as client,
+        served(client, reasoning=lambda: "low") as gateway,
+    ):
         for model in None, gateway.model:
             command, environment = await start("claude", gateway.url, model)
             assert json.loads(await asyncio.to_thread(Path(command[2]).read_bytes))["effortLevel"] == "low"

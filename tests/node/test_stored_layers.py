@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import grpc.aio
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session.lane_source import LaneSource
 from dsd_core.errors import DsdError, OutOfCapacity, Refused, StorageFull, UsageError
 from dsd_core.network.status import LOADING
@@ -24,6 +23,7 @@ from testbed.simulation.world import simulated
 from tests.conftest import LAYERS, eventually
 from tests.node.conftest import open_raw
 from tests.node.switching.swarm import LARGE, MEMORY, PROMPT, SMALL, started
+from tests.swarm_client import swarm_client
 
 __all__ = ["started"]
 
@@ -110,7 +110,7 @@ async def test_a_wake_without_memory_refuses_the_request_and_a_later_one_works(s
     async with started(others=()) as swarm:
         expected = await swarm.answer(SMALL)
         await unloaded(swarm, caplog, "desktop")
-        async with Client([swarm.token], SMALL, "none") as client:
+        async with swarm_client([swarm.token], SMALL, "none") as client:
             failures.append(OutOfCapacity("layers 0:2 need 9 GiB, and 1 GiB is free", "serve fewer layers"))
             with pytest.raises(Refused) as refusal:
                 await client.generate(PROMPT, max_new_tokens=8)

@@ -8,7 +8,7 @@ from itertools import chain
 from random import Random
 from typing import Any
 
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.network.access.control import AccessControl
 from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.ledger import Ledger
@@ -69,7 +69,7 @@ class Household:
         """Until when requests must wait for each machine, if it is away. Nobody waits for a paused or revoked one."""
         self.defiant: set[str] = set()
         """The names of the invitations whose holders ignore all revocations."""
-        self.intruder: Client | None = None
+        self.intruder: SwarmClient | None = None
         """The client of a guest who has been revoked, and keeps asking."""
         self.intruder_revoked_at = math.inf
         self.requests = 0

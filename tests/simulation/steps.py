@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 
-from dsd_client.swarm.client import Client
 from dsd_core.errors import DsdError
 from dsd_core.network.access.control import AccessControl
 from dsd_core.network.joining.last_swarm import LastSwarm
@@ -17,6 +16,7 @@ from testbed.simulation.machine import Computer, Machine
 from tests.simulation.household import INTRUDER, MEMORIES, MODELS, Household
 from tests.simulation.invariants import CLEANUP_SECONDS, DAY, REVOCATION_SECONDS
 from tests.simulation.users import User
+from tests.swarm_client import swarm_client
 
 Step = Callable[[Household, User, Machine], Awaitable[object]]
 """It gets a random user and machine, and returns whom it has affected, or None if it does not apply."""
@@ -257,7 +257,7 @@ async def _ask_as_intruder(home: Household) -> None:
         async with asyncio.timeout(10.0):
             if home.intruder is None:
                 join = await home.invite(INTRUDER, may_serve=False)
-                home.intruder = await Client([join], home.model.name, drafter="none", keep=False).__aenter__()
+                home.intruder = await swarm_client([join], home.model.name, drafter="none", keep=False).__aenter__()
             await home.intruder.generate(INTRUDER, max_new_tokens=2)
 
 

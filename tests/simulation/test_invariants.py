@@ -10,7 +10,6 @@ from random import Random
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.failover.search import PipelineSearch
 from dsd_core.errors import Refused
 from dsd_core.network.access.control import AccessControl
@@ -27,6 +26,7 @@ from tests.simulation.household import MODELS, Household
 from tests.simulation.invariants import Invariants
 from tests.simulation.random_run import MIXES, QUICK_SEEDS, QUICK_STEPS, run_seed
 from tests.simulation.users import User
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("simulation")
 
@@ -71,13 +71,17 @@ def test_a_leaked_kv_cache_is_noticed(monkeypatch):
 
 
 def test_a_client_that_ignores_its_trust_list_is_noticed(monkeypatch):
-    monkeypatch.setattr("tests.simulation.users.Client", lambda *given, trust=None, **options: Client(*given, **options))
+    monkeypatch.setattr(
+        "tests.simulation.users.swarm_client", lambda *given, trust=None, **options: swarm_client(*given, **options)
+    )
     monkeypatch.setattr("tests.simulation.users.User.wants_to_ask", lambda user: not user.tasks)
     assert "who does not trust it" in run_seed(THREE_MACHINES, 40, ["queue_up"]).violation
 
 
 def test_a_client_that_never_uses_the_prefix_cache_is_noticed(monkeypatch):
-    monkeypatch.setattr("tests.simulation.users.Client", lambda *given, **options: Client(*given, **options | {"keep": False}))
+    monkeypatch.setattr(
+        "tests.simulation.users.swarm_client", lambda *given, **options: swarm_client(*given, **options | {"keep": False})
+    )
     assert "prefills cached rows again" in first_violation("caching")
 
 

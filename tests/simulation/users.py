@@ -8,7 +8,7 @@ from contextlib import aclosing, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.errors import DsdError, PromptTooLong
 from dsd_core.system.tasks import TaskSet
 from testbed.simulation.machine import Load, Machine
@@ -16,6 +16,7 @@ from testbed.simulation.model import FakeModel
 from testbed.simulation.rows import TurnCost
 from testbed.simulation.span import LETTERS
 from tests.simulation.household import AWAITED_SECONDS, Household
+from tests.swarm_client import swarm_client
 
 log = logging.getLogger("users")
 
@@ -73,7 +74,7 @@ class User:
         self._options = options
         if trusted != home.machines:
             self._options["trust"] = [machine.peer_id for machine in trusted]
-        self._clients: dict[FakeModel, Client] = {}
+        self._clients: dict[FakeModel, SwarmClient] = {}
         self._opening = asyncio.Lock()
         self._route: dict[Machine, Load] = {}
         """The stages that have sent this user's latest token, with their layers then."""
@@ -186,13 +187,13 @@ class User:
     def _on_queue(self, position: int | None) -> None:
         self._home.counts["waits in a queue"] += position is None
 
-    async def _connect(self, request: Request) -> tuple[Client, int]:
+    async def _connect(self, request: Request) -> tuple[SwarmClient, int]:
         """Return the model's client, and the longest context that it was told since the machines last changed."""
         home, model = self._home, request.model
         async with self._opening:
             if model not in self._clients:
                 join, data_dir = await home.invite(self.name, may_serve=False), home.world.directory / self.name / model.name
-                self._clients[model] = await Client([join], model.name, data_dir=data_dir, **self._options).__aenter__()
+                self._clients[model] = await swarm_client([join], model.name, data_dir=data_dir, **self._options).__aenter__()
         context, key = await self._clients[model].context_length(), (model, request.layout)
         if request.started_at - max(home.faulty_at, home.moved_at, self.unserved_at) > NEWS_SECONDS:
             context = max(context, self._advertised.get(key, 0))

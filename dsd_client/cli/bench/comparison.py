@@ -12,7 +12,7 @@ from dsd_client.cli.bench.modes import BLOCKING, MODES, OFF, Mode
 from dsd_client.cli.bench.questions import Prompt
 from dsd_client.processing.output.output_parser import text_in
 from dsd_client.processing.results import Result
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.conversation_options import FORCED_LOOKAHEAD, ConversationOptions
 from dsd_client.swarm.plugins.checks import plugin_name
 from dsd_core.errors import PromptTooLong
@@ -131,7 +131,7 @@ def _run_as_json(answer: Answer) -> dict[str, Any]:
     return own | {name: getattr(answer.stats, name) for name in SAVED_STATS}
 
 
-async def warm_up(client: Client, plan: Plan) -> None:
+async def warm_up(client: SwarmClient, plan: Plan) -> None:
     """Make an untimed request, so that no mode pays for what happens only once."""
     short = replace(plan, max_new_tokens=min(WARM_UP_TOKENS, plan.max_new_tokens), plain_tokens=None)
     drafting = [mode for mode in plan.modes if mode.name != OFF.name] or plan.modes
@@ -139,7 +139,7 @@ async def warm_up(client: Client, plan: Plan) -> None:
 
 
 async def compare(
-    client: Client, plan: Plan, say: Callable[[str], None] = lambda _: None, into: Comparison | None = None
+    client: SwarmClient, plan: Plan, say: Callable[[str], None] = lambda _: None, into: Comparison | None = None
 ) -> Comparison:
     """Run the plan and return the comparison, reporting progress to `say`.
 
@@ -174,7 +174,7 @@ def fitting(prompts: Sequence[Prompt], max_new_tokens: int, context_length: int)
 
 
 async def _run_interleaved(
-    client: Client, modes: Sequence[Mode], plan: Plan, say: Callable[[str], None], answers: Answers
+    client: SwarmClient, modes: Sequence[Mode], plan: Plan, say: Callable[[str], None], answers: Answers
 ) -> None:
     """Run every prompt in every mode for each repeat, interleaving the modes, and append the results to `answers`."""
     for repeat in range(plan.repeats):
@@ -207,7 +207,7 @@ def _split_for_tuning(prompts: Prompts) -> tuple[Prompts, Prompts]:
     return prompts[: 2 * count : 2], [*prompts[1 : 2 * count : 2], *prompts[2 * count :]]
 
 
-async def _sweep(client: Client, blocking: Mode, plan: Plan, say: Callable[[str], None]) -> dict[int, float]:
+async def _sweep(client: SwarmClient, blocking: Mode, plan: Plan, say: Callable[[str], None]) -> dict[int, float]:
     """Measure the TPOT of blocking speculation in ms for increasing draft lengths, until two in a row are worse."""
     times: dict[int, float] = {}
     worse = 0
@@ -225,7 +225,7 @@ def _with_lookahead(mode: Mode, lookahead: int) -> Mode:
     return replace(mode, options={**mode.options, "lookahead": lookahead}) if mode.is_blocking else mode
 
 
-async def _answer(client: Client, prompt: str | Sequence[int], mode: Mode, plan: Plan) -> Answer:
+async def _answer(client: SwarmClient, prompt: str | Sequence[int], mode: Mode, plan: Plan) -> Answer:
     options = ConversationOptions(sampling=plan.sampling, **mode.options)
     chat = prompt.chat if isinstance(prompt, Prompt) else None
     request = client.question(

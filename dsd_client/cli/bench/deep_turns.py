@@ -10,7 +10,7 @@ from pathlib import Path
 from dsd_client.chat.messages import FunctionTool, Message
 from dsd_client.chat.request import ToolChoice, prepare_chat
 from dsd_client.processing.results import Stats
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.conversation_options import ConversationOptions
 from dsd_core.speculation.sampling.sampling import SamplingParams
 
@@ -34,7 +34,7 @@ class DeepTurns:
 
     timed: list[Stats] = field(default_factory=list)
 
-    async def measure(self, client: Client, tokens: int, deadline: float, say: Callable[[str], None]) -> None:
+    async def measure(self, client: SwarmClient, tokens: int, deadline: float, say: Callable[[str], None]) -> None:
         """Time answers of `tokens` tokens until `deadline`, at which the caller must cancel this call. Raises DsdError."""
         clock = asyncio.get_running_loop().time
         context = await client.context_length()
@@ -65,7 +65,7 @@ class DeepTurns:
 class _Conversation:
     """Asks about one piece of `code` after the other. Like reasoning, the answers are left out of the next prompt."""
 
-    def __init__(self, client: Client, code: str, context: int) -> None:
+    def __init__(self, client: SwarmClient, code: str, context: int) -> None:
         self._client = client
         self._code = code
         self._context = context

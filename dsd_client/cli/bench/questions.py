@@ -16,7 +16,7 @@ from dsd_client.chat.messages import Message
 from dsd_client.chat.request import PreparedChat, ToolChoice, prepare_chat
 from dsd_client.cli.bench.grading import Grader, continues_program, grader_of
 from dsd_client.processing.images.prompt import ImagePrompt
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.errors import UsageError
 from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, read_text
 from dsd_engine.chat.template import template_source
@@ -50,7 +50,7 @@ class Prompt(list[int]):
         self.chat = chat
 
 
-async def prompt_of(client: Client, question: Question) -> Prompt:
+async def prompt_of(client: SwarmClient, question: Question) -> Prompt:
     """Tokenize a question, through the model's chat template wherever both allow it. Raises UsageError."""
     if question.text and not (question.messages and template_source(client.target.tokenizer)):
         return Prompt(await asyncio.to_thread(client.target.tokens, question.text), question)

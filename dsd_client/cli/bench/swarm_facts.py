@@ -13,7 +13,7 @@ import psutil
 
 from dsd_client.cli.bench.stage_profile import plain_times
 from dsd_client.processing.target_model import TargetModel
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.drafters.recall import RecallSource
 from dsd_client.swarm.peers.draft_head import usable_head
 from dsd_client.swarm.peers.stage import CPU_SALT, Stage, coarsest_dtype
@@ -96,7 +96,7 @@ class SwarmFacts:
     """llama.cpp alone on the last stage's layers."""
 
 
-async def gather_facts(client: Client) -> tuple[SwarmFacts, Sequence[Stage]]:
+async def gather_facts(client: SwarmClient) -> tuple[SwarmFacts, Sequence[Stage]]:
     """Describe the pipeline that a new session would use, and return its stages too. Raises DsdError without one."""
     opener = client._opener  # The SDK offers neither its stages nor its drafter.
     pipeline = await opener.pipeline()

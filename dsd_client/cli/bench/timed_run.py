@@ -14,7 +14,7 @@ from dsd_client.cli.bench.deep_turns import DeepTurns
 from dsd_client.cli.bench.figures import Answer, is_empty
 from dsd_client.cli.bench.modes import OFF, STREAMING, Mode
 from dsd_client.processing.results import Result
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.conversation_options import ConversationOptions
 from dsd_core.errors import DsdError
 from dsd_core.speculation.sampling.sampling import SamplingParams
@@ -141,14 +141,14 @@ class TimedRun:
         # llama.cpp computes a recurrent model's branches one by one, and counts each.
         return min(1.0, sum(each.reused for each in counts) / passes) if passes else None
 
-    async def warm_up(self, client: Client) -> None:
+    async def warm_up(self, client: SwarmClient) -> None:
         """Make an untimed request. If it fails, so will the timed ones, which report that."""
         with suppress(DsdError):
             deadline = asyncio.get_running_loop().time() + WARM_UP_SECONDS
             prompt = await _chat_prompt(client, WARM_UP_PROMPT)
             await self._time(client, prompt, Mode("warm-up", STREAMING.options), WARM_UP_TOKENS, deadline, waiting=0)
 
-    async def measure(self, client: Client, deadline: float, say: Callable[[str], None]) -> None:
+    async def measure(self, client: SwarmClient, deadline: float, say: Callable[[str], None]) -> None:
         """Run the turns until `deadline`, a time on the event loop's clock, and report progress to `say`.
 
         A mode that fails on the first prompt is left out. A later failure ends the run, since its turn cannot be paired.
@@ -182,7 +182,7 @@ class TimedRun:
             modes, turn_seconds = [mode for mode in modes if mode.name in turn], clock() - started
         self.ending = Ending.COMPLETE
 
-    async def measure_prefill(self, client: Client, deadline: float, say: Callable[[str], None]) -> None:
+    async def measure_prefill(self, client: SwarmClient, deadline: float, say: Callable[[str], None]) -> None:
         """Time a prompt of `PREFILL_TOKENS`, or as many as the context holds, until `deadline` at the latest."""
         clock = asyncio.get_running_loop().time
         try:
@@ -205,7 +205,7 @@ class TimedRun:
         return await self.count_graphs() if self.count_graphs else GraphCounts()
 
     async def _time(
-        self, client: Client, prompt: Sequence[int], mode: Mode, tokens: int, deadline: float, waiting: int
+        self, client: SwarmClient, prompt: Sequence[int], mode: Mode, tokens: int, deadline: float, waiting: int
     ) -> Timing | None:
         """Time one completion, and leave the `waiting` modes their share of the time. Return None if no token came in time."""
         clock = asyncio.get_running_loop().time
@@ -241,6 +241,6 @@ def decode_seconds(seconds_left: float, first_token_seconds: float, waiting: int
     return max(0.0, min(share, MAX_DECODE_SECONDS))
 
 
-async def _chat_prompt(client: Client, text: str) -> Sequence[int]:
+async def _chat_prompt(client: SwarmClient, text: str) -> Sequence[int]:
     message = Message.model_validate({"role": "user", "content": text})
     return (await prepare_chat(client, [message], ToolChoice.of([], None))).prompt

@@ -21,7 +21,8 @@ from dsd_client.cli.bench.timed_run import PROMPTS
 from dsd_client.cli.commands.bench_options import MAX_NODES
 from dsd_client.cli.commands.options import GenerationOptions
 from dsd_client.cli.emulation.linked_swarm import linked_swarm
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.conversation_options import AcceptanceMode, ConversationOptions, complete
 from dsd_client.swarm.session.relaxation import AcceptanceOptions
 from dsd_core.errors import DsdError, UsageError
@@ -151,7 +152,9 @@ class _Run:
     async def measure(self, cell: str, client_options: Mapping[str, Any], say: Callable[[str], None]) -> Comparison:
         """Compare the modes with a new client, which knows no costs of an earlier cell."""
         comparison = Comparison()
-        async with Client(**{**client_options, "keep": False}) as client:  # No prefix cache: every mode must prefill.
+        async with SwarmClient(
+            ClientConfig(**{**client_options, "keep": False})
+        ) as client:  # No prefix cache: every mode must prefill.
             if self._plan is None:
                 self._plan = await self._make_plan(client)
                 self._describe(client, self._plan)
@@ -163,7 +166,7 @@ class _Run:
                 if comparison.figures:
                     self.report.cells[cell] = comparison
 
-    async def _make_plan(self, client: Client) -> Plan:
+    async def _make_plan(self, client: SwarmClient) -> Plan:
         options = self._options
         questions = self._questions or _built_in_questions(client.target.name, self._setup.limit)
         prompts = [await prompt_of(client, question) for question in questions]
@@ -185,7 +188,7 @@ class _Run:
             sampling=seeded(replace(client.target.sampling, **options.sampling)),
         )
 
-    def _describe(self, client: Client, plan: Plan) -> None:
+    def _describe(self, client: SwarmClient, plan: Plan) -> None:
         setup = self._setup
         place = f", {setup.nodes} stages on this machine" if setup.delays else ""
         self.report.title = f"{client.target.name}{place}"

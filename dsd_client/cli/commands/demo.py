@@ -12,7 +12,8 @@ from dsd_client.chat.history import ChatHistory
 from dsd_client.cli.emulation.linked_swarm import linked_swarm
 from dsd_client.cli.terminal import colors
 from dsd_client.processing.results import Result
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.conversation_options import SPECULATIONS
 from dsd_core.errors import ModelNotFound, StorageFull, UsageError
 from dsd_engine.loader.capabilities import gguf_architecture
@@ -49,7 +50,7 @@ class _Part:
     prompts: Sequence[str]
     is_chat: bool = False
 
-    def inputs(self, client: Client) -> Sequence[str | Sequence[int]]:
+    def inputs(self, client: SwarmClient) -> Sequence[str | Sequence[int]]:
         return [ChatHistory(client.target).prompt(each) for each in self.prompts] if self.is_chat else self.prompts
 
     def opening(self) -> str:
@@ -101,7 +102,7 @@ async def _show(console: Console, part: _Part, delay_ms: float) -> None:
     same_text = await asyncio.to_thread(_same_text_options, model)
     async with (
         linked_swarm(model.name, NODES, delay=delay_ms / 1e3, options=same_text) as linked,
-        Client(linked.swarm.joins, model.name, trust=linked.swarm.peers) as client,
+        SwarmClient(ClientConfig(linked.swarm.joins, model.name, trust=linked.swarm.peers)) as client,
     ):
         for node in linked.swarm.nodes:
             console.print(f"  layers {node.layers.start}:{node.layers.stop}  {node.address}  pid {node.pid}")
@@ -125,7 +126,7 @@ def _same_text_options(model: Model) -> tuple[str, ...]:
     return ("--device", "cpu", "--deterministic")
 
 
-async def _compare_modes(client: Client, prompts: Sequence[str | Sequence[int]]) -> Table:
+async def _compare_modes(client: SwarmClient, prompts: Sequence[str | Sequence[int]]) -> Table:
     """Time each speculation mode on the prompts, and return the result table.
 
     Modes are interleaved so that they see the same machine load. Each uses its own caller id; otherwise one mode's output would

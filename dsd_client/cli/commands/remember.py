@@ -11,7 +11,8 @@ from typing import Any
 from rich.console import Console
 
 from dsd_client.processing.target_model import TargetModel
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.drafters.recall import DraftCaches, RecallSource
 from dsd_core.errors import UsageError
 from dsd_core.speculation.drafting.cache_file import Origin, to_bytes
@@ -46,7 +47,7 @@ async def remember(client_options: Mapping[str, Any], out: Path, minutes: float)
         raise UsageError(f"there is no directory {out.parent}", "name a file in one that exists with --out")
     memory = DraftCache(Successors(most=MAX_FILE_CONTEXTS))
     source, until = RecallSource(DraftCaches(lambda: memory)), time.monotonic() + 60 * minutes
-    async with Client(**{**client_options, "drafter": source}) as client:
+    async with SwarmClient(ClientConfig(**{**client_options, "drafter": source})) as client:
         target = client.target
         console = Console(stderr=True)
         console.print(f"{target.name} answers its own prompts for {minutes:g} minutes ...", highlight=False)
@@ -59,7 +60,7 @@ async def remember(client_options: Mapping[str, Any], out: Path, minutes: float)
     console.print(f"{sum(counts)} tokens yielded {len(memory.successors)} contexts; use them with --drafter recall:{out}")
 
 
-async def _self_chat(client: Client, openings: Sequence[Opening], until: float, seed: int) -> int:
+async def _self_chat(client: SwarmClient, openings: Sequence[Opening], until: float, seed: int) -> int:
     """Generate prompts and completions until the monotonic time `until`, and return the number of tokens.
 
     Prompts are sampled for variety. Completions are greedy, like most real requests.
@@ -75,7 +76,7 @@ async def _self_chat(client: Client, openings: Sequence[Opening], until: float, 
     return tokens
 
 
-async def _complete(client: Client, prompt: str, max_tokens: int, sampling: SamplingParams, until: float) -> str:
+async def _complete(client: SwarmClient, prompt: str, max_tokens: int, sampling: SamplingParams, until: float) -> str:
     text = ""
     # Beside a head, verdicts would lack the top tokens from which the draft cache learns.
     async with aclosing(client.stream(prompt, max_new_tokens=max_tokens, sampling=sampling, head_drafts="off")) as chunks:

@@ -24,7 +24,8 @@ from dsd_client.gateway.web.expulsion import announce_expulsion
 from dsd_client.gateway.web.pairing import serve_paired_devices
 from dsd_client.gateway.web.public_status import entry_addresses, published_address
 from dsd_client.gateway.web.status_page import StatusPage
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.conversation_options import ConversationOptions
 from dsd_core.address import Address
 from dsd_core.cli.events import Events
@@ -87,7 +88,7 @@ async def serve(
     gateway, events = Gateway(None, config, options.client), Events(as_json=as_json)
     await gateway.embedder.check_offered()
     if wait:
-        Client(**options.client)  # Invalid options are not worth waiting for.
+        SwarmClient(ClientConfig(**options.client))  # Invalid options are not worth waiting for.
         await retry(partial(require_local, host), events.waiting)
     async with AsyncExitStack() as cleanup:
         listeners = cleanup.enter_context(listening(host, port))
@@ -158,7 +159,7 @@ class _StateReport:
         self._events = events
         self._url = url
         self._as_json = as_json
-        self._reported: Client | None = None
+        self._reported: SwarmClient | None = None
 
     def __call__(self) -> None:
         gateway, url = self._gateway, self._url

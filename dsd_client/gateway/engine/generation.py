@@ -25,7 +25,7 @@ from dsd_client.processing.output.output_parser import OutputParser
 from dsd_client.processing.output.output_structure import OutputStructure
 from dsd_client.processing.results import Chunk, PromptScores, Result
 from dsd_client.swarm.capacity import KvCacheTooSmall, prompt_too_long, reduced_capacity
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.conversation_options import ConversationOptions
 from dsd_client.swarm.session.queueing import position_text
 from dsd_core.errors import DsdError, OutOfCapacity
@@ -104,7 +104,7 @@ class CompletionGroup:
 
     def __init__(
         self,
-        client: Client,
+        client: SwarmClient,
         admission: Admission,
         question: GenerationRequest,
         concurrency: int | None = None,

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_client.processing.results import PromptScores
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 
 MAX_PROMPTS, MAX_LOG_PROBS = 256, 1 << 18
 """Limits on the cached prompts and on their log-probabilities in all. The oldest prompts are evicted first."""
@@ -70,7 +70,7 @@ class _Entry:
 class ScoreCache:
     """Scores prompts through a client, reusing the scores of the longest prefix that the same caller has sent before."""
 
-    def __init__(self, client: Client, now: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, client: SwarmClient, now: Callable[[], float] = time.monotonic) -> None:
         self._client = client
         self._now = now
         self._entries: list[_Entry] = []

@@ -12,7 +12,8 @@ from typing import Any
 
 from dsd_client.gateway.models.served_model import ServedModel, advertised_name
 from dsd_client.processing.target_model import TargetModel
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.peers.model_choice import open_served
 from dsd_client.swarm.peers.swarm import Swarm
 from dsd_core.errors import ErrorText, NoPeers, OutOfCapacity, PeerLost, TimedOut, UsageError, VocabularyMismatch
@@ -35,11 +36,11 @@ MAX_EXTRA_SEEDS = 4
 """The number of a model's nodes through which its client joins if no seed peer answers."""
 
 
-class StoredClient(Client):
+class StoredClient(SwarmClient):
     """The client of a model that is only stored. It tokenizes and validates requests, and needs no pipeline."""
 
     def __init__(self, stored: StoredModel, options: Mapping[str, Any]) -> None:
-        super().__init__(**{**options, "drafter": "none", "audit": None, "keep": False})
+        super().__init__(ClientConfig(**{**options, "drafter": "none", "audit": None, "keep": False}))
         self.stored = stored
 
     async def context_length(self) -> int:
@@ -164,12 +165,12 @@ class ModelPool:
             await self._open.pop().close()
 
 
-async def _open_client(options: dict[str, Any], cleanup: AsyncExitStack) -> Client:
+async def _open_client(options: dict[str, Any], cleanup: AsyncExitStack) -> SwarmClient:
     """Open a client. A named drafter or draft cache that does not match its model gives way to the default drafter."""
     try:
-        return await cleanup.enter_async_context(Client(**options))
+        return await cleanup.enter_async_context(SwarmClient(ClientConfig(**options)))
     except (VocabularyMismatch, UsageError) as error:
         if options.get("drafter") is None:
             raise
         log.info("%s; this model gets the default drafter", error.cause)
-    return await cleanup.enter_async_context(Client(**options | {"drafter": None}))
+    return await cleanup.enter_async_context(SwarmClient(ClientConfig(**options | {"drafter": None})))

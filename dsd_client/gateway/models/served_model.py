@@ -9,7 +9,7 @@ from pathlib import Path, PurePosixPath, PureWindowsPath
 
 from dsd_client.gateway.engine.score_cache import ScoreCache
 from dsd_client.gateway.protocol.errors import NotReady
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS
 from dsd_core.system.tasks import cancel_all
 from dsd_engine.chat.template import NO_TEMPLATE, template_source
@@ -27,7 +27,7 @@ PROJECTOR_RETRY_SECONDS = 15.0
 class ServedModel:
     """An open client, with the number of requests that use it."""
 
-    def __init__(self, client: Client, name: str, cleanup: AsyncExitStack | None = None) -> None:
+    def __init__(self, client: SwarmClient, name: str, cleanup: AsyncExitStack | None = None) -> None:
         """`cleanup` closes the client. Without it, the client stays its owner's."""
         self.client = client
         self.name = name

@@ -8,7 +8,8 @@ from dataclasses import replace
 from typing import Any
 
 from dsd_client.gateway.models.model_picker import ModelPicker
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.peers.swarm import Swarm
 from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_core.errors import DsdError, Refused
@@ -56,7 +57,7 @@ class ClientOpener:
         """Whether a machine has left, and no attempt has given up on it yet."""
         self._changed = asyncio.Event()
 
-    async def open(self, cleanup: AsyncExitStack) -> Client:
+    async def open(self, cleanup: AsyncExitStack) -> SwarmClient:
         """Return an open client, which `cleanup` closes. Raises a DsdError that waiting cannot fix."""
         if self._options["insecure_loopback"]:
             return await self._try_until_open(cleanup)
@@ -67,12 +68,14 @@ class ClientOpener:
                 await self._next_list()
             return await self._try_until_open(cleanup)
 
-    async def _try_until_open(self, cleanup: AsyncExitStack) -> Client:
+    async def _try_until_open(self, cleanup: AsyncExitStack) -> SwarmClient:
         pauses = backoff()
         while True:
             is_absence, began = self._is_awaited, time.monotonic()
             try:
-                return await cleanup.enter_async_context(Client(**_with_default(self._options, self._listing)))
+                return await cleanup.enter_async_context(
+                    SwarmClient(ClientConfig(**_with_default(self._options, self._listing)))
+                )
             except DsdError as error:
                 # One node's refusal may pass: it drains, or serves another model until the right node comes.
                 # An absent machine may have the only copy of the tokenizer.
@@ -124,16 +127,16 @@ def follows_swarm(options: Mapping[str, Any]) -> bool:
     return not (options.get("model") or options["insecure_loopback"])
 
 
-async def open_default(options: Mapping[str, Any], cleanup: AsyncExitStack) -> Client:
+async def open_default(options: Mapping[str, Any], cleanup: AsyncExitStack) -> SwarmClient:
     """Open the client of the default model without waiting for the swarm. `cleanup` closes it. Raises DsdError."""
-    Client(**options)  # Invalid options are reported before any peer is asked.
+    SwarmClient(ClientConfig(**options))  # Invalid options are reported before any peer is asked.
     listing = SwarmListing()
     if follows_swarm(options):
         async with aclosing(_peer_lists(options, lambda: 0.0)) as lists:
             found = await anext(lists)
         if isinstance(found, SwarmListing):  # Otherwise the client explains the failure.
             listing = found
-    return await cleanup.enter_async_context(Client(**_with_default(options, listing)))
+    return await cleanup.enter_async_context(SwarmClient(ClientConfig(**_with_default(options, listing))))
 
 
 async def follow_models(options: Mapping[str, Any], picker: ModelPicker, on_update: Callable[[], None]) -> None:

@@ -6,7 +6,7 @@ from typing_extensions import TypedDict
 
 from dsd_client.gateway.models.served_model import advertised_name
 from dsd_client.processing.results import Stats
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 
 SOURCES = {"recall": "the draft cache", "ngram": "n-gram lookup", "swarm": "a drafter node"}
 
@@ -18,7 +18,7 @@ class Drafts(TypedDict):
     tokens_per_round: float | None
 
 
-def drafts_of(client: Client, recent: Iterable[Stats], *, has_head: bool = False) -> Drafts:
+def drafts_of(client: SwarmClient, recent: Iterable[Stats], *, has_head: bool = False) -> Drafts:
     """A round ends with the first token that was not drafted, so plain decoding has one token per round."""
     name = client.drafter_name
     # Completions from before a change of drafter, or of other models, do not count. A drafter node is named by its address.

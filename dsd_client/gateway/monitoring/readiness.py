@@ -4,7 +4,7 @@ import asyncio
 import math
 
 from dsd_client.gateway.gateway import Gateway
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.errors import DsdError, Refused, TimedOut
 
 FRESH_SECONDS = 5.0
@@ -38,7 +38,7 @@ class Readiness:
         if self._failure is not None and self._metrics.last_token_at is None:
             raise self._failure
 
-    async def _probe(self, client: Client) -> None:
+    async def _probe(self, client: SwarmClient) -> None:
         try:
             async with asyncio.timeout(CANARY_SECONDS):
                 await _require_healthy_soon(client)
@@ -50,7 +50,7 @@ class Readiness:
         self._probed_at = _now()
 
 
-async def _require_healthy_soon(client: Client) -> None:
+async def _require_healthy_soon(client: SwarmClient) -> None:
     deadline = _now() + REFUSAL_SECONDS
     while True:
         try:

@@ -11,7 +11,7 @@ from dsd_client.chat.reasoning_setting import reasoning_offer
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.models.served_model import advertised_name
 from dsd_client.gateway.monitoring.drafts import Drafts, drafts_of
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.peers.peer_list import MAX_PROBED_PEERS
 from dsd_client.swarm.peers.peer_view import REFUSED, PeerView, Survey, coverage, listing
 from dsd_client.swarm.peers.swarm_listing import SwarmListing
@@ -205,7 +205,7 @@ def _is_on_this_machine(peer: PeerView) -> bool:
     return Address.parse(peer.address).is_loopback and not peer.relays
 
 
-def _reasoning_of(gateway: Gateway, client: Client) -> Reasoning | None:
+def _reasoning_of(gateway: Gateway, client: SwarmClient) -> Reasoning | None:
     try:
         offer = reasoning_offer(client.target.tokenizer)
     except DsdError:  # A request reports a template that cannot run.
@@ -228,7 +228,7 @@ def _next_download(listing: SwarmListing) -> Download | None:
     return {"loaded_bytes": loaded, "total_bytes": total} if total else None
 
 
-def projector_download(client: Client) -> Download | None:
+def projector_download(client: SwarmClient) -> Download | None:
     download = client.images.download
     return {"loaded_bytes": download[0], "total_bytes": download[1]} if download else None
 
@@ -238,7 +238,7 @@ def load_of(gateway: Gateway) -> Load:
     return {"running": admission.running, "waiting": admission.waiting, "tokens_per_second": gateway.metrics.tokens_per_second}
 
 
-async def _survey_of_outage(client: Client) -> Survey:
+async def _survey_of_outage(client: SwarmClient) -> Survey:
     """Once the peer list shows an outage, describe the swarm from it. A probe of a machine without power takes 10 s."""
     while True:
         await asyncio.sleep(OUTAGE_POLL_SECONDS)

@@ -22,7 +22,7 @@ from dsd_client.gateway.http.edge import SECURITY_HEADERS
 from dsd_client.gateway.monitoring.swarm_view import load_of
 from dsd_client.gateway.web.public_status import PublicStatus, public_status
 from dsd_client.gateway.web.repository import Repository, public_repository
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
@@ -154,7 +154,7 @@ async def _answers_at_any(addresses: Sequence[Address]) -> bool:
     return False
 
 
-async def _has_draft_model(client: Client) -> bool:
+async def _has_draft_model(client: SwarmClient) -> bool:
     """Return whether a node with `--role drafter` would find a model that is worth running for this client's."""
     target, shape = client.target, client.target.shape
     if target.name.partition(":")[0] == toy_model.TARGET_NAME or recommended_drafter((await client.listing()).records, shape):

@@ -10,10 +10,11 @@ import pytest_asyncio
 from pydantic import BaseModel, Field, PydanticUserError, ValidationError, field_validator
 
 from dsd_client import Call, FinishReason, SamplingParams, image_part
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.conversation_options import MAX_NEW_TOKENS
 from dsd_core.errors import UsageError
 from tests.conftest import build_model, build_tokenizer, save, swarm_of
+from tests.swarm_client import swarm_client
 
 HELLO = [{"role": "user", "content": "how many shells does mia have?"}]
 
@@ -27,16 +28,16 @@ COUNT = {"type": "function", "function": {"name": "count", "parameters": Shells.
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def client(quiet: None, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Client]:
+async def client(quiet: None, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[SwarmClient]:
     """Of a model whose context is long enough for tools."""
     tokenizer = build_tokenizer()
     model = build_model("qwen3", len(tokenizer), max_position_embeddings=4096)
     roomy = save(model, tokenizer, tmp_path_factory.mktemp("chat") / "tiny")
-    async with swarm_of(roomy) as swarm, Client(swarm.addresses, str(roomy), "ngram") as opened:
+    async with swarm_of(roomy) as swarm, swarm_client(swarm.addresses, str(roomy), "ngram") as opened:
         yield opened
 
 
-async def test_a_schema_yields_a_parsed_value_unless_the_output_is_truncated(client: Client) -> None:
+async def test_a_schema_yields_a_parsed_value_unless_the_output_is_truncated(client: SwarmClient) -> None:
     answer = await client.chat(HELLO, schema=Shells)
     assert isinstance(answer.value, Shells)
     assert Shells.model_validate_json(answer.text) == answer.value
@@ -87,7 +88,7 @@ ESCAPES = {
     "ask": (OverflowError, lambda client: ask(client, [-1])),
     "sampling": (TypeError, lambda _: SamplingParams(temperature=None)),
     "image": (TypeError, lambda _: image_part(None)),
-    "trust": (TypeError, lambda _: Client("127.0.0.1:1", trust=1)),
+    "trust": (TypeError, lambda _: swarm_client("127.0.0.1:1", trust=1)),
 }
 
 
@@ -104,7 +105,7 @@ def test_a_tools_result_that_json_cannot_hold_is_sent_as_python_writes_it():
 
 
 @pytest.mark.faults("core")
-async def test_chat_output_may_exceed_the_default_max_new_tokens(client: Client) -> None:
+async def test_chat_output_may_exceed_the_default_max_new_tokens(client: SwarmClient) -> None:
     long = "shell " * 300
     answer = await client.chat(HELLO, schema={"const": long})
     assert answer.value == long
@@ -112,7 +113,7 @@ async def test_chat_output_may_exceed_the_default_max_new_tokens(client: Client)
     assert len(answer.result.tokens) > MAX_NEW_TOKENS
 
 
-async def test_streamed_chunks_add_up_to_the_non_streamed_text(client: Client) -> None:
+async def test_streamed_chunks_add_up_to_the_non_streamed_text(client: SwarmClient) -> None:
     whole = await client.chat(HELLO, max_new_tokens=12)
     chunks = [chunk async for chunk in client.stream_chat(HELLO, max_new_tokens=12)]
     assert len(chunks) > 2
@@ -120,7 +121,7 @@ async def test_streamed_chunks_add_up_to_the_non_streamed_text(client: Client) -
     assert [chunk.answer.result is None for chunk in chunks] == [True] * (len(chunks) - 1) + [False]
 
 
-async def test_a_required_tool_call_is_valid_and_its_result_can_be_sent_back(client: Client) -> None:
+async def test_a_required_tool_call_is_valid_and_its_result_can_be_sent_back(client: SwarmClient) -> None:
     answer = await client.chat(HELLO, tools=[COUNT], tool_choice="required")
     [call] = answer.calls
     assert call.name == "count"
@@ -139,6 +140,6 @@ async def test_a_required_tool_call_is_valid_and_its_result_can_be_sent_back(cli
         ({"schema": Shells, "grammar": "{}"}, "leave out grammar"),
     ],
 )
-async def test_invalid_chat_arguments_are_refused_with_the_reason(client: Client, asked: Any, why: str) -> None:
+async def test_invalid_chat_arguments_are_refused_with_the_reason(client: SwarmClient, asked: Any, why: str) -> None:
     with pytest.raises(UsageError, match=why):
         await client.chat(**{"messages": HELLO, **asked})

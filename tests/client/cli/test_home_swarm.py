@@ -5,11 +5,11 @@ import os
 import pytest
 
 from dsd_client import NoPeers
-from dsd_client.swarm.client import Client
 from dsd_core.local_state.home_files import Setup, State
 from dsd_core.system import data_dirs
 from dsd_launcher.home import Home
 from dsd_node.directory_lock import DirectoryLock
+from tests.swarm_client import swarm_client
 
 
 async def test_a_client_without_arguments_uses_the_swarm_of_dsd_up_while_that_runs(two_stages, target, tmp_path, monkeypatch):
@@ -19,8 +19,8 @@ async def test_a_client_without_arguments_uses_the_swarm_of_dsd_up_while_that_ru
     home.publish(State(pids={"node": os.getpid()}))
     with DirectoryLock(home.directory) as lock:
         lock.take()
-        async with Client(drafter="none") as client:
+        async with swarm_client(drafter="none") as client:
             assert (await client.generate("hello", max_tokens=1)).stats.prompt_tokens > 0
     with pytest.raises(NoPeers, match="no peer was named; run `dsd up` on this machine"):
-        async with Client():
+        async with swarm_client():
             pass

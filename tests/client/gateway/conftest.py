@@ -12,10 +12,11 @@ from openai import AsyncOpenAI
 
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.server import serve
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.network.http_server import listen
 from tests.client.gateway.scripted import KEY, Scripted, ScriptedClient, scripted_model
 from tests.conftest import InProcessSwarm, TinyModel, swarm_of
+from tests.swarm_client import swarm_client
 
 OWNER_KEY = "0123456789abcdef"
 
@@ -40,7 +41,7 @@ Serving = Callable[..., AbstractAsyncContextManager[ServedGateway]]
 
 
 @asynccontextmanager
-async def served(client: Client, **config: Any) -> AsyncIterator[ServedGateway]:
+async def served(client: SwarmClient, **config: Any) -> AsyncIterator[ServedGateway]:
     """A gateway that serves until the block ends."""
     gateway = Gateway(client, GatewayConfig(**{"owner_key": lambda: OWNER_KEY} | config))
     with listen("127.0.0.1", 0) as listener:
@@ -53,13 +54,13 @@ async def served(client: Client, **config: Any) -> AsyncIterator[ServedGateway]:
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def client(two_stages: InProcessSwarm, target: TinyModel, drafter: TinyModel) -> AsyncIterator[Client]:
-    async with Client(two_stages.addresses, str(target), str(drafter)) as opened:
+async def client(two_stages: InProcessSwarm, target: TinyModel, drafter: TinyModel) -> AsyncIterator[SwarmClient]:
+    async with swarm_client(two_stages.addresses, str(target), str(drafter)) as opened:
         yield opened
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
-async def served_gateway(client: Client) -> AsyncIterator[ServedGateway]:
+async def served_gateway(client: SwarmClient) -> AsyncIterator[ServedGateway]:
     async with served(client, max_new_tokens=24) as gateway:
         yield gateway
 

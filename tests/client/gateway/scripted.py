@@ -4,7 +4,8 @@ import json
 
 from tokenizers import AddedToken
 
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 from tests.conftest import build_model, build_tokenizer, save
 
 TEMPLATE = """{% for tool in tools or [] %}{{ tool.function | tojson }}
@@ -26,11 +27,11 @@ def call(name, **arguments):
     return f'<tool_call>\n{{"name": "{name}", "arguments": {json.dumps(arguments)}}}\n</tool_call>'
 
 
-class ScriptedClient(Client):
+class ScriptedClient(SwarmClient):
     """Each completion is the next entry of `script`, if there is one: text, or a list of texts and token ids."""
 
     def __init__(self, *arguments):
-        super().__init__(*arguments)
+        super().__init__(ClientConfig(*arguments))
         self.script, self.prompts = [], []
 
     def question(self, prompt, **options):

@@ -5,12 +5,12 @@ from contextlib import asynccontextmanager
 import httpx
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import relaxation, token_classes
 from dsd_client.swarm.session.output_stream import NO_GUARANTEE
 from dsd_core.speculation.acceptance.acceptance import SAFE_MODES
 from tests.client.gateway.conftest import served
 from tests.client.gateway.scripted import AT_ONCE
+from tests.swarm_client import swarm_client
 
 CHAT = {"messages": [{"role": "user", "content": "hi"}]}
 TOOLS = {**CHAT, "tools": [{"type": "function", "function": {"name": "run", "parameters": {"type": "object"}}}]}
@@ -30,7 +30,7 @@ ROUTES = {
 async def asking(scripted, **options):
     """Yield a function that returns a response's acceptance mode and note, or its status if that is not 200."""
     async with (
-        Client(scripted.swarm.addresses, scripted.client.target.name, "recall") as client,
+        swarm_client(scripted.swarm.addresses, scripted.client.target.name, "recall") as client,
         served(client, options={"latency_factor": 1.0, **options}) as gateway,
         httpx.AsyncClient(base_url=gateway.url, timeout=60) as http,
     ):
@@ -61,7 +61,7 @@ async def test_a_request_sets_the_latency_factor_and_the_schedule_in_every_api(s
     chosen = {"acceptance": "adaptive", "latency_factor": 0.5, "schedule": "pipelined trees"}
     short = {"max_tokens": 3, "options": {"num_predict": 3}, "stream": False}
     async with (
-        Client(scripted.swarm.addresses, scripted.client.target.name, "recall") as client,
+        swarm_client(scripted.swarm.addresses, scripted.client.target.name, "recall") as client,
         served(client, options={"speculation": "blocking"}) as gateway,
         httpx.AsyncClient(base_url=gateway.url, timeout=60) as http,
     ):

@@ -14,11 +14,11 @@ import httpx
 import pytest
 
 from dsd_client.gateway.http import accounts
-from dsd_client.swarm.client import Client
 from dsd_core.network.http_server import listening
 from dsd_core.network.peer_account import Account, Connection, account_by_own_processes, account_by_socket_table, peer_account
 from tests.client.gateway.conftest import OWNER_KEY, served
 from tests.conftest import swarm_of
+from tests.swarm_client import swarm_client
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells a socket's owner")
 as_root = pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="only root opens others' sockets")
@@ -91,7 +91,7 @@ async def is_hit(url, uid=None, headers=()):
 async def caching_gateway(target):
     async with (
         swarm_of(target, keep_seconds=600.0) as swarm,
-        Client(swarm.addresses, str(target), "none") as client,
+        swarm_client(swarm.addresses, str(target), "none") as client,
         served(client) as gateway,
     ):
         yield gateway.url

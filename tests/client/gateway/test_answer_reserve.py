@@ -10,10 +10,10 @@ import pytest_asyncio
 
 from dsd_client import SamplingParams
 from dsd_client.processing.output.answer_reserve import CLOSED_REASONING, LIMIT_BEFORE_ANSWER, answer_reserve
-from dsd_client.swarm.client import Client
 from tests.client.gateway.conftest import served
 from tests.client.gateway.scripted import events_in
 from tests.gguf_swarm.test_hybrid import computed, halves, hybrid  # noqa: F401 (fixtures)
+from tests.swarm_client import swarm_client
 
 TEMPLATE = (
     "Effort: {{ reasoning_effort | default('high') }}.{{ tools | tojson if tools }}{% for m in messages %}[{{ m.role }}]"
@@ -41,7 +41,7 @@ slow = pytest.mark.faults("gguf")
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def client(halves, hybrid):  # noqa: F811
-    async with Client(halves.addresses, str(hybrid), "ngram", audit=None) as opened:
+    async with swarm_client(halves.addresses, str(hybrid), "ngram", audit=None) as opened:
         opened.target.tokenizer.chat_template = TEMPLATE
         yield opened
 

@@ -11,9 +11,10 @@ from dsd_client import SamplingParams
 from dsd_client.chat.history import ChatHistory
 from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.protocol.telemetry import _json_safe
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from tests.client.gateway.conftest import ServedGateway, served
 from tests.conftest import END, LAYERS, POSITIONS, InProcessSwarm, TinyModel
+from tests.swarm_client import swarm_client
 
 PROMPT = "question: how many shells does mia have? answer: the quick"
 MESSAGES: list[Any] = [{"role": "user", "content": "how many shells does mia have?"}]
@@ -45,7 +46,7 @@ async def test_the_served_model_is_listed_and_can_be_retrieved(openai: AsyncOpen
 
 
 @pytest.mark.faults("sessions")
-async def test_a_completion_equals_the_sdk_result(openai: AsyncOpenAI, client: Client, model: str) -> None:
+async def test_a_completion_equals_the_sdk_result(openai: AsyncOpenAI, client: SwarmClient, model: str) -> None:
     result = await client.generate(PROMPT, max_new_tokens=20, sampling=SAMPLING)
     said = await openai.completions.create(model=model, prompt=PROMPT, max_tokens=20, **CHOSEN)
     assert said.choices[0].text == result.text
@@ -66,7 +67,7 @@ async def test_a_streamed_completion_equals_the_non_streamed_one(openai: AsyncOp
 
 @pytest.mark.faults("sessions")
 async def test_a_chat_completion_equals_the_sdk_result_for_the_rendered_prompt(
-    openai: AsyncOpenAI, client: Client, model: str
+    openai: AsyncOpenAI, client: SwarmClient, model: str
 ) -> None:
     history = ChatHistory(client.target)
     prompt = history.prompt(MESSAGES[0]["content"])
@@ -119,7 +120,7 @@ async def test_control_tokens_are_parsed_in_a_raw_prompt_but_not_in_a_message(op
 
 
 @pytest.mark.faults("sessions")
-async def test_a_prompt_may_be_token_ids_or_a_batch(openai: AsyncOpenAI, client: Client, model: str) -> None:
+async def test_a_prompt_may_be_token_ids_or_a_batch(openai: AsyncOpenAI, client: SwarmClient, model: str) -> None:
     ids = client.target.tokens(PROMPT)
     whole = (await openai.completions.create(model=model, prompt=PROMPT, max_tokens=6)).choices[0].text
     for prompt in (ids, [ids, ids[:5]], [PROMPT, "the lazy dog"]):
@@ -185,7 +186,7 @@ async def test_max_tokens_is_clamped_to_the_nodes_kv_cache_quota(target: TinyMod
     node = await new_swarm.start(target, range(LAYERS))
     node.service._quotas.grant(node.engine.span.kv_bytes(positions))
     async with (
-        Client([node.address], str(target), "none") as client,
+        swarm_client([node.address], str(target), "none") as client,
         served(client, max_new_tokens=16, admission=AdmissionConfig(running=1)) as gateway,
         gateway.openai() as openai,
     ):
@@ -198,7 +199,7 @@ async def test_max_tokens_is_clamped_to_the_nodes_kv_cache_quota(target: TinyMod
 
 
 @pytest.mark.faults("sessions")
-async def test_n_choices_differ_and_are_reproducible_with_a_seed(openai: AsyncOpenAI, client: Client, model: str) -> None:
+async def test_n_choices_differ_and_are_reproducible_with_a_seed(openai: AsyncOpenAI, client: SwarmClient, model: str) -> None:
     asked: dict[str, Any] = {"model": model, "prompt": PROMPT, "max_tokens": 12, "n": 3, **CHOSEN}
     first = [choice.text for choice in (await openai.completions.create(**asked)).choices]
     again = [choice.text for choice in (await openai.completions.create(**asked)).choices]
@@ -268,7 +269,7 @@ async def test_top_logprobs_are_empty_unless_requested(openai: AsyncOpenAI, mode
     assert [token.top_logprobs for token in said.choices[0].logprobs.content or []] == [[], [], []]
 
 
-async def test_completion_logprobs_and_offsets_match_the_sdk(openai: AsyncOpenAI, client: Client, model: str) -> None:
+async def test_completion_logprobs_and_offsets_match_the_sdk(openai: AsyncOpenAI, client: SwarmClient, model: str) -> None:
     said = await openai.completions.create(model=model, prompt=PROMPT, max_tokens=10, logprobs=2, temperature=0)
     logprobs = said.choices[0].logprobs
     assert logprobs is not None
@@ -283,7 +284,7 @@ async def test_completion_logprobs_and_offsets_match_the_sdk(openai: AsyncOpenAI
 # -- telemetry ---------------------------------------------------------------------------------------------------------
 
 
-async def test_the_dsd_field_reports_statistics_and_token_origins(openai: AsyncOpenAI, client: Client, model: str) -> None:
+async def test_the_dsd_field_reports_statistics_and_token_origins(openai: AsyncOpenAI, client: SwarmClient, model: str) -> None:
     result = await client.generate(PROMPT, max_new_tokens=20, sampling=SAMPLING)
     said: Any = await openai.completions.create(
         model=model, prompt=PROMPT, max_tokens=20, extra_body={"dsd": {"tokens": True}}, **CHOSEN
@@ -307,7 +308,7 @@ async def test_the_last_chunk_of_a_stream_carries_the_statistics(openai: AsyncOp
 
 @pytest.mark.usefixtures("random_text_is_prose")
 @pytest.mark.faults("sessions")
-async def test_adaptive_acceptance_reports_relaxed_tokens_and_drift(client: Client) -> None:
+async def test_adaptive_acceptance_reports_relaxed_tokens_and_drift(client: SwarmClient) -> None:
     """The totals cover all choices."""
     lax: Any = {"acceptance": "adaptive", "tolerance": 20.0, "latency_factor": 1.0, "speculation": "blocking", "lookahead": 4}
     async with served(client, options=lax) as gateway, gateway.openai() as openai:
@@ -324,7 +325,7 @@ async def test_adaptive_acceptance_reports_relaxed_tokens_and_drift(client: Clie
 
 
 @pytest.mark.faults("load")
-async def test_32_concurrent_streams_match_the_sdk(openai: AsyncOpenAI, client: Client, model: str) -> None:
+async def test_32_concurrent_streams_match_the_sdk(openai: AsyncOpenAI, client: SwarmClient, model: str) -> None:
     async def text(seed: int) -> str:
         return text_of(await chunks_of(openai, model=model, max_tokens=12, temperature=1.0, seed=seed))
 
@@ -346,7 +347,7 @@ def test_infinite_and_nan_statistics_become_null() -> None:
 
 
 @pytest.mark.faults("sessions")
-async def test_penalties_and_biases_are_obeyed(openai: AsyncOpenAI, client: Client, model: str) -> None:
+async def test_penalties_and_biases_are_obeyed(openai: AsyncOpenAI, client: SwarmClient, model: str) -> None:
     asked: dict[str, Any] = {"model": model, "prompt": PROMPT, "max_tokens": 16}
     token = client.target.tokens(" dog")[-1]
     said = await openai.completions.create(logit_bias={str(token): 100}, **asked)

@@ -6,11 +6,11 @@ import pytest
 from openai import APIError
 
 from dsd_client import SamplingParams
-from dsd_client.swarm.client import Client
 from dsd_core.errors import ProtocolError, UsageError
 from dsd_engine.grammar.matcher import Matcher
 from tests.client.gateway.conftest import served
 from tests.conftest import swarm_of
+from tests.swarm_client import swarm_client
 from tests.tokenizer_families import family_model  # noqa: F401
 
 NOTE = {
@@ -28,7 +28,7 @@ ASKED = {"messages": [{"role": "user", "content": "fox"}], "max_tokens": 200, "t
 async def test_schemas_and_calls_are_obeyed_and_never_cut(family_model):  # noqa: F811
     async with (
         swarm_of(family_model) as swarm,
-        Client(swarm.addresses, str(family_model), "ngram") as client,
+        swarm_client(swarm.addresses, str(family_model), "ngram") as client,
         served(client) as gateway,
         gateway.openai() as openai,
     ):

@@ -10,7 +10,6 @@ import pytest_asyncio
 from click.testing import CliRunner
 
 from dsd_client.__main__ import cli
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.peers.stage import Stage
 from dsd_core.errors import OutOfCapacity, PromptTooLong
 from dsd_node.limits.quotas import Limits
@@ -18,6 +17,7 @@ from tests.client.gateway.conftest import served
 from tests.client.gateway.model_lists import chat_models
 from tests.client.gateway.scripted import AT_ONCE, scripted_model
 from tests.conftest import LAYERS, InProcessSwarm
+from tests.swarm_client import swarm_client
 
 SMALL, LARGE = 140, 350
 """Context lengths in tokens. The model's is 2,048."""
@@ -51,7 +51,7 @@ class Everyone(dict):
 @asynccontextmanager
 async def gateway_of(swarm, model, drafter="none", patience=0.5):
     async with (
-        Client(swarm.addresses, str(model), drafter, timeout=patience, audit=None) as client,
+        swarm_client(swarm.addresses, str(model), drafter, timeout=patience, audit=None) as client,
         served(client) as gateway,
         httpx.AsyncClient(base_url=gateway.url, timeout=60) as http,
     ):

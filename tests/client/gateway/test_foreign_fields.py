@@ -12,9 +12,9 @@ from dsd_client.gateway.openai.routes import translate_chat, translate_completio
 from dsd_client.gateway.openai_responses.requests import ResponseRequest
 from dsd_client.gateway.openai_responses.routes import translate_response
 from dsd_client.gateway.protocol.unsupported import NEUTRAL_VALUES
-from dsd_client.swarm.client import Client
 from tests.client.gateway.conftest import served
 from tests.conftest import build_model, build_tokenizer, save, swarm_of
+from tests.swarm_client import swarm_client
 
 CHAT, COMPLETIONS, RESPONSES = "/v1/chat/completions", "/v1/completions", "/v1/responses"
 HELLO = [{"role": "user", "content": "hello"}]
@@ -65,7 +65,7 @@ async def api(quiet, tmp_path_factory):
     model = save(weights, tokenizer, tmp_path_factory.mktemp("fields") / "tiny")
     async with (
         swarm_of(model, keep_seconds=600.0) as swarm,
-        Client(swarm.addresses, str(model), "none") as client,
+        swarm_client(swarm.addresses, str(model), "none") as client,
         served(client, max_new_tokens=6, sampling={"seed": 1}) as gateway,
         httpx.AsyncClient(base_url=gateway.url, timeout=60) as http,
     ):

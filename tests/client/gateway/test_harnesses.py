@@ -12,12 +12,12 @@ from dsd_client.gateway.engine.admission import AdmissionConfig
 from dsd_client.gateway.engine.score_cache import ScoreCache
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities, prompt_offsets
 from dsd_client.processing.results import PromptToken
-from dsd_client.swarm.client import Client
 from dsd_core.errors import OutOfCapacity, PromptTooLong, UsageError
 from dsd_core.speculation.frames import Candidate
 from tests.client.gateway.conftest import served
 from tests.client.swarm.session.test_long_prompts import PROMPT, caching, slow_down  # noqa: F401  # a fixture
 from tests.conftest import END, POSITIONS
+from tests.swarm_client import swarm_client
 
 
 def expected(target, prompt):
@@ -104,7 +104,11 @@ def test_an_added_bos_does_not_shift_text_offsets(tokenizer):
 async def test_a_prefix_shared_by_a_batch_is_scored_once(caching, target):  # noqa: F811
     prompts = [[*PROMPT[:100], choice, 5] for choice in range(300, 304)]
     passes = slow_down(caching.nodes[1], 0.0)
-    async with Client(caching.addresses, str(target), "none") as client, served(client) as gateway, gateway.openai() as openai:
+    async with (
+        swarm_client(caching.addresses, str(target), "none") as client,
+        served(client) as gateway,
+        gateway.openai() as openai,
+    ):
         response = await openai.completions.create(model=gateway.model, prompt=prompts, echo=True, logprobs=1, max_tokens=1)
     for choice, prompt in zip(response.choices, prompts, strict=True):
         assert choice.logprobs.token_logprobs[1:-1] == expected(target, prompt)

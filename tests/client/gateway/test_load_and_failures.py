@@ -16,13 +16,14 @@ from dsd_client.gateway.engine import generation
 from dsd_client.gateway.engine.admission import Admission, AdmissionConfig
 from dsd_client.gateway.engine.generation import CompletionGroup, GenerationRequest
 from dsd_client.gateway.monitoring import readiness
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.network.http_server import HttpServer
 from dsd_node.limits.quotas import Limits
 from testbed.simulation.world import simulated
 from tests.client.gateway.conftest import ServedGateway, served
 from tests.client.gateway.scripted import events_in
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel, eventually
+from tests.swarm_client import swarm_client
 
 LONG: dict[str, Any] = {"prompt": "question: how many shells", "max_tokens": 400, "temperature": 1.5, "seed": 1}
 
@@ -121,7 +122,7 @@ async def test_cancellation_is_not_lost_when_it_coincides_with_an_inner_timeout(
 
 
 @pytest.mark.faults("sessions")
-async def test_a_full_admission_queue_returns_429_with_retry_after(client: Client, two_stages: InProcessSwarm) -> None:
+async def test_a_full_admission_queue_returns_429_with_retry_after(client: SwarmClient, two_stages: InProcessSwarm) -> None:
     async with served(client, admission=AdmissionConfig(running=1, waiting=1)) as gateway, gateway.openai() as openai:
         running = await begun(openai, gateway.model)
         waiting = asyncio.create_task(openai.completions.create(model=gateway.model, **LONG | {"max_tokens": 4}))
@@ -165,7 +166,7 @@ async def test_a_batch_is_refused_untokenized_beyond_the_bound_and_another_calle
 async def test_a_node_with_a_full_queue_returns_429_with_retry_after(target: TinyModel, new_swarm: InProcessSwarm) -> None:
     node = await new_swarm.start(target, range(LAYERS), limits=Limits(kv_bytes=1 << 30, sessions=2, peer_share=1.0, waiting=2))
     async with (
-        Client([node.address], str(target), "none", timeout=0.5) as client,
+        swarm_client([node.address], str(target), "none", timeout=0.5) as client,
         served(client) as gateway,
         gateway.openai() as openai,
     ):
@@ -182,7 +183,7 @@ async def test_a_node_with_a_full_queue_returns_429_with_retry_after(target: Tin
 
 
 @pytest.mark.faults("sessions")
-async def test_a_queued_stream_gets_its_position_and_keep_alives(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_queued_stream_gets_its_position_and_keep_alives(client: SwarmClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dsd_client.gateway.engine.admission.POSITION_SECONDS", 0.1)
     monkeypatch.setattr(generation, "KEEP_ALIVE_SECONDS", 0.05)
     async with served(client, admission=AdmissionConfig(running=1)) as gateway, gateway.openai() as openai:
@@ -209,7 +210,7 @@ async def fragile(target: TinyModel, new_swarm: InProcessSwarm, monkeypatch) -> 
     """A gateway whose only node can be killed. It hardly waits for the node's return."""
     monkeypatch.setattr("dsd_core.planning.absence.MAX_ABSENCE_SECONDS", 0.5)
     node = await new_swarm.start(target, range(LAYERS))
-    async with Client([node.address], str(target), "none") as client, served(client) as gateway:
+    async with swarm_client([node.address], str(target), "none") as client, served(client) as gateway:
         yield gateway
 
 
@@ -280,7 +281,7 @@ async def test_ready_fails_and_health_passes_when_the_swarm_is_gone(
 
 @pytest.mark.faults("sessions")
 async def test_shutdown_ends_a_running_stream_with_an_error(
-    client: Client, two_stages: InProcessSwarm, monkeypatch: pytest.MonkeyPatch
+    client: SwarmClient, two_stages: InProcessSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dsd_client.gateway.server.GRACE_SECONDS", 0)
     # The error still needs time to be sent.
@@ -303,7 +304,7 @@ async def test_shutdown_ends_a_running_stream_with_an_error(
 
 
 @pytest.mark.faults("sessions")
-async def test_metrics_count_requests_and_tokens(client: Client) -> None:
+async def test_metrics_count_requests_and_tokens(client: SwarmClient) -> None:
     async with served(client) as gateway, gateway.openai() as openai:
         for _ in range(2):
             await openai.completions.create(model=gateway.model, prompt="the", max_tokens=5, temperature=1.5, seed=1)

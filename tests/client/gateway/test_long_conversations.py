@@ -7,9 +7,9 @@ import pytest
 import pytest_asyncio
 from openai import AsyncOpenAI
 
-from dsd_client.swarm.client import Client
 from tests.client.gateway.conftest import ServedGateway, served
 from tests.conftest import TinyModel, swarm_of
+from tests.swarm_client import swarm_client
 
 FIRST = [{"role": "user", "content": "the quick brown fox jumps over the lazy dog"}]
 
@@ -19,7 +19,7 @@ async def keeping(target: TinyModel) -> AsyncIterator[ServedGateway]:
     """Before two stages that keep what they read."""
     async with (
         swarm_of(target, 2, keep_seconds=600.0) as swarm,
-        Client(swarm.addresses, str(target), "none") as client,
+        swarm_client(swarm.addresses, str(target), "none") as client,
         served(client, max_new_tokens=12, api_key="mia", api_keys=["tom"]) as gateway,
     ):
         yield gateway

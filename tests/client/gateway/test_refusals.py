@@ -15,11 +15,12 @@ from openai import AsyncOpenAI
 from dsd_client.gateway import server
 from dsd_client.gateway.http.edge import MAX_BODY_BYTES
 from dsd_client.gateway.http.keys import read_keys
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.errors import AddressInUse, UsageError
 from dsd_core.network import http_server
 from tests.client.gateway.conftest import ServedGateway, served
 from tests.conftest import POSITIONS, InProcessSwarm, TinyModel
+from tests.swarm_client import swarm_client
 
 HELLO: list[Any] = [{"role": "user", "content": "hello"}]
 
@@ -173,7 +174,7 @@ async def test_a_template_exception_returns_400_for_messages(
     model = shutil.copytree(target.directory, tmp_path / "strict")
     (model / "chat_template.jinja").write_text("{{ raise_exception('roles must alternate') }}")
     async with (
-        Client(two_stages.addresses, str(model), "none") as client,
+        swarm_client(two_stages.addresses, str(model), "none") as client,
         served(client) as gateway,
         gateway.openai() as openai,
     ):
@@ -194,7 +195,7 @@ async def test_an_unknown_model_returns_404_naming_the_served_one(openai: AsyncO
 
 
 @pytest.mark.faults("sessions")
-async def test_model_aliases_are_listed_and_accepted(client: Client, http: httpx.AsyncClient, model: str) -> None:
+async def test_model_aliases_are_listed_and_accepted(client: SwarmClient, http: httpx.AsyncClient, model: str) -> None:
     async with served(client, aliases=["gpt-9", "org/other"], max_new_tokens=1) as gateway, gateway.openai() as openai:
         listed = [one.id async for one in openai.models.list() if one.architecture["output_modalities"] == ["text"]]
         assert listed == [model, "gpt-9", "org/other"]
@@ -206,7 +207,7 @@ async def test_model_aliases_are_listed_and_accepted(client: Client, http: httpx
 
 
 @pytest.mark.faults("sessions")
-async def test_cors_allows_only_the_configured_origins(client: Client, http: httpx.AsyncClient) -> None:
+async def test_cors_allows_only_the_configured_origins(client: SwarmClient, http: httpx.AsyncClient) -> None:
     ours, theirs = ({"Origin": f"https://{name}.example.org"} for name in ("chat", "other"))
     wants = {"Access-Control-Request-Method": "POST", "Access-Control-Request-Headers": "authorization,x-stainless-os"}
     async with (
@@ -266,7 +267,7 @@ async def test_a_refusal_is_logged_without_the_request_content(
 
 
 @pytest.mark.faults("sessions")
-async def test_a_missing_or_wrong_api_key_returns_401(client: Client) -> None:
+async def test_a_missing_or_wrong_api_key_returns_401(client: SwarmClient) -> None:
     async with served(client, api_key="the right one") as gateway, httpx.AsyncClient(base_url=gateway.url) as http:
         for headers in ({}, {"Authorization": "Bearer wrong"}, {"Authorization": "Basic dGhlIHJpZ2h0IG9uZQ=="}):
             for path in ("/v1/models", "/metrics"):
@@ -282,7 +283,9 @@ async def test_a_missing_or_wrong_api_key_returns_401(client: Client) -> None:
                 await openai.completions.create(model=gateway.model, prompt="the", max_tokens=1)
 
 
-async def test_without_a_key_only_loopback_host_headers_are_accepted(served_gateway: ServedGateway, client: Client) -> None:
+async def test_without_a_key_only_loopback_host_headers_are_accepted(
+    served_gateway: ServedGateway, client: SwarmClient
+) -> None:
     port = served_gateway.url.rpartition(":")[2]
     async with httpx.AsyncClient(base_url=served_gateway.url) as http:
         for host in (f"localhost:{port}", f"127.0.0.1:{port}", f"[::1]:{port}", "localhost", "127.8.9.1"):
@@ -314,7 +317,7 @@ def test_listening_on_a_port_in_use_is_refused_with_advice() -> None:
 
 
 @pytest.mark.faults("sessions")
-async def test_every_key_in_the_file_is_accepted_and_comments_are_not(client: Client, tmp_path: Path) -> None:
+async def test_every_key_in_the_file_is_accepted_and_comments_are_not(client: SwarmClient, tmp_path: Path) -> None:
     file = tmp_path / "keys"
     file.write_text("# team\nfirst#key\n\n#\n #revoked\n second  # laptop\n# page\fthird\n")
     async with served(client, api_keys=read_keys(file)) as gateway, httpx.AsyncClient(base_url=gateway.url) as http:
@@ -344,7 +347,7 @@ def test_a_key_with_a_space_is_refused_by_line_number_and_not_shown(tmp_path: Pa
 
 
 @pytest.mark.faults("sessions")
-async def test_host_names_are_case_insensitive(client: Client) -> None:
+async def test_host_names_are_case_insensitive(client: SwarmClient) -> None:
     async with served(client, cors_origins=["https://Chat.Example.org"]) as gateway, httpx.AsyncClient() as http:
         headers = {"Host": "LOCALHOST:4180", "Origin": "https://chat.example.org"}
         response = await http.get(f"{gateway.url}/v1/models", headers=headers)

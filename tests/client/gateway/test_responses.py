@@ -19,7 +19,7 @@ from dsd_client.gateway.protocol.events import ChunkEvent
 from dsd_client.processing.output.output_format import OutputFormat
 from dsd_client.processing.output.output_parser import OutputParser
 from dsd_client.processing.results import Chunk, Token
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.speculation.events import Origin
 from dsd_engine.chat.reasoning_formats import ReasoningTags
 from tests.client.gateway.conftest import ServedGateway, served
@@ -126,7 +126,9 @@ async def test_a_stored_response_can_be_continued_retrieved_and_deleted(openai: 
 
 
 @pytest.mark.faults("sessions")
-async def test_stored_responses_are_private_to_their_api_key(client: Client, served_gateway: ServedGateway, model: str) -> None:
+async def test_stored_responses_are_private_to_their_api_key(
+    client: SwarmClient, served_gateway: ServedGateway, model: str
+) -> None:
     async with (
         served(client, api_keys=["one", "other"], max_new_tokens=4) as gateway,
         gateway.openai("one") as one,

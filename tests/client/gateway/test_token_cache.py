@@ -4,10 +4,10 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from dsd_client.swarm.client import Client
 from tests.client.chat.test_prompt_encoder import tokenized, turns_in  # noqa: F401
 from tests.client.gateway.conftest import served
 from tests.conftest import swarm_of
+from tests.swarm_client import swarm_client
 from tests.tokenizer_families import build_family
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -44,7 +44,7 @@ def chat(subject, length):
 @pytest.mark.faults("sessions")
 async def test_each_route_tokenizes_a_message_once_per_api_key(arguments, tokenized):  # noqa: F811
     async with (
-        Client(*arguments) as client,
+        swarm_client(*arguments) as client,
         served(client, api_keys=KEYS) as gateway,
         httpx.AsyncClient(base_url=gateway.url, timeout=60) as http,
     ):
@@ -59,7 +59,7 @@ async def test_each_route_tokenizes_a_message_once_per_api_key(arguments, tokeni
 
 @pytest.mark.parametrize("keep", [True, False])
 async def test_the_sdk_tokenizes_a_message_once_per_caller_unless_it_keeps_nothing(arguments, tokenized, keep):  # noqa: F811
-    async with Client(*arguments, keep=keep) as client:
+    async with swarm_client(*arguments, keep=keep) as client:
         for caller, length, expected in (("a", 1, {0}), ("a", 3, {1, 2} if keep else {0, 1, 2}), ("b", 3, {0, 1, 2})):
             tokenized.clear()
             await client.chat(chat("sdk", length), max_new_tokens=1, caller=caller)

@@ -10,10 +10,10 @@ import pytest_asyncio
 from openai import AsyncOpenAI
 from tokenizers import AddedToken
 
-from dsd_client.swarm.client import Client
 from dsd_engine.chat.tool_formats import TAGGED, detect_tool_format
 from tests.client.gateway.conftest import served
 from tests.conftest import build_model, build_tokenizer, save, swarm_of
+from tests.swarm_client import swarm_client
 
 TEMPLATE = """{% if tools %}{% for tool in tools %}{{ tool | tojson }}
 {% endfor %}{% endif %}{% for m in messages %}[{{ m.role }}]{{ m.content }}{% for call in m.tool_calls or [] %}
@@ -45,7 +45,7 @@ async def openai(
     )
     async with (
         swarm_of(roomy) as swarm,
-        Client(swarm.addresses, str(roomy), "ngram") as client,
+        swarm_client(swarm.addresses, str(roomy), "ngram") as client,
         served(client, max_new_tokens=300, sampling={"temperature": 0.0}) as gateway,
         gateway.openai() as opened,
     ):

@@ -6,9 +6,9 @@ import pytest
 
 from dsd_client.processing.prompt_length import PIECE_CHARACTERS, refuse_oversized
 from dsd_client.processing.target_model import TargetModel
-from dsd_client.swarm.client import Client
 from dsd_core.errors import PromptTooLong
 from tests.conftest import swarm_of
+from tests.swarm_client import swarm_client
 from tests.tokenizer_families import build_family, family_model  # noqa: F401
 
 PARTS = ("the quick fox ", " ", "\n", "é", "日本語", "🙂", "<|end|>", "</s>", "12345", '{"name": true}')
@@ -54,7 +54,7 @@ def test_a_sparse_beginning_does_not_let_a_huge_text_pass():
 @pytest.mark.faults("sessions")
 async def test_the_sdk_refuses_early_and_a_closed_client_leaves_no_tokenizer_process(quiet, tmp_path):
     model = build_family("bpe-gguf", tmp_path)
-    async with swarm_of(model) as swarm, Client(swarm.addresses, str(model), "none") as client:
+    async with swarm_of(model) as swarm, swarm_client(swarm.addresses, str(model), "none") as client:
         with pytest.raises(PromptTooLong, match="has at least"):
             await client.generate("word " * 800_000)
         with pytest.raises(PromptTooLong, match="has at least"):

@@ -31,8 +31,8 @@ class StandIn:
     """What each answer reports as left out of its prompt."""
     target = None
 
-    def __init__(self, join, *arguments, **options):
-        self.join = join
+    def __init__(self, config):
+        self.join = config.join
 
     async def __aenter__(self):
         self.events.append(f"open {self.join}")

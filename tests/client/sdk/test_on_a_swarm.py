@@ -53,7 +53,7 @@ async def nodes(model):
 
 @pytest_asyncio.fixture(loop_scope="session")
 async def client(nodes, model, monkeypatch):
-    monkeypatch.setattr(public, "SwarmClient", lambda *arguments, **options: ScriptedClient(*arguments))
+    monkeypatch.setattr(public, "SwarmClient", lambda config: ScriptedClient(config.join, config.model, config.drafter))
     async with Client(nodes.addresses, str(model), "none") as opened:
         yield opened
 

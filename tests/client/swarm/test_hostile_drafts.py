@@ -11,7 +11,6 @@ import pytest_asyncio
 from llguidance import LLParserLimits
 
 from dsd_client import SamplingParams
-from dsd_client.swarm.client import Client
 from dsd_core.errors import UsageError
 from dsd_core.speculation.drafting.guessers import MultiStep
 from dsd_core.speculation.events import DraftedToken
@@ -25,6 +24,7 @@ from tests.client.gateway.scripted import scripted_model
 from tests.conftest import swarm_of
 from tests.engine.grammar.masks import allowed_ids
 from tests.scale import count
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("grammars")
 
@@ -82,7 +82,7 @@ async def hostile(tmp_path_factory):
     """A client whose model can reason and call tools, and its drafter."""
     model = scripted_model(tmp_path_factory.mktemp("hostile"))
     drafts = HostileDrafts(model.tokenizer)
-    async with swarm_of(model) as swarm, Client(swarm.addresses, str(model), drafts) as client:
+    async with swarm_of(model) as swarm, swarm_client(swarm.addresses, str(model), drafts) as client:
         yield client, drafts
     drafts.thread.close()
 

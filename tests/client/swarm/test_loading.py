@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.peers.swarm import Swarm
 from dsd_core.address import Address
 from dsd_core.errors import NoPeers, NotCovered, Refused
@@ -25,6 +24,7 @@ from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 from testbed.simulation.world import simulated
 from tests.conftest import TinyModel, eventually
 from tests.ports import free_port
+from tests.swarm_client import swarm_client
 
 WAITING = "is still loading its layers; waiting"
 
@@ -69,7 +69,7 @@ async def loading(target: TinyModel, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
 
 
 async def ask(target: TinyModel, node: LoadingNode, patience: float = 20) -> int:
-    async with Client([node.address], str(target), "none", timeout=patience) as client:
+    async with swarm_client([node.address], str(target), "none", timeout=patience) as client:
         return len((await client.generate([5, 6, 7], max_new_tokens=3)).token_ids)
 
 
@@ -155,7 +155,7 @@ async def test_the_client_waits_for_a_node_to_choose_its_model(
             while not await listens(node):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
         with caplog.at_level(logging.INFO, "dsd_client"):
-            opening = asyncio.create_task(Client([node.address]).__aenter__())
+            opening = asyncio.create_task(swarm_client([node.address]).__aenter__())
             await eventually(lambda: "does not say yet which model it serves" in caplog.text)
         with pytest.raises(Refused, match="no node holds layers 0:4 yet: a node answers, but is still starting"):
             await ask(target, node, patience=0.1)

@@ -13,7 +13,6 @@ import pytest_asyncio
 from tokenizers import Tokenizer, models
 
 from dsd_client import SamplingParams
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.failover.timers import CAPACITY_RETRY_SECONDS
 from dsd_client.swarm.session import setup
 from dsd_core.address import Address
@@ -42,12 +41,13 @@ from dsd_node.limits.quotas import Limits
 from testbed.simulation.world import simulated
 from tests.client.conftest import Clients
 from tests.conftest import LAYERS, POSITIONS, InProcessSwarm, TinyModel, dial
+from tests.swarm_client import swarm_client
 
 
 async def opening(join: list[str], model: object, drafter: object = "ngram") -> DsdError:
     """The error of a client that cannot be opened."""
     with pytest.raises(DsdError) as caught:
-        async with Client(join, str(model), str(drafter)):
+        async with swarm_client(join, str(model), str(drafter)):
             pass
     assert "\n" not in str(caught.value)
     return caught.value
@@ -82,19 +82,19 @@ async def test_an_unreachable_required_stage_raises_no_peers(two_stages: InProce
 
 
 async def test_an_unreachable_unneeded_seed_is_ignored(one_stage: InProcessSwarm, target: TinyModel) -> None:
-    async with Client([unused_address(), *one_stage.addresses], str(target), "none") as client:
+    async with swarm_client([unused_address(), *one_stage.addresses], str(target), "none") as client:
         assert len((await client.generate([5, 6], max_new_tokens=3)).token_ids) == 3
 
 
 @pytest.mark.parametrize("address", ["no where", "localhost:", "4100", "127.0.0.1:99999", ""])
 def test_a_malformed_address_is_refused(target: TinyModel, address: str) -> None:
     with pytest.raises(UsageError, match="is not an address"):
-        Client([address], str(target))
+        swarm_client([address], str(target))
 
 
 async def test_plaintext_is_refused_beyond_loopback(target: TinyModel) -> None:
     with pytest.raises(UsageError, match="not a loopback address"):
-        async with Client(["192.0.2.1:4100"], str(target), "none", insecure_loopback=True):
+        async with swarm_client(["192.0.2.1:4100"], str(target), "none", insecure_loopback=True):
             pass
 
 
@@ -111,20 +111,20 @@ async def test_a_peer_that_differs_from_the_pinned_one_is_refused(
     address = Address.parse(one_stage.addresses[0])
     KnownPeers(tmp_path).pin(address, Secure.from_data_dir(None).peer_id)
     with pytest.raises(Refused, match="somebody may be posing as it"):
-        async with Client([str(address)], str(target), "none", data_dir=tmp_path):
+        async with swarm_client([str(address)], str(target), "none", data_dir=tmp_path):
             pass
 
 
 async def test_a_join_token_is_accepted_as_a_seed(one_stage: InProcessSwarm, target: TinyModel) -> None:
     node = one_stage.nodes[0]
     token = JoinToken(((Address.parse(node.address), node.peer),)).encode()
-    async with Client([token], str(target), "none") as client:
+    async with swarm_client([token], str(target), "none") as client:
         assert len((await client.generate([5, 6], max_new_tokens=3)).token_ids) == 3
 
 
 async def test_a_mistyped_token_is_a_usage_error(target: TinyModel) -> None:
     with pytest.raises(UsageError, match="copy"):
-        Client(["dsd1AAAA"], str(target))
+        swarm_client(["dsd1AAAA"], str(target))
 
 
 async def test_a_swarm_of_another_model_is_refused(two_stages: InProcessSwarm, stranger: TinyModel, target: TinyModel) -> None:
@@ -164,7 +164,7 @@ async def test_a_queue_that_stands_still_raises_out_of_capacity_with_retry_after
     place_for_one: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dsd_node.limits.admission.SessionAdmission.is_advancing", lambda *_: False)
-    async with Client(place_for_one.addresses, str(target), "none", timeout=0.3) as client:
+    async with swarm_client(place_for_one.addresses, str(target), "none", timeout=0.3) as client:
         async with client.conversation(positions=8):
             with pytest.raises(OutOfCapacity, match="try again later") as refusal:
                 await client.generate([5, 6, 7], max_new_tokens=3)
@@ -177,7 +177,7 @@ async def test_a_request_to_a_full_node_is_retried_until_there_is_room(
     place_for_one: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(retry_hints, "RETRY_SECONDS", 0.02)
-    async with Client(place_for_one.addresses, str(target), "none") as client:
+    async with swarm_client(place_for_one.addresses, str(target), "none") as client:
         async with client.conversation(positions=8):
             waiting = asyncio.create_task(client.generate([5, 6, 7], max_new_tokens=3))
             await asyncio.sleep(0.1)
@@ -187,7 +187,7 @@ async def test_a_request_to_a_full_node_is_retried_until_there_is_room(
 
 async def test_a_request_that_can_never_fit_has_no_retry_after(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     await new_swarm.start(target, range(LAYERS), Limits(kv_bytes=8000))
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         with pytest.raises(OutOfCapacity, match="KV cache limits the context length to") as refusal:
             await client.generate([5, 6, 7], max_new_tokens=300)
         assert refusal.value.retry_after is None
@@ -195,7 +195,7 @@ async def test_a_request_that_can_never_fit_has_no_retry_after(new_swarm: InProc
 
 async def test_a_refusal_by_one_stage_frees_the_others(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     nodes = [await new_swarm.start(target, span) for span in (range(2), range(2, LAYERS))]
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         reserve = nodes[1].engine.reserve
 
         async def refuse(slots: int) -> Any:
@@ -212,7 +212,7 @@ async def test_a_refusal_by_one_stage_frees_the_others(new_swarm: InProcessSwarm
 @simulated
 async def test_a_stage_that_died_after_discovery_raises_no_peers(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     nodes = [await new_swarm.start(target, span) for span in (range(2), range(2, LAYERS))]
-    async with Client(new_swarm.addresses, str(target), "none", timeout=0.3) as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none", timeout=0.3) as client:
         await nodes[1].kill()
         with pytest.raises(NoPeers, match=nodes[1].address):
             await client.generate([5, 6, 7], max_new_tokens=3)
@@ -321,12 +321,12 @@ def test_out_of_range_sampling_parameters_are_refused(values: dict[str, Any]) ->
 @pytest.mark.parametrize("timeout", [0, -1, float("nan")])
 def test_a_timeout_must_be_positive(timeout: float) -> None:
     with pytest.raises(UsageError, match="timeout"):
-        Client([], timeout=timeout)
+        swarm_client([], timeout=timeout)
 
 
 def test_an_unopened_client_raises_a_usage_error(target: TinyModel) -> None:
     with pytest.raises(UsageError, match="not open"):
-        Client([], str(target)).target  # noqa: B018
+        swarm_client([], str(target)).target  # noqa: B018
 
 
 # -- peers that lie ----------------------------------------------------------------------------------------------------
@@ -406,7 +406,7 @@ async def test_a_stage_with_the_wrong_model_shape_is_rejected_and_another_is_use
     lies, address = liar
     lies.changes = changes
     assert type(await opening([address], target)) is ProtocolError
-    async with Client([address, *one_stage.addresses], str(target), "none") as client:
+    async with swarm_client([address, *one_stage.addresses], str(target), "none") as client:
         result = await client.generate([5, 6, 7], max_new_tokens=4)
     target.greedy([5, 6, 7], 4).assert_same(result.token_ids)
 
@@ -418,7 +418,7 @@ async def test_a_stage_may_report_a_different_context_length(
     """Releases differ in how they compute it."""
     lies, address = liar
     lies.changes = {"max_positions": positions}
-    async with Client([address], str(target), "none") as client:
+    async with swarm_client([address], str(target), "none") as client:
         assert client.target.shape.max_positions == POSITIONS
 
 
@@ -437,7 +437,7 @@ async def test_an_invalid_verdict_fails_the_request_with_the_reason(
 ) -> None:
     lies, address = liar
     lies.verdicts = [stage_pb2.StreamVerdictsResponse(**said)]
-    async with Client([address], str(target), "none", timeout=0.3) as client:
+    async with swarm_client([address], str(target), "none", timeout=0.3) as client:
         with pytest.raises(NoPeers, match=complaint):
             await client.generate([5, 6, 7], max_new_tokens=4)
 
@@ -450,7 +450,7 @@ async def test_a_stage_that_sends_only_useless_verdicts_times_out(
     """Reconnecting succeeds and yields a message each time, but never a token."""
     lies, address = liar
     lies.verdicts = [stage_pb2.StreamVerdictsResponse(**said)]
-    async with Client([address], str(target), "none", timeout=0.5) as client:
+    async with swarm_client([address], str(target), "none", timeout=0.5) as client:
         async with asyncio.timeout(5):
             with pytest.raises(NoPeers):
                 await client.generate([5, 6, 7], max_new_tokens=4)
@@ -458,7 +458,7 @@ async def test_a_stage_that_sends_only_useless_verdicts_times_out(
 
 @simulated
 async def test_a_verdict_stream_that_ends_early_raises_no_peers(target: TinyModel, liar: tuple[Liar, str]) -> None:
-    async with Client([liar[1]], str(target), "none", timeout=0.3) as client:
+    async with swarm_client([liar[1]], str(target), "none", timeout=0.3) as client:
         with pytest.raises(NoPeers, match=liar[1]):
             await client.generate([5, 6, 7], max_new_tokens=4)
 

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from dsd_client import FinishReason, SamplingParams
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import lane_link
 from dsd_core.errors import Refused, UsageError
 from dsd_core.speculation.drafting.guide import Guide
@@ -25,6 +24,7 @@ from testbed.simulation.world import simulated
 from tests.client.conftest import Clients
 from tests.client.swarm.session.test_auditing import heard
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel
+from tests.swarm_client import swarm_client
 
 SCHEMA: dict[str, Any] = {
     "type": "object",
@@ -79,7 +79,7 @@ async def test_a_stage_may_load_its_vocabulary_for_longer_than_a_call_may_take(
     monkeypatch.setattr(grammars, "read_vocabulary", slowly)
     monkeypatch.setattr(promised_sessions, "MAX_COMPILING_WAIT_SECONDS", 0.05)
     monkeypatch.setattr(lane_link, "CALL_SECONDS", 0.8)
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         result = await client.generate(prompt, max_new_tokens=200, schema=SCHEMA)
     assert list(json.loads(result.text)) == list(SCHEMA["properties"])
     assert result.stats.reroutes == 0
@@ -91,7 +91,7 @@ async def test_a_grammar_may_wait_for_others_for_longer_than_a_call_may_take(
     new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = await new_swarm.start(target, range(LAYERS))
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         await client.generate(prompt, max_new_tokens=1, schema={"type": "boolean"})  # loads the vocabulary
         monkeypatch.setattr(promised_sessions, "MAX_COMPILING_WAIT_SECONDS", 0.05)
         monkeypatch.setattr(lane_link, "CALL_SECONDS", 0.8)
@@ -114,7 +114,7 @@ async def test_a_stages_compile_timeout_is_a_refusal_and_not_a_lost_stage(
     node = await new_swarm.start(target, range(LAYERS))
     monkeypatch.setattr(node.service._opener.grammars, "_compile", time_out)
     monkeypatch.setattr(promised_sessions, "MAX_OPENING_WAIT_SECONDS", 0.05)
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         with pytest.raises(Refused, match="too long to compile"):
             await client.generate(prompt, max_new_tokens=8, schema=SCHEMA)
 
@@ -126,7 +126,7 @@ async def test_structured_output_is_unchanged_by_a_failover(
     for _ in range(2):
         await new_swarm.start(target, range(LAYERS))
     wanted: Any = {"schema": SCHEMA, "sampling": SAMPLINGS[1]}
-    async with Client(new_swarm.addresses, str(target), "ngram") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "ngram") as client:
         undisturbed = await client.generate(prompt, max_new_tokens=200, **wanted)
         positions = len(prompt) + 200
         async with client.conversation(positions=positions, answer_at=len(prompt), **wanted) as answers:
@@ -171,7 +171,7 @@ async def test_requests_and_audits_with_a_schema_avoid_stages_with_another_llgui
     """No stage may get a strike for the difference."""
     await start_other()
     new = [await new_swarm.start(target, range(LAYERS)) for _ in range(2)]
-    async with Client(new_swarm.addresses, str(target), "none", audit=1.0) as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none", audit=1.0) as client:
         assert client._shared.auditor is not None
         routes = set()
         for _ in range(4):
@@ -189,7 +189,7 @@ async def test_a_schema_is_refused_when_every_stage_has_another_llguidance(
     start_other: Callable[[], Awaitable[Any]], new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
     await start_other()
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         with pytest.raises(Refused, match=r"has llguidance 0\.0\.1"):
             await client.generate(prompt, max_new_tokens=8, schema=SCHEMA)
         assert len((await client.generate(prompt, max_new_tokens=8)).token_ids) == 8

@@ -2,11 +2,11 @@
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.errors import DsdError
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.rpc.stage import StageService
 from tests.conftest import LAYERS
+from tests.swarm_client import swarm_client
 
 REQUIRED = {
     "protocol_version", "manifest_hash", "first_layer", "end_layer", "num_layers", "hidden_size", "state_width", "vocab_size",
@@ -28,7 +28,7 @@ async def test_a_description_without_a_required_field_is_refused_and_no_other_ch
         return said
 
     async def answer():
-        async with Client(addresses, str(target), "none", timeout=2) as client:
+        async with swarm_client(addresses, str(target), "none", timeout=2) as client:
             await client.survey()
             return list((await client.generate([1, 2, 3], max_new_tokens=4)).token_ids)
 

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.errors import Refused
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import NO_HOLDING, PlacementInfo, Role
@@ -16,6 +15,7 @@ from dsd_core.wire.records import record_from_wire, record_to_wire
 from dsd_node.rpc import description
 from tests.conftest import LAYERS
 from tests.core.membership.conftest import HOLDING, record_of
+from tests.swarm_client import swarm_client
 
 OLDER, NEWER = PROTOCOL_VERSION - 1, PROTOCOL_VERSION + 1
 
@@ -79,5 +79,5 @@ async def test_a_stage_of_another_protocol_gets_no_session(new_swarm, target, mo
     node = await new_swarm.start(target, range(LAYERS))
     monkeypatch.setattr(description, "PROTOCOL_VERSION", protocol)
     with pytest.raises(Refused, match=f"the peer at {node.address} runs .*; upgrade DSD {side}$"):
-        await Client([node.address], str(target), "none").__aenter__()
+        await swarm_client([node.address], str(target), "none").__aenter__()
     assert node.sessions == 0

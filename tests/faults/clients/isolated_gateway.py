@@ -14,9 +14,9 @@ from prometheus_client.samples import Sample
 from dsd_client.cli.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.gateway.gateway import Gateway, GatewayConfig
 from dsd_client.gateway.server import serve
-from dsd_client.swarm.client import Client
 from tests.faults.clients.namespace import Namespace, loopback_namespace
 from tests.faults.clients.scripted_model import CHAT_TEMPLATE, CONTEXT_TOKENS, LAYERS, Step, save_scripted_model
+from tests.swarm_client import swarm_client
 
 API_KEY = "key-of-the-tests"
 MIN_CACHED_SHARE = 0.9
@@ -58,7 +58,7 @@ async def isolated_gateway(model: str, layers: int, **config: Any) -> AsyncItera
     with loopback_namespace() as namespace:
         async with (
             LocalSwarm(model, spans(layers, 2), threads=1, options=[["--prefix-cache-minutes", "30"]] * 2) as swarm,
-            Client(swarm.joins, model) as client,
+            swarm_client(swarm.joins, model) as client,
         ):
             gateway = Gateway(client, GatewayConfig(**{"api_key": API_KEY} | config))
             serving = asyncio.create_task(serve(gateway, namespace.listener))

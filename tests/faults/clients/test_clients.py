@@ -17,13 +17,13 @@ import pytest_asyncio
 
 from dsd_client.cli.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.gateway.protocol.inference import InferenceRequest
-from dsd_client.swarm.client import Client
 from testbed.processes import run_to_end, spawn_async
 from tests.client.gateway.conftest import ServedGateway, served
 from tests.faults.clients.installation import LOOPBACK_ONLY, TORCH, cached, npm_install, pip_install, uv_install
 from tests.faults.clients.test_ollama_apps import OPEN_WEBUI
 from tests.ports import free_port
 from tests.scale import count
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("clients")
 
@@ -44,7 +44,7 @@ QUIET = {"OPENAI_AGENTS_DISABLE_TRACING": "1", "LITELLM_LOCAL_MODEL_COST_MAP": "
 async def gateway(smollm2: str) -> AsyncIterator[ServedGateway]:
     async with (
         LocalSwarm("smollm2", spans(30, 2), threads=1) as swarm,
-        Client(swarm.joins, "smollm2") as client,
+        swarm_client(swarm.joins, "smollm2") as client,
         served(client) as opened,
     ):
         yield opened
@@ -100,7 +100,7 @@ async def test_each_python_library_works_with_the_gateway(
 async def test_the_langchain_example_prints_the_right_answer(python: Path, tmp_path: Path) -> None:
     async with (
         LocalSwarm("dsd-embedded", ["0:8"], threads=1) as swarm,
-        Client(swarm.joins, "dsd-embedded") as client,
+        swarm_client(swarm.joins, "dsd-embedded") as client,
         served(client) as toy,
     ):
         printed = await run(python, Path(__file__).parents[3] / "examples" / "chain.py", toy.url, home=tmp_path)

@@ -8,7 +8,8 @@ import httpx
 import numpy as np
 import pytest
 
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 from dsd_engine.weights.hub.catalogue import CATALOGUE
 from tests.client.gateway.conftest import served
 from tests.client.gateway.scripted import Scripted
@@ -134,11 +135,11 @@ FORMS = {
 """For each family, what it writes and the reasoning, content and calls in it. A NUL within a tag spells that tag out."""
 
 
-class CheckedClient(Client):
+class CheckedClient(SwarmClient):
     """Makes a random model write the next entry of `script`, but only if the request's own grammar allows all of it."""
 
     def __init__(self, *arguments):
-        super().__init__(*arguments)
+        super().__init__(ClientConfig(*arguments))
         self.script, self.prompts, self.masked = [], [], None
 
     @asynccontextmanager

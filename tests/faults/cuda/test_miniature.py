@@ -7,7 +7,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.planning.memory.layout import GpuShare, MemoryLayout
 from dsd_core.speculation.drafting import vocabulary_ranges
 from dsd_engine.llama_cpp.heads.source import find_head
@@ -18,6 +17,7 @@ from tests.conftest import InProcessSwarm
 from tests.engine.llama_cpp.recurrent.random_trees import prefill
 from tests.faults.gguf.test_rollback import rollbacks  # noqa: F401  # a fixture
 from tests.gguf_swarm.linked_swarm import HEAD, Rig
+from tests.swarm_client import swarm_client
 
 HALVES = range(4), range(4, 8)
 PROMPT_TOKENS, NEW_TOKENS = 24, 24
@@ -55,7 +55,7 @@ async def two_stages(source, kv_cache_type, host_ffn):
     try:
         for layers in HALVES:
             await swarm.start(Stage(source, layers, kv_cache_type, host_ffn), layers, keep_seconds=600.0, links=True)
-        async with Client(swarm.addresses, source.name, audit=None, timeout=600) as client:
+        async with swarm_client(swarm.addresses, source.name, audit=None, timeout=600) as client:
             await (rig := Rig(swarm, client)).link()
             yield rig
     finally:

@@ -4,10 +4,10 @@ import random
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from testbed.emulation.virtual_gpu.machine import pc
 from tests.client.swarm.session.test_auditing import heard
 from tests.client.swarm.session.test_default_audits import draw, known_stages, pin_route  # noqa: F401
+from tests.swarm_client import swarm_client
 from tests.virtual_gpu import Planned
 
 pytestmark = pytest.mark.rotating
@@ -24,7 +24,7 @@ async def test_an_audit_computes_the_context_once_and_leaves_the_conversation_on
         with machine.entered():
             await new_swarm.start(Planned(path, sessions=2), layers, keep_seconds=600)
     shared, _, spare = (machine.card for machine in machines)
-    async with Client(new_swarm.addresses, str(path), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(path), "none") as client:
         pin_route(client, new_swarm.nodes[1:])
         for turn in range(4):
             draw.value = 0 if turn == 2 else 1

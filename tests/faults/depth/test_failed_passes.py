@@ -4,7 +4,6 @@
 import numpy as np
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.errors import PeerLost, UsageError
 from dsd_engine.llama_cpp.heads.source import find_head
 from dsd_engine.loader.find import find_model
@@ -13,6 +12,7 @@ from dsd_engine.weights import toy_model
 from testbed.emulation.virtual_gpu.card import CardSpec
 from testbed.emulation.virtual_gpu.machine import MachineSpec
 from tests.engine.weights.gguf import tiny_models
+from tests.swarm_client import swarm_client
 from tests.virtual_gpu import span_on
 
 METAL = MachineSpec((CardSpec(4, "MTL", computes=True),))
@@ -65,7 +65,7 @@ async def test_the_answer_is_exact_whichever_graph_fails(machine, new_swarm, has
         await new_swarm.start(model, layers)
 
     async def answer(failing_graph):
-        async with Client(new_swarm.addresses, str(model), drafter, audit=None, memory_of_answers=False) as client:
+        async with swarm_client(new_swarm.addresses, str(model), drafter, audit=None, memory_of_answers=False) as client:
             machine.card.fail_graph(failing_graph)
             return (await client.generate(QUESTION, max_new_tokens=24, temperature=0, **options)).text
 

@@ -6,10 +6,10 @@ from contextlib import AsyncExitStack
 import pytest
 import pytest_asyncio
 
-from dsd_client.swarm.client import Client
 from dsd_core.system.tasks import cancel_all
 from dsd_node.limits.quotas import Limits
 from testbed.emulation.virtual_gpu.machine import pc
+from tests.swarm_client import swarm_client
 from tests.virtual_gpu import Planned
 
 pytestmark = pytest.mark.rotating
@@ -61,7 +61,7 @@ async def hang(node, until_the_end):
 async def test_a_failover_costs_one_prefill_and_moves_no_kv_cache(rig, new_swarm, start_stage, name, layers, position, fail):
     model, spans = Planned(rig.model(name, 2 * layers), CONTEXT), (range(layers), range(layers, 2 * layers))
     stages = [await start_stage(model, span) for span in (*spans, spans[position])]
-    client = Client(new_swarm.addresses, str(model), "none", audit=None)
+    client = swarm_client(new_swarm.addresses, str(model), "none", audit=None)
     async with client, AsyncExitStack() as until_the_end, asyncio.timeout(200):
         undisturbed = await client.generate(TEXT[:DEPTH], **OPTIONS)
         for _, card in stages:

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_engine.weights.gguf.draft_heads import MTP_PASS_ROWS
 from testbed.emulation.virtual_gpu.counts import Role
 from testbed.emulation.virtual_gpu.machine import pc
+from tests.swarm_client import swarm_client
 from tests.virtual_gpu import Planned, span_on
 
 MIXTURE = "Qwen3.6-35B-A3B"
@@ -18,7 +18,7 @@ async def test_the_head_prefills_in_large_passes_without_logits(rig, new_swarm):
     machine, model = rig.machine(pc(24)), Planned(rig.model(MIXTURE, layers=4))
     with machine.entered():
         await new_swarm.start(model, range(4))
-        async with Client(new_swarm.addresses, str(model)) as client:
+        async with swarm_client(new_swarm.addresses, str(model)) as client:
             machine.card.reset_counts()
             await client.generate(PROMPT, max_new_tokens=8, speculation="blocking", lookahead=3)
     of_head = machine.card.counts().passes_of(Role.HEAD)

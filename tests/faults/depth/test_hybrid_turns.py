@@ -2,10 +2,10 @@
 
 from random import Random
 
-from dsd_client.swarm.client import Client
 from testbed.emulation.virtual_gpu.counts import Role
 from testbed.emulation.virtual_gpu.machine import pc
 from tests.conftest import eventually
+from tests.swarm_client import swarm_client
 from tests.virtual_gpu import Planned
 
 LAYERS, DEPTH, NEW_TOKENS, ANSWER = 64, 60_000, 900, 16
@@ -41,7 +41,7 @@ async def test_turns_of_a_hybrid_with_a_head_cost_their_new_tokens(rig, new_swar
         await eventually(lambda: node.sessions == 0)
         return machine.card.counts()
 
-    async with Client(new_swarm.addresses, str(model), "recall", memory_of_answers=False) as client:
+    async with swarm_client(new_swarm.addresses, str(model), "recall", memory_of_answers=False) as client:
         history, chat = text(DEPTH, "system"), []
         first = await turn(history)
         assert first.rows <= DEPTH + EXTRA_ROWS
@@ -69,7 +69,7 @@ async def test_a_second_chat_costs_the_target_and_its_head_only_their_new_tokens
     with machine.entered():
         node = await new_swarm.start(model, range(LAYERS), keep_seconds=1800)
     system, options = text(20_000, "system"), {"temperature": 0, "speculation": "blocking", "lookahead": 3}
-    async with Client(new_swarm.addresses, str(model), "recall", memory_of_answers=False) as client:
+    async with swarm_client(new_swarm.addresses, str(model), "recall", memory_of_answers=False) as client:
         for chat in range(2):
             machine.card.reset_counts()
             await client.generate(system + text(NEW_TOKENS, chat), max_new_tokens=ANSWER, boundaries=[len(system)], **options)

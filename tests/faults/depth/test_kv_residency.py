@@ -6,7 +6,6 @@ from contextlib import asynccontextmanager
 import numpy as np
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.errors import OutOfCapacity
 from dsd_engine.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
 from dsd_engine.model.prefix_archive import BLOCK_TOKENS
@@ -15,6 +14,7 @@ from testbed.emulation.virtual_gpu.card import GIB, MIB
 from testbed.emulation.virtual_gpu.machine import mac, pc
 from tests.conftest import InProcessSwarm, eventually
 from tests.node.stage.disk.restarts import Machines
+from tests.swarm_client import swarm_client
 from tests.virtual_gpu import Planned
 
 pytestmark = pytest.mark.rotating
@@ -52,7 +52,7 @@ async def serving(rig, name, spec=None, context=32_768):
     with machine.entered():
         try:
             node = await swarm.start(model, range(LAYERS), keep_seconds=1800.0)
-            async with Client(swarm.addresses, str(model), "none", audit=None) as client:
+            async with swarm_client(swarm.addresses, str(model), "none", audit=None) as client:
                 machine.card.reset_counts()
                 yield machine, node, client
         finally:
@@ -117,7 +117,7 @@ async def test_a_first_prefill_downloads_only_its_hidden_states(rig, new_swarm):
         with machine.entered():
             node = await new_swarm.start(model, layers, keep_seconds=600.0)
         machine.card.reset_counts()
-    async with Client(new_swarm.addresses, str(model), "none", audit=None) as client:
+    async with swarm_client(new_swarm.addresses, str(model), "none", audit=None) as client:
         await Agent(client, 1).turn(15_000)
     ratio = sum(machine.card.counts().down.nbytes for machine in machines) / (15_000 * 4 * node.engine.span.hidden_size)
     print(f"downloaded {ratio:.3f} times the hidden states")

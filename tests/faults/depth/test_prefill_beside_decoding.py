@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.system.tasks import cancel_all
 from dsd_node.stage import batch, synthetic_pass
 from dsd_node.stage.calibration import calibrate
 from testbed.emulation.virtual_gpu.card import Card, CardSpec
 from testbed.emulation.virtual_gpu.machine import MachineSpec
 from tests.conftest import eventually
+from tests.swarm_client import swarm_client
 from tests.virtual_gpu import Planned
 
 pytestmark = pytest.mark.rotating
@@ -66,7 +66,7 @@ async def test_a_prompt_beside_an_answer_costs_little_more_than_alone(
         async for chunk in client.stream([1000], max_new_tokens=7000, speculation="off"):
             chunks.append(chunk)
 
-    async with Client(new_swarm.addresses, str(model), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(model), "none") as client:
         chunks, answering = [], asyncio.create_task(answer(client))
         try:
             await eventually(lambda: len(chunks) > 8)

@@ -24,7 +24,7 @@ MAX_DOWNLOAD_BYTES = 23.9e9
 """The model's 22.13 GB, its MTP layer and second embedding of 1.45 GB, and the small model on both PCs."""
 GENERATE = f"""
 import asyncio, json, sys
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 
 async def main():
     async with Client(sys.argv[1:], "qwen3.6-35b", "recall", memory_of_answers=False) as client:

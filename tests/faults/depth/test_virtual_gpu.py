@@ -3,7 +3,6 @@
 import numpy as np
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_engine.model import host_memory
 from dsd_engine.weights.gguf.recurrent import MAX_SNAPSHOTS
 from testbed.emulation.virtual_gpu.card import MIB, CardSpec
@@ -11,6 +10,7 @@ from testbed.emulation.virtual_gpu.counts import Role
 from testbed.emulation.virtual_gpu.machine import MachineSpec, mac, pc, strix_halo
 from tests.engine.llama_cpp.recurrent.random_trees import prefill
 from tests.engine.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
+from tests.swarm_client import swarm_client
 from tests.tiers import NOT_APPLICABLE
 from tests.virtual_gpu import Planned, span_on
 
@@ -66,7 +66,7 @@ async def test_hollow_drafts_are_accepted(rig, new_swarm, name, role):
     drafter = rig.model("Qwen3-0.6B", layers=2) if role is Role.DRAFTER else None
     with machine.entered():
         await new_swarm.start(model, range(4))
-        async with Client(new_swarm.addresses, str(model), drafter) as client:
+        async with swarm_client(new_swarm.addresses, str(model), drafter) as client:
             machine.card.reset_counts()
             await client.generate(list(PROMPT), max_new_tokens=64, speculation="blocking", lookahead=3)
     counts = machine.card.counts()

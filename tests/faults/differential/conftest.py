@@ -8,7 +8,6 @@ import pytest
 import pytest_asyncio
 
 from dsd_client.cli.emulation.local_swarm import LocalSwarm, spans
-from dsd_client.swarm.client import Client
 from dsd_engine.llama_cpp.embeddings.source import ModelSource, provide
 from dsd_engine.loader.embedding_catalogue import DEFAULT_EMBEDDER
 from testbed.reference.portable_file import write_portable
@@ -16,6 +15,7 @@ from tests.client.gateway.conftest import served
 from tests.faults.clients.installation import cached
 from tests.faults.differential.model import CONTEXT, GO_TEMPLATE, write_chat_model
 from tests.faults.differential.servers import MAX_SECONDS, PACKAGES, PORT, conda_install, isolated_server
+from tests.swarm_client import swarm_client
 
 shared = pytest_asyncio.fixture(scope="session", loop_scope="session")
 
@@ -72,7 +72,7 @@ async def dsd(ollama, store):
         patch.setenv("OLLAMA_MODELS", store)
         async with (
             LocalSwarm("ollama:kelp", spans(1, 1), threads=1) as swarm,
-            Client(swarm.joins, "ollama:kelp", "none") as client,
+            swarm_client(swarm.joins, "ollama:kelp", "none") as client,
             served(client) as gateway,
             httpx.AsyncClient(base_url=gateway.url, timeout=MAX_SECONDS, limits=httpx.Limits(), trust_env=False) as http,
         ):

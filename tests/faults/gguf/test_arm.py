@@ -9,12 +9,12 @@ from itertools import count
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_engine.llama_cpp.native import library
 from testbed.emulation.wine import running_node
 from tests.engine.llama_cpp.heads.tiny_heads import LAYERS, tiny_target
 from tests.faults.gguf.arm_python import ROOT, arm_python
 from tests.gguf_swarm.linked_swarm import HEAD, PLAIN, PROMPT, SAMPLED
+from tests.swarm_client import swarm_client
 from tests.tiers import NOT_APPLICABLE
 
 pytestmark = pytest.mark.skipif(platform.machine() != "x86_64", reason=f"{NOT_APPLICABLE}this machine is not x86-64")
@@ -53,7 +53,7 @@ async def node(python, home, model, *options):
 
 async def answers(tokens, model):
     callers = map(str, count())  # Another caller gets no cached prefix.
-    async with Client(tokens, model, "none", audit=None) as client:
+    async with swarm_client(tokens, model, "none", audit=None) as client:
         return [await client.generate(PROMPT, max_new_tokens=TOKENS, caller=next(callers), **each) for each in REQUESTS]
 
 

@@ -7,7 +7,6 @@ from dsd_client.cli.emulation.local_swarm import LocalSwarm
 from dsd_client.processing.output import answer_reserve
 from dsd_client.processing.output.output_format import OutputFormat
 from dsd_client.processing.output.output_structure import OutputStructure
-from dsd_client.swarm.client import Client
 from dsd_core.speculation.schedules import ahead_choice
 from dsd_engine.chat.reasoning_formats import REASONING_TAGS
 from dsd_engine.loader.find import find_model
@@ -16,6 +15,7 @@ from tests.conftest import time_limit
 from tests.engine.llama_cpp.heads.tiny_heads import LAYERS
 from tests.faults.gguf.test_late_inputs import snapshots
 from tests.gguf_swarm.linked_swarm import CALL, PENALISED, PROMPT, SAMPLED, TEXT, linked
+from tests.swarm_client import swarm_client
 
 __all__ = ["snapshots"]
 
@@ -91,7 +91,7 @@ async def test_a_node_drafts_with_its_own_model_for_a_client_that_has_none():
     layers, options = f"0:{find_model(target).shape.num_layers}", [[f"--reserve-for-drafter={drafter}"]]
     async with (
         LocalSwarm(target, [layers], threads=1, options=options) as swarm,
-        Client(swarm.joins, target, "recall", trust=swarm.peers, data_dir=None) as client,
+        swarm_client(swarm.joins, target, "recall", trust=swarm.peers, data_dir=None) as client,
         time_limit(60),
     ):
         expected = await client.generate("Q:", max_new_tokens=100, **STEP_BY_STEP, **SAMPLED)

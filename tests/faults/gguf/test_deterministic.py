@@ -5,10 +5,10 @@ import os
 from contextlib import closing
 
 from dsd_client.cli.emulation.local_swarm import LocalSwarm
-from dsd_client.swarm.client import Client
 from dsd_engine.gpu_check.serving_check import SAMPLE_GGUF
 from dsd_engine.loader.find import find_model
 from tests.engine.llama_cpp.recurrent.random_trees import prefill
+from tests.swarm_client import swarm_client
 
 PROMPT = "The fisherman went to the sea, and the sea was calm. The fisherman cast his net, and the net was empty. " * 3
 NEW = 24
@@ -22,7 +22,7 @@ async def test_logprobs_are_bit_identical_across_modes_prefix_cache_batching_and
     options = [["--deterministic", "--keep", "5", "--peer-share", "1"]] * 3
     async with (
         LocalSwarm(smollm2, ["0:15", "15:30", "15:30"], threads=1, options=options) as swarm,
-        Client(swarm.joins, smollm2, "ngram", audit=None, timeout=60) as client,
+        swarm_client(swarm.joins, smollm2, "ngram", audit=None, timeout=60) as client,
     ):
         prompt = list(client.target.tokens(PROMPT))
         plain = await client.generate(prompt, max_new_tokens=NEW, speculation="off", logprobs=2)

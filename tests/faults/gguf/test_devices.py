@@ -15,13 +15,14 @@ import pytest_asyncio
 
 from dsd_client import Result, SamplingParams
 from dsd_client.cli.emulation.local_swarm import LocalSwarm, spans
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.errors import PeerLost, UsageError
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
 from dsd_engine.llama_cpp.planning.devices import CPU, devices_in
 from dsd_engine.llama_cpp.span import LlamaSpan
 from tests.conftest import Reference
 from tests.faults.gguf.test_smollm2 import LAYERS, MODEL, MODES, SAMPLINGS, reference_of
+from tests.swarm_client import swarm_client
 
 STORY = "One fish, two fish, three fish. One fish, two fish, three fish. One fish,"
 NEW = 16
@@ -45,7 +46,7 @@ def on(device: str, nodes: int) -> LocalSwarm:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def references(device: str) -> list[Reference]:
-    async with on("cpu", 1) as swarm, Client(swarm.joins, MODEL) as client:
+    async with on("cpu", 1) as swarm, swarm_client(swarm.joins, MODEL) as client:
         results = [await answer(client, sampling, speculation="off", logprobs=2) for sampling in SAMPLINGS]
         return [reference_of(result, NEW) for result in results]
 
@@ -56,7 +57,7 @@ async def swarm(device: str, request: pytest.FixtureRequest) -> AsyncIterator[Lo
         yield swarm
 
 
-async def answer(client: Client, sampling: SamplingParams, text: str = STORY, **options: Any) -> Result:
+async def answer(client: SwarmClient, sampling: SamplingParams, text: str = STORY, **options: Any) -> Result:
     return await client.generate(text, max_new_tokens=NEW, sampling=sampling, **options)
 
 
@@ -69,7 +70,7 @@ def test_device_log_lines_are_not_reported_as_the_cause_of_a_worker_exit(device:
 
 async def test_every_mode_gives_the_cpus_output(swarm: LocalSwarm, references: list[Reference]) -> None:
     accepted = 0
-    async with Client(swarm.joins, MODEL, "ngram", keep=False) as client:
+    async with swarm_client(swarm.joins, MODEL, "ngram", keep=False) as client:
         for sampling, reference in zip(SAMPLINGS, references, strict=True):
             for mode in MODES:
                 result = await answer(client, sampling, **mode)
@@ -81,7 +82,7 @@ async def test_every_mode_gives_the_cpus_output(swarm: LocalSwarm, references: l
 
 async def test_a_cached_prefix_is_restored_after_another_clients_requests(swarm: LocalSwarm) -> None:
     """More conversations than stay resident swap the shortest out to host memory."""
-    async with Client(swarm.joins, MODEL, "ngram") as client, Client(swarm.joins, MODEL, "ngram") as other:
+    async with swarm_client(swarm.joins, MODEL, "ngram") as client, swarm_client(swarm.joins, MODEL, "ngram") as other:
         first = await answer(client, SAMPLINGS[0])
         longer = STORY + first.text
         for number in range(LlamaSpan._max_resident):

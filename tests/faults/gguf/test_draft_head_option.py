@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from dsd_client.cli.emulation.local_swarm import LocalSwarm
-from dsd_client.swarm.client import Client
 from dsd_core.errors import InvalidSpan, InvalidWeights, ModelNotFound, UnsupportedModel, UsageError
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.private_json import write_json
@@ -17,6 +16,7 @@ from dsd_engine.weights import toy_model
 from dsd_node.commands.saved_options import FILE
 from tests.engine.llama_cpp.heads.tiny_heads import TEXT, eagle3_for, tiny_target
 from tests.faults.nat.programs import wait_until
+from tests.swarm_client import swarm_client
 
 WITHOUT_SYMBOLS = """
 import ctypes
@@ -52,7 +52,7 @@ def without_symbols(tmp_path, monkeypatch):
 async def served(model, *options, spans=("0:4", "4:6")):
     """Ask a default client, and return whether a head drafted, and the nodes' log lines about heads."""
     async with LocalSwarm(model, spans, options=[["--deterministic", *options]] * len(spans)) as swarm:
-        async with Client(swarm.joins, str(model)) as client:
+        async with swarm_client(swarm.joins, str(model)) as client:
             plain = await client.generate(TEXT[:20], max_new_tokens=32, speculation="off")
             default = await client.generate(TEXT[:20], max_new_tokens=32)
             has_head = await client.has_draft_head()

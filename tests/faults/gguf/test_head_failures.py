@@ -5,9 +5,9 @@ from textwrap import dedent
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.speculation.lane import Lane
 from tests.engine.llama_cpp.heads.tiny_heads import SPANS, TEXT, headed_model
+from tests.swarm_client import swarm_client
 
 FAILING_WORKER = """
     import os, pathlib, time
@@ -38,7 +38,7 @@ async def test_the_answer_goes_on_unchanged(new_swarm, tmp_path, monkeypatch, fa
         await new_swarm.start(model, range(SPANS[-1].start))
         workers = [(await new_swarm.start(model, SPANS[-1], head=True)).engine.span._worker for _ in range(2)]
         try:
-            async with Client(new_swarm.addresses, str(model), audit=None) as client:
+            async with swarm_client(new_swarm.addresses, str(model), audit=None) as client:
                 plain = await client.generate(TEXT[:10], max_new_tokens=30, speculation="off")
                 result = await client.generate(TEXT[:10], max_new_tokens=30, **ALWAYS_DRAFTS)
         finally:

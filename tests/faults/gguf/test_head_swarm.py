@@ -6,7 +6,6 @@ import pytest
 
 from dsd_client.cli.commands.bench import Bench, bench
 from dsd_client.cli.commands.options import GenerationOptions
-from dsd_client.swarm.client import Client
 from dsd_core.activations.formats import Activations
 from dsd_core.errors import DsdError
 from dsd_core.wire.v1 import stage_pb2
@@ -14,6 +13,7 @@ from dsd_node.stage import session as stage_session
 from tests.engine.llama_cpp.heads.tiny_heads import LAYERS, SPANS, TEXT, headed_model
 from tests.gguf_swarm.test_heads import *  # noqa: F403
 from tests.gguf_swarm.test_heads import FIXED, REQUESTS
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.rotating
 
@@ -42,7 +42,7 @@ def hide(monkeypatch, client, node):
 
 async def test_tokens_per_round_are_those_of_the_unsplit_model(client, headed, new_swarm):
     whole = await new_swarm.start(headed, range(LAYERS), head=True)
-    async with Client([whole.address], str(headed), audit=None) as unsplit:
+    async with swarm_client([whole.address], str(headed), audit=None) as unsplit:
         one, three = [await each.generate(PROMPT, max_new_tokens=64, **FIXED) for each in (unsplit, client)]
     assert (one.token_ids, one.stats.frames, one.stats.drafts) == (three.token_ids, three.stats.frames, three.stats.drafts)
 
@@ -55,7 +55,7 @@ async def test_failover_between_stages_with_and_without_a_head_keeps_the_output(
 ):
     plain = await client.generate(PROMPT, max_new_tokens=64, speculation="off", **REQUESTS[kind])
     first, spare = [await new_swarm.start(headed, SPANS[-1], head=head) for head in (has_head, not has_head)]
-    async with Client([*stages.addresses[:2], *new_swarm.addresses], str(headed), audit=None) as failing:
+    async with swarm_client([*stages.addresses[:2], *new_swarm.addresses], str(headed), audit=None) as failing:
         hide(monkeypatch, failing, spare)
         async with failing.question(PROMPT, max_new_tokens=64, **mode, **REQUESTS[kind]) as (chunks, answers):
             assert (await anext(chunks)).route[-1] == first.address
@@ -74,11 +74,11 @@ async def test_malformed_drafts_cause_a_failover_or_a_one_line_error(client, sta
     oversized = stage_pb2.HeadDrafts(widths=[1] * 10_000, tokens=[5] * 10_000, confidences=[1.0] * 10_000)
     monkeypatch.setattr(stage_session, "head_drafts_to_wire", lambda drafts: oversized)
     spare = await new_swarm.start(headed, SPANS[-1])
-    async with Client([*stages.addresses, spare.address], str(headed), audit=None) as failing:
+    async with swarm_client([*stages.addresses, spare.address], str(headed), audit=None) as failing:
         hide(monkeypatch, failing, spare)
         result = await failing.generate(PROMPT, max_new_tokens=16, **FIXED)
     assert (result.token_ids, result.stats.drafted) == (plain.token_ids, 0)
-    async with Client(stages.addresses, str(headed), audit=None, timeout=2) as alone:
+    async with swarm_client(stages.addresses, str(headed), audit=None, timeout=2) as alone:
         with pytest.raises(DsdError, match="a head drafts at most 8 steps") as raised:
             await alone.generate(PROMPT, max_new_tokens=16, **FIXED)
     assert "\n" not in str(raised.value)
@@ -97,7 +97,7 @@ async def test_bench_compares_with_and_without_the_head(stages, headed, capsys):
 async def test_a_head_drafts_from_rotated_taps(stages, headed, drafted, monkeypatch):
     for node in stages.nodes:
         monkeypatch.setattr(node.service, "_activations", lambda: Activations.ROT8)
-    async with Client(stages.addresses, str(headed), audit=None) as coded:
+    async with swarm_client(stages.addresses, str(headed), audit=None) as coded:
         result = await coded.generate(PROMPT, max_new_tokens=16, **FIXED)
     assert (result.stats.activations, result.stats.reroutes) == (("rot8", "rot8"), 0)
     assert drafted

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.peers.pipeline_costs import pipeline_costs
 from dsd_core.errors import OutOfCapacity
 from dsd_core.speculation.audit import AUDIT_TOLERANCE_NATS
@@ -18,6 +18,7 @@ from tests.engine.llama_cpp.recurrent.tiny_hybrid import TinyHybrid, tiny_hybrid
 from tests.engine.weights.gguf.tiny_models import write
 from tests.gguf_swarm.test_hybrid import *  # noqa: F403
 from tests.gguf_swarm.test_hybrid import MODES, TEXT
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.rotating
 
@@ -28,12 +29,12 @@ def hybrid(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         yield model
 
 
-async def test_hybrid_stages_prefer_chains_to_trees(client: Client, hybrid: TinyHybrid) -> None:
+async def test_hybrid_stages_prefer_chains_to_trees(client: SwarmClient, hybrid: TinyHybrid) -> None:
     stages = await client._swarm.pipeline(hybrid.source.shape)
     assert pipeline_costs(stages, drafts_locally=False).prefers_chains
 
 
-async def test_output_follows_a_schema(client: Client) -> None:
+async def test_output_follows_a_schema(client: SwarmClient) -> None:
     schema = {"type": "object", "properties": {"is_ripe": {"type": "boolean"}}, "required": ["is_ripe"]}
     for mode in MODES:
         question = [{"role": "user", "content": "Is it ripe?"}]
@@ -45,7 +46,7 @@ async def test_a_hybrid_drafter_keeps_the_output_and_is_accepted_only_if_it_matc
     halves: InProcessSwarm, hybrid: TinyHybrid, tmp_path
 ) -> None:
     for drafter, is_right in ((str(hybrid), True), (str(write("qwen3next", tmp_path / "other.gguf", chat=True)), False)):
-        async with Client(halves.addresses, str(hybrid), drafter, audit=None) as client:
+        async with swarm_client(halves.addresses, str(hybrid), drafter, audit=None) as client:
             streamed = await client.generate(TEXT[20:60], max_new_tokens=40, speculation="streaming")
             hybrid.assert_greedy(TEXT[20:60], streamed.token_ids)
             result = await client.generate(TEXT[30:70], max_new_tokens=40, speculation="blocking", lookahead=4)
@@ -61,7 +62,7 @@ async def test_failover_keeps_a_hybrid_models_output(
 ) -> None:
     for layers in hybrid.halves * 2:
         await new_swarm.start(hybrid, layers)
-    async with Client(new_swarm.addresses, str(hybrid), str(hybrid), audit=None) as client:
+    async with swarm_client(new_swarm.addresses, str(hybrid), str(hybrid), audit=None) as client:
 
         async def kill(answers) -> None:
             await failover.serving(new_swarm, answers._conversation.route)[standby].kill()
@@ -92,7 +93,7 @@ async def test_audits_ban_a_liar_and_pass_honest_nodes(
 
 async def test_decoding_ahead_leaves_the_recurrent_state_cached(new_swarm: InProcessSwarm, hybrid: TinyHybrid) -> None:
     await new_swarm.start(hybrid, hybrid.layers, keep_seconds=600.0)
-    async with Client(new_swarm.addresses, str(hybrid), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(hybrid), "none") as client:
         first = await client.generate(TEXT[:20], max_new_tokens=20)
         longer = [*TEXT[:20], *first.token_ids, 1, 2]
         second = await client.generate(longer, max_new_tokens=8)
@@ -104,7 +105,7 @@ async def test_sessions_beyond_the_state_memory_are_answered_exactly_or_refused(
     new_swarm: InProcessSwarm, hybrid: TinyHybrid
 ) -> None:
     node = await new_swarm.start(hybrid, hybrid.layers, Limits(4 * hybrid.whole.kv_bytes(20), peer_share=1.0))
-    async with Client(new_swarm.addresses, str(hybrid), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(hybrid), "none") as client:
         prompts = [TEXT[start : start + 10] for start in range(8)]
         asked = (client.generate(prompt, max_new_tokens=10, speculation="off") for prompt in prompts)
         results = await asyncio.gather(*asked, return_exceptions=True)

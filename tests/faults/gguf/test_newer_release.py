@@ -10,7 +10,6 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.errors import UsageError
 from dsd_core.planning.memory.memory_plan import LARGE_PASS_ROWS
 from dsd_core.planning.memory.packing import Demand, Packer
@@ -31,6 +30,7 @@ from tests.faults.gguf import test_architectures
 from tests.faults.gguf.source_build import library_1_0
 from tests.faults.gguf.test_architectures import ROUNDING
 from tests.releases import ROOT
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.rotating
 
@@ -112,7 +112,7 @@ async def test_a_swarm_answers_two_turns_like_the_whole_model(model):
     try:
         for layers in model.halves:
             await swarm.start(model, layers, keep_seconds=600.0)
-        async with Client(swarm.addresses, str(model), "ngram", audit=None) as client:
+        async with swarm_client(swarm.addresses, str(model), "ngram", audit=None) as client:
             for _ in range(2):
                 result = await client.generate(prompt, max_new_tokens=20)
                 model.assert_greedy(prompt, result.token_ids)

@@ -7,7 +7,6 @@ from contextlib import closing, suppress
 import numpy as np
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import prefix_lookup
 from dsd_core.system.tasks import cancel_all
 from dsd_engine.llama_cpp import shared_cache
@@ -20,6 +19,7 @@ from tests.conftest import eventually
 from tests.engine.llama_cpp.recurrent.tiny_hybrid import TinyHybrid
 from tests.engine.weights.gguf.tiny_models import write
 from tests.scale import count
+from tests.swarm_client import swarm_client
 
 pytestmark = [pytest.mark.faults("gguf"), pytest.mark.rotating]
 
@@ -66,7 +66,7 @@ async def test_racing_turns_match_a_cold_prefill_and_leak_no_kv_cache(model, see
     ticks = [asyncio.create_task(node.service.sessions.close_idle(every=0.05)) for node in new_swarm.nodes]
     workers = [node.engine.span._worker for node in new_swarm.nodes]
     try:
-        async with Client(new_swarm.addresses, str(model), "ngram", data_dir=tmp_path / "client") as client:
+        async with swarm_client(new_swarm.addresses, str(model), "ngram", data_dir=tmp_path / "client") as client:
             await asyncio.gather(*(agent(client, random.Random(AGENTS * seed + each)) for each in range(AGENTS)))
         await eventually(lambda: not any(node.service._quotas.sessions for node in new_swarm.nodes), 40.0)
         assert not any(tick.done() for tick in ticks)

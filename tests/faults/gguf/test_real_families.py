@@ -9,11 +9,11 @@ from tokenizers import Tokenizer
 
 from dsd_client import SamplingParams
 from dsd_client.cli.emulation.local_swarm import LocalSwarm
-from dsd_client.swarm.client import Client
 from dsd_engine.llama_cpp.source import find
 from dsd_engine.weights.gguf import span_files
 from dsd_engine.weights.gguf.span_files import root as nodes_root
 from tests.faults.gguf.test_makers_model import PARTS, TEXTS
+from tests.swarm_client import swarm_client
 
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
 
@@ -38,7 +38,7 @@ async def served(repository):
     for span in spans:  # Nodes have less time to start than it may take to fetch them.
         model.runtime("cpu").download(span)
     names = [f"{span.start}:{span.stop}" for span in spans]
-    async with LocalSwarm(model.name, names) as swarm, Client(swarm.joins, model.name, "ngram", timeout=120) as client:
+    async with LocalSwarm(model.name, names) as swarm, swarm_client(swarm.joins, model.name, "ngram", timeout=120) as client:
         yield client
 
 

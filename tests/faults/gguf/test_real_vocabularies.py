@@ -1,4 +1,4 @@
-"""All of `tests/client/swarm/session/test_exact_words.py` on the vocabularies of real models, which llama.cpp's source contains."""
+"""All of `tests/client/swarm/session/test_exact_words.py` on the real vocabularies in llama.cpp's source."""
 
 from contextlib import closing
 

@@ -12,10 +12,11 @@ import pytest_asyncio
 
 from dsd_client import Result, SamplingParams
 from dsd_client.cli.emulation.local_swarm import LocalSwarm, spans
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.session.setup import NEAR_TIE_NATS
 from tests.conftest import Reference
 from tests.scale import count
+from tests.swarm_client import swarm_client
 
 MODEL, LAYERS = "smollm2", 30
 PROMPT = "Once upon a time there was a fisherman who"
@@ -39,12 +40,12 @@ async def chains(smollm2: str) -> AsyncIterator[LocalSwarm]:
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def references(smollm2: str) -> list[Reference]:
     """What one node with the whole model says."""
-    async with LocalSwarm(MODEL, spans(LAYERS, 1), threads=1) as swarm, Client(swarm.joins, MODEL) as client:
+    async with LocalSwarm(MODEL, spans(LAYERS, 1), threads=1) as swarm, swarm_client(swarm.joins, MODEL) as client:
         results = [await _answer(client, sampling, speculation="off", logprobs=2) for sampling in SAMPLINGS]
         return [reference_of(result, NEW) for result in results]
 
 
-async def _answer(client: Client, sampling: SamplingParams, **options: Any) -> Result:
+async def _answer(client: SwarmClient, sampling: SamplingParams, **options: Any) -> Result:
     return await client.generate(PROMPT, max_new_tokens=NEW, sampling=sampling, **options)
 
 
@@ -56,7 +57,7 @@ def reference_of(result: Result, tokens: int) -> Reference:
 
 
 async def test_the_same_seed_gives_the_same_text_in_every_mode(chains: LocalSwarm, references: list[Reference]) -> None:
-    async with Client(chains.joins[:3], MODEL, "ngram") as client:
+    async with swarm_client(chains.joins[:3], MODEL, "ngram") as client:
         for sampling, reference in zip(SAMPLINGS, references, strict=True):
             for mode in MODES:
                 result = await _answer(client, sampling, **mode)
@@ -67,7 +68,7 @@ async def test_the_same_seed_gives_the_same_text_in_every_mode(chains: LocalSwar
 async def test_a_node_serves_again_after_its_worker_is_killed(chains: LocalSwarm, references: list[Reference]) -> None:
     """The worker is killed in mid-answer, and the other pipeline finishes the request."""
     struck = 0
-    async with Client(chains.joins, MODEL, "none", timeout=30) as client:
+    async with swarm_client(chains.joins, MODEL, "none", timeout=30) as client:
         for node in chains.nodes:
             chunks = 0
             async with client.conversation(positions=200, sampling=SAMPLINGS[0], speculation="off") as answers:
@@ -79,7 +80,7 @@ async def test_a_node_serves_again_after_its_worker_is_killed(chains: LocalSwarm
                 references[0].assert_same(answers.result.token_ids)
         assert all(node.process.returncode is None for node in chains.nodes)
     assert struck, "no engine was killed, so nothing was tried"
-    async with Client(chains.joins[:3], MODEL, "none") as client:
+    async with swarm_client(chains.joins[:3], MODEL, "none") as client:
         references[0].assert_same((await _answer(client, SAMPLINGS[0], speculation="off")).token_ids)
 
 

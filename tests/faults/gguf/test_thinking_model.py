@@ -11,11 +11,12 @@ import pytest_asyncio
 
 from dsd_client import SamplingParams
 from dsd_client.cli.emulation.local_swarm import LocalSwarm
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.errors import ModelNotFound
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import find
 from tests.scale import count
+from tests.swarm_client import swarm_client
 
 pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
 pytestmark = pytest.mark.skipif(not count(0, 0, 1), reason="not applicable: make night fetches the model, 6 GB")
@@ -42,7 +43,7 @@ def briefly(flag: str = "") -> dict[str, Any]:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def client() -> AsyncIterator[Client]:
+async def client() -> AsyncIterator[SwarmClient]:
     try:
         model = find(MODEL)
     except ModelNotFound as error:
@@ -55,11 +56,11 @@ async def client() -> AsyncIterator[Client]:
         assert lease is not None
         lease.close()
     names = [f"{layers.start}:{layers.stop}" for layers in SPANS]
-    async with LocalSwarm(MODEL, names) as swarm, Client(swarm.joins, MODEL, timeout=300) as opened:
+    async with LocalSwarm(MODEL, names) as swarm, swarm_client(swarm.joins, MODEL, timeout=300) as opened:
         yield opened
 
 
-async def test_reasoning_is_returned_separately_from_the_answer(client: Client) -> None:
+async def test_reasoning_is_returned_separately_from_the_answer(client: SwarmClient) -> None:
     for flag, template in (("", {}), ("/think", NO_THOUGHTS)):
         answer = await client.chat([briefly(flag), SUM], template=template, max_new_tokens=1000, sampling=GREEDY)
         assert "5" in answer.thoughts
@@ -67,14 +68,14 @@ async def test_reasoning_is_returned_separately_from_the_answer(client: Client) 
         assert "think>" not in answer.thoughts + answer.text
 
 
-async def test_reasoning_can_be_switched_off(client: Client) -> None:
+async def test_reasoning_can_be_switched_off(client: SwarmClient) -> None:
     for flag, template in (("", NO_THOUGHTS), ("/no_think", {})):
         answer = await client.chat([briefly(flag), SUM], template=template, max_new_tokens=100, sampling=GREEDY)
         assert answer.thoughts == ""
         assert "5" in answer.text
 
 
-async def test_the_model_calls_a_tool_unforced_and_uses_its_result(client: Client) -> None:
+async def test_the_model_calls_a_tool_unforced_and_uses_its_result(client: SwarmClient) -> None:
     options: dict[str, Any] = {"tools": [WEATHER], "max_new_tokens": 1000, "sampling": GREEDY}
     for template in ({}, NO_THOUGHTS):
         asked = await client.chat([SKY], template=template, **options)

@@ -15,7 +15,6 @@ import numpy as np
 import pytest
 
 from dsd_client.cli.bench.timed_run import _chat_prompt
-from dsd_client.swarm.client import Client
 from dsd_engine.llama_cpp.ipc import worker_warnings
 from dsd_engine.llama_cpp.ipc.process import gpus_of
 from dsd_engine.llama_cpp.native import library
@@ -35,6 +34,7 @@ from tests.faults.gguf.test_newer_release import python
 from tests.faults.gguf.test_rollback import rollbacks  # noqa: F401  # a fixture
 from tests.faults.gguf.vulkan_build import with_vulkan
 from tests.faults.software_gpu import driver_environment
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="not applicable: Mesa's software driver")
 
@@ -165,7 +165,7 @@ async def test_two_healthy_nodes_answer_a_chat_like_the_cpu_and_print_no_warning
             command = [sys.executable, "-m", "dsd_node", "start", *options]
             node = nodes.enter_context(spawn(command, stdout=subprocess.PIPE, stderr=log))
             addresses.append(json.loads(node.stdout.readline())["address"])
-        async with Client(addresses, str(model), "ngram", audit=None) as client:
+        async with swarm_client(addresses, str(model), "ngram", audit=None) as client:
             chat = [{"role": "user", "content": "Hello"}]
             reply = await client.chat(chat, max_new_tokens=12, temperature=0)
             prompt = await _chat_prompt(client, "Hello")

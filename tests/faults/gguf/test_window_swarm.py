@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 import pytest_asyncio
 
-from dsd_client.swarm.client import Client
 from tests.conftest import InProcessSwarm
 from tests.engine.llama_cpp.recurrent.tiny_hybrid import TinyHybrid, tiny_hybrid
 from tests.gguf_swarm.test_hybrid import MODES
+from tests.swarm_client import swarm_client
 
 TEXT = np.random.default_rng(0).integers(32, 127, 6400).tolist()
 """More tokens than sliding layers keep."""
@@ -35,7 +35,7 @@ async def halves(gemma: TinyHybrid) -> AsyncIterator[InProcessSwarm]:
 
 
 async def test_a_conversation_longer_than_the_window_is_exact_in_every_mode(halves: InProcessSwarm, gemma: TinyHybrid) -> None:
-    async with Client(halves.addresses, str(gemma), "ngram", audit=None) as client:
+    async with swarm_client(halves.addresses, str(gemma), "ngram", audit=None) as client:
         prompt, drafted = TEXT, 0
         for turn, mode in enumerate(MODES):
             result = await client.generate(prompt, max_new_tokens=24, speculation=mode)
@@ -52,7 +52,7 @@ async def test_a_conversation_longer_than_the_window_is_exact_in_every_mode(halv
 
 async def test_an_edit_before_the_window_prefills_the_session_again(halves: InProcessSwarm, gemma: TinyHybrid) -> None:
     async with (
-        Client(halves.addresses, str(gemma), "none", audit=None) as client,
+        swarm_client(halves.addresses, str(gemma), "none", audit=None) as client,
         client.conversation(positions=7000) as answers,
     ):
         for prompt in (TEXT[1:], [*TEXT[1:1200], 1]):
@@ -66,7 +66,7 @@ async def test_the_next_turn_is_cached_after_a_stop_behind_a_node_that_decodes_a
     new_swarm: InProcessSwarm, gemma: TinyHybrid
 ) -> None:
     await new_swarm.start(gemma, gemma.layers, keep_seconds=600.0)
-    async with Client(new_swarm.addresses, str(gemma), "none", audit=None) as client:
+    async with swarm_client(new_swarm.addresses, str(gemma), "none", audit=None) as client:
         async with client.question(TEXT, max_new_tokens=200) as (chunks, _):
             begun = [token.id for _ in range(3) for token in (await anext(chunks)).tokens]
             await anext(chunks)

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 from huggingface_hub import constants
 
-from dsd_client.swarm.client import Client
 from dsd_core.errors import DsdError
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.loader.find import find_model
@@ -19,6 +18,7 @@ from dsd_engine.weights.gguf.rope_scaling import FACTOR, ORIGINAL_LENGTH, TYPE, 
 from tests.engine.llama_cpp.tiny_models import PROCESSOR
 from tests.engine.weights.gguf.tiny_models import write
 from tests.releases import ROOT, node
+from tests.swarm_client import swarm_client
 
 ORIGINAL, TOKENS = 32, 100
 
@@ -77,7 +77,7 @@ def test_a_public_swarm_passes_both_settings_on_but_no_template_to_a_client_that
     template.write_text("{% for message in messages %}[{{ message.content }}]{% endfor %}")
 
     async def ask(address, name):
-        async with Client([address], name, data_dir=tmp_path / "client", drafter="none") as client:
+        async with swarm_client([address], name, data_dir=tmp_path / "client", drafter="none") as client:
             prompt = client.target.tokenizer.apply_chat_template([{"role": "user", "content": "tide"}])
             result = await client.generate(list(range(40, 100)) * 10, max_new_tokens=2)
             return prompt, client.target.shape.max_positions, len(result.token_ids)

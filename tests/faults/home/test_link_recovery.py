@@ -13,7 +13,7 @@ from tests.faults.nat.programs import wait_until
 
 ASK = """
 import asyncio, json, sys
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 async def main(code, model):
     async with Client([code], model, audit=None) as client:
         result = await client.generate(list(range(40, 100)), max_new_tokens=40, speculation="off")

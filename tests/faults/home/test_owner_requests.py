@@ -8,7 +8,6 @@ from dataclasses import replace
 import httpx
 import psutil
 
-from dsd_client.swarm.client import Client
 from dsd_core.errors import DsdError, OutOfCapacity, UsageError
 from dsd_core.system.tasks import in_background
 from dsd_engine.llama_cpp.runtime import GgufRuntime
@@ -18,6 +17,7 @@ from dsd_node.control import Leave, Reload, Step
 from tests.client.gateway.conftest import served
 from tests.conftest import eventually
 from tests.node.switching.swarm import LARGE, MEMORY, SMALL, started
+from tests.swarm_client import swarm_client
 
 __all__ = ["started"]
 
@@ -135,7 +135,7 @@ async def test_no_request_fails_while_a_leaving_node_hands_over(started, caplog)
 
 async def test_idle_nodes_unload_keep_their_places_and_reload_for_the_next_request(started):
     others = running_workers()
-    async with started(LARGE) as swarm, Client([swarm.token], LARGE, "none") as client:
+    async with started(LARGE) as swarm, swarm_client([swarm.token], LARGE, "none") as client:
         before = await swarm.answer(LARGE)
         await swarm.forget_earlier_loads()
         layers = [ready["layers"] for ready in swarm.nodes.ready]
@@ -166,7 +166,7 @@ async def test_polling_readiness_neither_keeps_layers_loaded_nor_reloads_them(st
     workers, statuses = running_workers(), set()
     async with (
         started(others=()) as swarm,
-        Client([swarm.token], SMALL, "none") as client,
+        swarm_client([swarm.token], SMALL, "none") as client,
         served(client) as gateway,
         httpx.AsyncClient(base_url=gateway.url, timeout=30) as http,
     ):

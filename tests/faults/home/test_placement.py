@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import speed_check
 from dsd_core.address import Address
 from dsd_core.network.banned_peers import BannedPeers
@@ -22,6 +21,7 @@ from tests.conftest import LAYERS, eventually
 from tests.node.placement.test_calm import standing_order  # noqa: F401 - a fixture
 from tests.node.placement.test_newcomers import ROUND_SECONDS, Nodes, config, room_for, stopped
 from tests.ports import free_port
+from tests.swarm_client import swarm_client
 
 SLOW, FAST = 0.04, 0.002
 PROMPT = list(range(5, 12))
@@ -56,7 +56,7 @@ async def asking(target, seed, new_tokens):
         while not is_over.is_set():
             answers.append((tokens, await client.generate(PROMPT, max_new_tokens=tokens)))
 
-    async with Client([seed], str(target), "none") as client, asyncio.TaskGroup() as users:
+    async with swarm_client([seed], str(target), "none") as client, asyncio.TaskGroup() as users:
         for tokens in (2, new_tokens):
             users.create_task(ask(client, tokens))
         yield
@@ -150,7 +150,7 @@ async def test_a_peer_that_lies_about_its_speed_is_reported_and_a_ban_restores_t
         (honest,) = await nodes.start(machine(target, 0.02, LAYERS, data_dir=tmp_path))
         (liar,) = await nodes.start(machine(target, 0.3, 3, [honest["join"]]))
         assert width(await nodes.another()) == 1
-        async with Client([honest["join"]], str(target), "none") as client:
+        async with swarm_client([honest["join"]], str(target), "none") as client:
             await client.generate(PROMPT, max_new_tokens=speed_check.SLOW_FRAMES + 2)
         assert "misreports its speed" in caplog.text
         assert liar["peer_id"] in caplog.text

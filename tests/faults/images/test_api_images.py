@@ -19,13 +19,13 @@ from PIL import Image
 from dsd_client.cli.emulation.local_swarm import LocalSwarm
 from dsd_client.gateway.engine import generation
 from dsd_client.processing.images.files import MAX_IMAGES
-from dsd_client.swarm.client import Client
 from dsd_engine.llama_cpp.projector.projector import GgufProjector
 from tests.client.gateway.conftest import served
 from tests.client.gateway.model_lists import chat_models
 from tests.client.processing.images.test_decoding import BAD_FILES, BLUE, RED, picture, saved
 from tests.end_to_end.conftest import SECONDS, commands
 from tests.faults.images.tiny_projectors import write_pair
+from tests.swarm_client import swarm_client
 
 __all__ = ["commands"]
 
@@ -44,7 +44,7 @@ async def swarm(tmp_path_factory):
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def gateway(swarm):
-    async with Client(*swarm, "none") as client, served(client, max_new_tokens=16) as serving:
+    async with swarm_client(*swarm, "none") as client, served(client, max_new_tokens=16) as serving:
         yield serving
 
 
@@ -213,7 +213,7 @@ async def test_image_tokens_have_no_text(http):
 @pytest.mark.parametrize(("mmproj", "takes_images"), [(None, True), ("none", False)])
 async def test_the_model_list_reports_image_support(swarm, mmproj, takes_images):
     async with (
-        Client(*swarm, "none", mmproj=mmproj) as client,
+        swarm_client(*swarm, "none", mmproj=mmproj) as client,
         served(client) as gateway,
         httpx.AsyncClient(base_url=gateway.url) as http,
     ):

@@ -16,7 +16,7 @@ from huggingface_hub import constants
 from dsd_client import SamplingParams, image_part
 from dsd_client.chat.history import ChatHistory
 from dsd_client.processing.images.prompt import tiles_of, without_images
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.peers.stage import Stage
 from dsd_core.errors import InvalidWeights, ModelNotFound, PromptTooLong, Refused, UnsupportedModel, UsageError
 from dsd_core.speculation.audit import AUDIT_TOLERANCE_NATS, QUANTISED
@@ -30,6 +30,7 @@ from tests.client.swarm.session import test_failover as failover
 from tests.conftest import InProcessSwarm
 from tests.engine.llama_cpp.recurrent.tiny_hybrid import TinyHybrid
 from tests.faults.images.tiny_projectors import CONTEXT, FAMILIES, write_pair, write_projector
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.rotating
 
@@ -68,7 +69,7 @@ class Rig:
 
     model: TinyHybrid
     swarm: InProcessSwarm
-    client: Client
+    client: SwarmClient
     llama: MtmdLoop
 
     async def errors(self, parts, result):
@@ -109,7 +110,7 @@ async def rigs(tmp_path_factory):
                 stack.push_async_callback(swarm.stop)
                 for layers in two_spans(model):
                     await swarm.start(model, layers, keep_seconds=600.0)
-                client = await stack.enter_async_context(Client(swarm.addresses, path, audit=None))
+                client = await stack.enter_async_context(swarm_client(swarm.addresses, path, audit=None))
                 made[family] = Rig(model, swarm, client, await stack.enter_async_context(MtmdLoop(path, projector)))
             return made[family]
 
@@ -175,7 +176,7 @@ async def test_large_tiny_and_thin_images_are_encoded_within_the_limit(rig):
 
 @pytest.mark.parametrize(("family", "most"), [("llama", 32), ("qwen3vl", 64), ("gemma4", 64), ("gemma3", 256)])
 async def test_image_max_tokens_lowers_the_rows_unless_the_model_has_one_size(rig, most):
-    async with Client(rig.swarm.addresses, str(rig.model), "none", image_max_tokens=64) as client:
+    async with swarm_client(rig.swarm.addresses, str(rig.model), "none", image_max_tokens=64) as client:
         tiles = tiles_of(ChatHistory(client.target, images=client.images).prompt("Hi", [url(picture(0))]))
     assert most / 2 < sum(tile.place.rows for tile in tiles) <= most
 
@@ -186,7 +187,9 @@ async def test_image_max_tokens_lowers_the_rows_unless_the_model_has_one_size(ri
 @pytest.mark.parametrize(("family", "drafter"), [("qwen3vl", "recall"), ("qwen3vl", "ngram"), ("gemma3", "model")])
 async def test_every_mode_is_exact_with_drafters_that_cannot_see_the_image(rig, drafter):
     parts = (SHAPES, "a", SHAPES, f"Read {drafter}")
-    async with Client(rig.swarm.addresses, str(rig.model), drafter.replace("model", str(rig.model)), audit=None) as client:
+    async with swarm_client(
+        rig.swarm.addresses, str(rig.model), drafter.replace("model", str(rig.model)), audit=None
+    ) as client:
         results = [(await client.chat([user(*parts)], **GREEDY, **mode)).result for mode in MODES]
         # A text that ends like the one before an image, so that prompt lookup finds the image's rows.
         prompt = ChatHistory(client.target, images=client.images).prompt("", [url(SHAPES)])
@@ -226,7 +229,7 @@ async def test_prefix_cache_tells_two_images_apart(rig):
 @pytest.mark.parametrize(("family", "standby"), [("qwen3vl", 0), ("gemma3", 1)])
 async def test_failover_sends_the_image_to_the_next_lane(rig, standby):
     parts, spans = (SHAPES, "Go on"), two_spans(rig.model) * 2
-    async with rig.other_swarm(spans) as swarm, Client(swarm.addresses, str(rig.model), audit=None) as client:
+    async with rig.other_swarm(spans) as swarm, swarm_client(swarm.addresses, str(rig.model), audit=None) as client:
         prompt = ChatHistory(client.target, images=client.images).prompt("Go on", [url(SHAPES)])
         for node in swarm.nodes:
             failover.slow_down(node, 0.005)
@@ -255,7 +258,7 @@ async def test_compressed_activations_keep_the_answer(rig, monkeypatch):
     monkeypatch.setattr("dsd_client.swarm.session.lane_link.image_format", lambda _: activations)
     for node in rig.swarm.nodes:
         monkeypatch.setattr(node.service, "_activations", lambda: activations)
-    async with Client(rig.swarm.addresses, str(rig.model), audit=None) as client:
+    async with swarm_client(rig.swarm.addresses, str(rig.model), audit=None) as client:
         compressed = (await client.chat([user(*parts)], **GREEDY)).result
     monkeypatch.undo()
     await rig.assert_as_llama_cpp(parts, compressed, nats=5 * CLOSE_NATS)
@@ -300,13 +303,13 @@ async def test_stages_that_cannot_see_images_are_never_asked(rig, monkeypatch):
         return stage
 
     monkeypatch.setattr(Stage, "at", disguised)
-    async with Client(rig.swarm.addresses, str(rig.model), audit=None) as client:
+    async with swarm_client(rig.swarm.addresses, str(rig.model), audit=None) as client:
         await client.chat([user("Text works")], **GREEDY)
         with pytest.raises(Refused, match="takes no images"):
             await client.chat([user(SHAPES)], **GREEDY)
         assert client.images.encoded_tiles == 0
     async with rig.other_swarm(two_spans(rig.model)[1:]) as spare:
-        async with Client(rig.swarm.addresses + spare.addresses, str(rig.model), audit=None) as client:
+        async with swarm_client(rig.swarm.addresses + spare.addresses, str(rig.model), audit=None) as client:
             prompt = ChatHistory(client.target, images=client.images).prompt("", [url(SHAPES)])
             routes = {chunk.route async for chunk in client.stream(prompt, max_new_tokens=4, standby=1)}
         assert routes == {(rig.swarm.nodes[0].address, spare.nodes[0].address)}
@@ -318,11 +321,11 @@ async def test_stages_that_cannot_see_images_are_never_asked(rig, monkeypatch):
 async def test_a_projector_for_another_model_is_refused_when_the_client_opens(rig, tmp_path):
     for wrong in (write_projector("qwen35", tmp_path / "narrow.gguf"), write_projector("gemma3", tmp_path / "gemma.gguf")):
         with pytest.raises(UnsupportedModel, match="for another model"):
-            await Client(rig.swarm.addresses, str(rig.model), mmproj=wrong).__aenter__()
+            await swarm_client(rig.swarm.addresses, str(rig.model), mmproj=wrong).__aenter__()
     with pytest.raises(UnsupportedModel, match="not a projector"):
-        await Client(rig.swarm.addresses, str(rig.model), mmproj=str(rig.model)).__aenter__()
+        await swarm_client(rig.swarm.addresses, str(rig.model), mmproj=str(rig.model)).__aenter__()
     with pytest.raises(ModelNotFound, match="no projector"):
-        await Client(rig.swarm.addresses, str(rig.model), mmproj=tmp_path / "missing.gguf").__aenter__()
+        await swarm_client(rig.swarm.addresses, str(rig.model), mmproj=tmp_path / "missing.gguf").__aenter__()
 
 
 @pytest.mark.parametrize(
@@ -334,7 +337,7 @@ async def test_a_projector_for_another_model_is_refused_when_the_client_opens(ri
 )
 async def test_rows_of_the_wrong_width_or_with_nan_fail_one_request(rig, tmp_path, written, error, reason):
     projector = write_projector(path=tmp_path / "wrong.gguf", **written)
-    async with Client(rig.swarm.addresses, str(rig.model), mmproj=projector, audit=None) as client:
+    async with swarm_client(rig.swarm.addresses, str(rig.model), mmproj=projector, audit=None) as client:
         with pytest.raises(error, match=reason):
             await client.chat([user(SHAPES)], **GREEDY)
         await client.chat([user("Text works")], **GREEDY)
@@ -359,7 +362,7 @@ async def test_without_a_projector_a_note_takes_the_place_of_an_image(rig, tmp_p
     note = "[This message had an image, which cannot be shown: this model reads only text.]\nWhat?"
     assert await rig.client.takes_images()
     for options in ({"model": alone}, {"model": str(rig.model), "mmproj": "none"}):
-        async with Client(rig.swarm.addresses, **options, audit=None) as client:
+        async with swarm_client(rig.swarm.addresses, **options, audit=None) as client:
             assert not await client.takes_images()
             await rig.assert_as_llama_cpp([note], (await client.chat([user(SHAPES, "What?")], **GREEDY)).result)
 

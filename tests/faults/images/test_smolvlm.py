@@ -6,12 +6,12 @@ import pytest
 
 from dsd_client import SamplingParams, image_part
 from dsd_client.cli.emulation.local_swarm import LocalSwarm, spans
-from dsd_client.swarm.client import Client
 from dsd_core.errors import ModelNotFound
 from dsd_engine.loader.find import find_model
 from dsd_engine.weights.hub.remote import download_checkpoint
 from testbed.pictures import picture
 from testbed.processes import run_to_end
+from tests.swarm_client import swarm_client
 
 MODEL, LAYERS = "HuggingFaceTB/SmolVLM-256M-Instruct", 30
 TWO_TILES = 128
@@ -37,7 +37,7 @@ def smolvlm():
 
 async def test_both_sdks_get_a_description_of_a_picture_from_two_nodes(smolvlm, tmp_path):
     async with LocalSwarm(MODEL, spans(LAYERS, 2), threads=1, options=[("--keep", "10")] * 2) as swarm:
-        async with Client(swarm.joins, image_max_tokens=TWO_TILES) as client:
+        async with swarm_client(swarm.joins, image_max_tokens=TWO_TILES) as client:
             messages = [{"role": "user", "content": [image_part(picture(0)), {"type": "text", "text": "Read the text."}]}]
             first = await client.chat(messages, sampling=SamplingParams(), max_new_tokens=12)
             messages += [first.message, {"role": "user", "content": "What color is the circle?"}]

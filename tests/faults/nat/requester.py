@@ -6,9 +6,9 @@ import sys
 import time
 
 from dsd_client import SamplingParams
-from dsd_client.swarm.client import Client
 from dsd_core.cli import command
 from dsd_core.errors import DsdError
+from tests.swarm_client import swarm_client
 
 SAMPLING = SamplingParams(temperature=3.0, seed=1)
 """Hot, so that the toy model neither repeats itself nor stops early."""
@@ -32,7 +32,7 @@ async def complete(client, prompt, tokens):
 
 
 async def main(join, patience):
-    async with Client([join], drafter="none", audit=None, keep=False, timeout=float(patience)) as client:
+    async with swarm_client([join], drafter="none", audit=None, keep=False, timeout=float(patience)) as client:
         report(event="ready")
         while line := await asyncio.to_thread(sys.stdin.readline):
             try:

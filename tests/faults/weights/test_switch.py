@@ -7,7 +7,6 @@ import time
 from dataclasses import replace
 from unittest.mock import Mock
 
-from dsd_client.swarm.client import Client
 from dsd_core.errors import ModelNotFound, OutOfCapacity, StorageFull
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.network.access.founder import sign_order, verified_order
@@ -24,6 +23,7 @@ from dsd_node.switching.requests import CANCELLED_EXIT_CODE, Step, cancel, submi
 from tests.conftest import eventually, time_limit
 from tests.node.placement.test_newcomers import ROUND_SECONDS
 from tests.node.switching.swarm import LARGE, MEMORY, PROMPT, SIZING, SMALL, started
+from tests.swarm_client import swarm_client
 
 __all__ = ["started"]
 
@@ -46,7 +46,7 @@ async def test_the_old_model_serves_during_the_download_and_a_running_request_fi
     may_download, download = threading.Event(), GgufRuntime.download
     monkeypatch.setattr("dsd_node.node.DRAIN_SECONDS", 0.0)
     monkeypatch.setattr("dsd_node.node.MOVE_DRAIN_SECONDS", 0.0)
-    async with started(LARGE) as swarm, Client([swarm.token], LARGE, "none") as client:
+    async with started(LARGE) as swarm, swarm_client([swarm.token], LARGE, "none") as client:
         monkeypatch.setattr(GgufRuntime, "download", lambda *given: may_download.wait(60) and download(*given))
         try:
             switching = asyncio.create_task(swarm.use(SMALL))

@@ -4,10 +4,10 @@ import sys
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_engine.weights import toy_model
 from testbed.emulation.wine import running_node
 from tests.faults.windows.suite import ISOLATED, SMOKE, run_suite
+from tests.swarm_client import swarm_client
 
 MODEL = "dsd-embedded:F32"
 PROMPT = "Question: Mia has 3 shells and finds 4 more. How many shells does she have?\nAnswer:"
@@ -37,8 +37,8 @@ async def test_a_pipeline_of_a_linux_and_a_windows_node_gives_the_output_of_linu
         running_node(*on_linux, MODEL) as whole,
         running_node(*first_system, MODEL, "--layers", "0:4") as first,
         running_node(*last_system, MODEL, "--layers", "4:8", "--join", first, "--draft-head", toy_model.HEAD_NAME) as second,
-        Client([whole], MODEL, "none") as reference,
-        Client([first, second], MODEL, "none") as mixed,
+        swarm_client([whole], MODEL, "none") as reference,
+        swarm_client([first, second], MODEL, "none") as mixed,
     ):
         expected = await reference.generate(PROMPT, max_new_tokens=32, speculation="off")
         result = await mixed.generate(PROMPT, max_new_tokens=32, speculation="blocking", lookahead=3, head_drafts="only")

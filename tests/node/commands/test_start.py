@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.address import Address
 from dsd_core.errors import AddressInUse, DsdError, InvalidSpan, ModelNotFound, UsageError
 from dsd_core.membership.ids import parse_peer_id
@@ -22,6 +21,7 @@ from dsd_node.sizing import Sizing
 from testbed.simulation.world import simulated
 from tests.conftest import TinyModel, eventually
 from tests.core.membership.nodes import GossipNode
+from tests.swarm_client import swarm_client
 
 ANY = Address("127.0.0.1", 0)
 
@@ -137,7 +137,7 @@ async def test_the_ready_event_states_the_context_that_clients_get(capsys: pytes
             while not (ready := [event for event in map(json.loads, lines) if event["event"] == "ready"]):
                 assert not (await asyncio.wait([node], timeout=0.1))[0], node.exception()
                 lines += capsys.readouterr().out.splitlines()
-        async with Client(ready[0]["join"], model, "none") as client:
+        async with swarm_client(ready[0]["join"], model, "none") as client:
             assert ready[0]["context_tokens"] == await client.context_length() < client.target.shape.max_positions
     finally:
         await cancel_all([node])

@@ -6,7 +6,6 @@ from datetime import datetime
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.errors import UsageError
 from dsd_core.reporting.missing_machines import describe_departure
 from dsd_node import pauses
@@ -15,6 +14,7 @@ from dsd_node.limits import hours
 from dsd_node.limits.hours import Hours
 from tests.conftest import LAYERS, eventually
 from tests.node.placement.test_newcomers import config, nodes, stopped
+from tests.swarm_client import swarm_client
 
 __all__ = ["nodes"]
 
@@ -67,7 +67,7 @@ async def test_a_node_comes_and_goes_with_its_hours(target, nodes, monkeypatch, 
         await eventually(lambda: "it serves from 22:00" in caplog.text)
         clock[0] = 22 * 60
         await nodes.another()
-        async with Client([first["join"]], str(target), "none") as client:
+        async with swarm_client([first["join"]], str(target), "none") as client:
             for _ in range(2):
                 clock[0] = 23 * 60
                 await survey_until(client, lambda found: not found.problem)
@@ -84,7 +84,7 @@ async def test_a_survey_shows_the_work_and_the_weak_points_of_real_nodes(target,
         (first,) = await nodes.start(config((), model=str(target), layers="0:2", name="first"))
         for name, layers in (("last", f"2:{LAYERS}"), ("stray", "1:3")):
             await nodes.start(config([first["join"]], layers=layers, name=name))
-        async with Client([first["join"]], str(target), "none") as client:
+        async with swarm_client([first["join"]], str(target), "none") as client:
             await client.generate(list(range(5, 12)), max_new_tokens=4, speculation="off")
             found = await survey_until(client, lambda found: sum((one.computed_tokens or 0) >= 10 for one in found.peers) == 2)
     facts = {peer.name: (peer.sessions, peer.served_requests, peer.lacks_replica, peer.is_unconnected) for peer in found.peers}

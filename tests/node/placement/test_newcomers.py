@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.address import Address
 from dsd_core.errors import ModelNotFound, NoPeers
 from dsd_core.membership.record import Role, State
@@ -27,6 +26,7 @@ from testbed.simulation.model import FakeModel
 from testbed.simulation.world import simulated
 from tests.conftest import LAYERS, TinyModel, eventually
 from tests.ports import free_port
+from tests.swarm_client import swarm_client
 
 ROUND_SECONDS = 0.2
 ANY = Address("127.0.0.1", 0)
@@ -101,7 +101,7 @@ async def test_a_joining_node_adopts_the_model_and_serves_the_missing_layers(tar
         (first,) = await nodes.start(config((), model=str(target), layers="0:1"))
         (second,) = await nodes.start(config([first["join"]], memory=room_for(target, range(1, LAYERS))))
         assert (second["model"], second["layers"]) == (str(target), [1, LAYERS])
-        async with Client([second["join"]], str(target), "none") as client:
+        async with swarm_client([second["join"]], str(target), "none") as client:
             prompt = list(range(5, 12))
             answer = await client.generate(prompt, max_new_tokens=8)
     target.greedy(prompt, 8).assert_same(answer.token_ids)

@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.errors import ModelUnavailable, UsageError
 from dsd_core.planning.needs import SwarmModel
 from dsd_engine.loader.find import find_model, find_pinned, find_wanted
@@ -13,6 +12,7 @@ from dsd_node.serving_history import PIN_FILE, read_pin, write_pin
 from tests.engine.weights.gguf.hub import CHECKPOINT, COMMIT, REPOSITORY, serving
 from tests.engine.weights.gguf.small_model import write_model
 from tests.node.placement.test_newcomers import Nodes, config, stopped
+from tests.swarm_client import swarm_client
 
 NAME = f"{REPOSITORY}:Q8_0"
 
@@ -35,7 +35,7 @@ async def test_a_swarm_stays_on_its_commit_after_a_new_upload(target, stranger, 
                 await nodes.start(joiner)
             for name in (None, CHECKPOINT):
                 shutil.rmtree(home / "dsd")
-                async with Client(join, name, "none") as client:
+                async with swarm_client(join, name, "none") as client:
                     assert client.target.name == CHECKPOINT
                     target.greedy([5, 6], 4).assert_same((await client.generate([5, 6], max_new_tokens=4)).token_ids)
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import lane_link
 from dsd_core.errors import DsdError
 from testbed.simulation.world import simulated
+from tests.swarm_client import swarm_client
 
 
 @simulated
@@ -20,9 +20,9 @@ async def test_a_stage_refuses_a_session_for_other_layers_and_the_client_chooses
 
     monkeypatch.setattr(lane_link, "_request", request)
     prompt = list(range(5, 12))
-    async with Client(two_stages.addresses, str(target), "none") as client:
+    async with swarm_client(two_stages.addresses, str(target), "none") as client:
         answer = await client.generate(prompt, max_new_tokens=4)
-    async with Client(two_stages.addresses, str(target), "none", timeout=0.5) as client:
+    async with swarm_client(two_stages.addresses, str(target), "none", timeout=0.5) as client:
         stale += [True] * 100
         with pytest.raises(DsdError, match="still loading"):
             await client.generate(prompt, max_new_tokens=4)

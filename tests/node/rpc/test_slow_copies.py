@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import lane_link, prefix_lookup
 from dsd_node.rpc import stage
 from dsd_node.stage import scheduler
@@ -12,6 +11,7 @@ from dsd_node.stage.disk.cache import DiskPrefixCache
 from testbed.simulation.world import simulated
 from tests.conftest import eventually, swarm_of
 from tests.node.stage.disk.restarts import Machines
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("sessions")
 
@@ -31,7 +31,7 @@ async def test_a_running_and_an_opening_session_outlast_a_copy(target, slow, mon
     monkeypatch.setattr(scheduler.Scheduler, "_copy_seconds", 60.0)
     async with (
         swarm_of(target, 2, keep_seconds=60.0) as swarm,
-        Client(swarm.addresses, str(target), "none", timeout=DEADLINE_SECONDS) as client,
+        swarm_client(swarm.addresses, str(target), "none", timeout=DEADLINE_SECONDS) as client,
     ):
         engine = swarm.nodes[slow].engine
         running = asyncio.create_task(client.generate(PROMPT[:20], max_new_tokens=60))
@@ -47,7 +47,7 @@ async def test_a_running_and_an_opening_session_outlast_a_copy(target, slow, mon
 
 @simulated
 async def test_a_close_behind_a_copy_still_reports_the_cached_answer(target):
-    async with swarm_of(target, 1, keep_seconds=60.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 1, keep_seconds=60.0) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         copying = swarm.nodes[0].engine.held_up()
         async with client.conversation(positions=100, speculation="blocking") as answers:
             async for _ in answers.ask(PROMPT[:20], max_new_tokens=8):

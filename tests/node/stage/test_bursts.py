@@ -5,10 +5,10 @@ import time
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session.lane_source import LaneSource
 from testbed.simulation.world import simulated
 from tests.conftest import swarm_of
+from tests.swarm_client import swarm_client
 
 SYSTEM_PROMPT = [1 + 7 * index % 300 for index in range(70)]
 WEIGHT_READ_ROWS = 3
@@ -34,7 +34,7 @@ async def burst(target, questions, *, concurrency, row_seconds):
     """Return the sessions that the first stage has admitted for `questions`, and its passes."""
     async with (
         swarm_of(target, 2, keep_seconds=600.0) as swarm,
-        Client(swarm.addresses, str(target), "none") as client,
+        swarm_client(swarm.addresses, str(target), "none") as client,
     ):
         first, _ = (SlowStage(node, row_seconds) for node in swarm.nodes)
         await client.generate([*SYSTEM_PROMPT, 0], max_new_tokens=8)

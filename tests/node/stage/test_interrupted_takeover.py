@@ -4,17 +4,17 @@ import asyncio
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.errors import PeerLost
 from dsd_core.speculation.prefix_hashes import BLOCK, PrefixHashes
 from dsd_node.stage.kv_allocator import KvRequest
 from tests.conftest import LAYERS
+from tests.swarm_client import swarm_client
 
 
 async def node_with_prefix(swarm, target):
     """Return a node, its allocator, and a function that claims the first tokens of its one cached prefix."""
     node = await swarm.start(target, range(LAYERS), keep_seconds=600.0)
-    async with Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_client(swarm.addresses, str(target), "none") as client:
         await client.generate([5, 6, 7] * BLOCK, max_new_tokens=1)
     allocator = node.service._kv_allocator
     [prefix] = allocator.kept
@@ -90,7 +90,7 @@ async def test_an_allocation_waits_for_an_eviction_only_if_it_needs_that_memory(
 
 async def test_an_allocation_evicts_again_if_the_eviction_that_it_awaited_freed_too_little(new_swarm, target, monkeypatch):
     node, allocator, _ = await node_with_prefix(new_swarm, target)
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         await client.generate([7, 6, 5] * BLOCK, max_new_tokens=1)
     leaving = allocator.kept.evict(1)
     [staying] = allocator.kept

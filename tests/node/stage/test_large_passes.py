@@ -6,7 +6,6 @@ import time
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import lane_link, setup
 from dsd_core.system.tasks import cancel_all
 from dsd_node.rpc import stage as stage_service
@@ -14,6 +13,7 @@ from dsd_node.stage import outbox
 from testbed.simulation.world import simulated
 from tests.conftest import eventually, swarm_of
 from tests.node.conftest import open_raw
+from tests.swarm_client import swarm_client
 
 PROMPT = [1 + 7 * index % 300 for index in range(400)]
 
@@ -50,7 +50,7 @@ def small_frames(monkeypatch):
 
 @pytest.mark.parametrize("stages", [1, 2])
 async def test_every_stage_merges_small_frames_into_one_pass(target, small_frames, stages):
-    async with swarm_of(target, stages) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, stages) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         uploading = [UploadingStage(node, 20.0) for node in swarm.nodes]
         result = await client.generate(PROMPT, max_new_tokens=4)
         await swarm.is_free()
@@ -60,7 +60,7 @@ async def test_every_stage_merges_small_frames_into_one_pass(target, small_frame
 
 
 async def test_a_cancelled_prompt_stops_after_the_running_pass(target, small_frames):
-    async with swarm_of(target, 2) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 2) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         first, last = (UploadingStage(node, 20.0, max_rows=128) for node in swarm.nodes)
         first.may_run.clear()
         request = asyncio.create_task(client.generate(PROMPT, max_new_tokens=1))
@@ -98,8 +98,8 @@ async def test_large_passes_and_a_decoding_session_take_turns(target):
 async def test_sessions_open_and_outlast_their_deadlines_behind_a_long_pass(target, slow):
     async with (
         swarm_of(target, 2, keep_seconds=60.0) as swarm,
-        Client(swarm.addresses, str(target), "none", timeout=8.0) as client,
-        Client(swarm.addresses, str(target), "none") as newcomer,
+        swarm_client(swarm.addresses, str(target), "none", timeout=8.0) as client,
+        swarm_client(swarm.addresses, str(target), "none") as newcomer,
     ):
         await newcomer.generate(PROMPT[:20], max_new_tokens=1)
         stage = UploadingStage(swarm.nodes[slow], 20.0, seconds=2 * max(stage_service.OPENING_SECONDS, lane_link.CALL_SECONDS))

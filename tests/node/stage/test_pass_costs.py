@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.peers.pipeline_costs import pipeline_costs
 from dsd_core.network import cpu_tag
 from dsd_core.speculation.costs import CostCurve
@@ -19,6 +18,7 @@ from dsd_node.stage.calibration import BUDGET_SECONDS, calibrate
 from dsd_node.stage.pass_costs import RECENT_PASSES, ROW_COUNTS, PassCosts
 from dsd_node.stage.scheduler import Scheduler
 from testbed.simulation.world import simulated
+from tests.swarm_client import swarm_client
 
 
 @pytest.fixture(autouse=True)
@@ -211,7 +211,7 @@ async def test_a_client_learns_costs_and_shared_cores(new_swarm, target, device,
         node = await new_swarm.start(target, layers, dtype=dtype)
         node.engine.uses_cpu = Scheduler(node.engine.span, device).uses_cpu
         await calibrate(node.engine)
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         stages = await client._swarm.pipeline(client.target.shape)
     costs = pipeline_costs([replace(stage, round_trip=0.1) for stage in stages], drafts_locally=True)
     assert [tuple(dict(curve.points)) for curve in costs.stages] == [ROW_COUNTS] * 2
@@ -222,7 +222,7 @@ async def test_a_client_learns_costs_and_shared_cores(new_swarm, target, device,
 async def test_a_client_learns_which_stage_shares_its_drafters_gpu(new_swarm, target):
     for layers, device in ((range(2), "cuda:0"), (range(2, 4), "cuda:1,cuda:2")):
         (await new_swarm.start(target, layers)).engine.device = device
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         stages = await client._swarm.pipeline(client.target.shape)
     for device, index in {"cuda": 0, "cuda:2": 1, "cuda:3": None, "cpu": 0, "": 0}.items():
         costs = pipeline_costs(stages, drafts_locally=True, drafter_device=device)

@@ -6,7 +6,6 @@
 import numpy as np
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import prefix_index, prefix_lookup
 from dsd_core.membership.ids import PeerId
 from dsd_core.prefix_cache import history
@@ -19,6 +18,7 @@ from dsd_node.stage.disk import cache, store
 from tests.conftest import eventually, swarm_of
 from tests.node.stage.disk.restarts import Machines
 from tests.node.stage.test_prefix_cache import Memory
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("sessions")
 
@@ -77,7 +77,7 @@ def limit_memory(swarm):
 @pytest.mark.parametrize("limit", ["bytes", "entries"])
 async def test_a_conversation_stays_in_the_memory_of_two_stages(target, limit, monkeypatch):
     batch, chat = documents() if limit == "bytes" else short_rows(monkeypatch), Chat(target)
-    async with swarm_of(target, 2, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 2, keep_seconds=600.0) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         await chat.begin(client)
         if limit == "bytes":
             limit_memory(swarm)
@@ -90,7 +90,7 @@ async def test_a_conversation_stays_in_the_memory_of_two_stages(target, limit, m
 async def test_a_conversation_outlasts_documents_that_share_a_system_prompt(target, caller):
     """One document fits beside the conversation, but two do not."""
     chat, system_prompt = Chat(target), text(70, 1)
-    async with swarm_of(target, 2, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 2, keep_seconds=600.0) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         await chat.begin(client)
         limit_memory(swarm)
         for row in range(3):
@@ -129,7 +129,7 @@ async def test_a_document_that_gives_way_to_the_next_is_written_to_the_disk(targ
 
 async def test_a_conversation_that_begins_during_a_batch_misses_once(target):
     batch, chat, again = documents(), Chat(target), []
-    async with swarm_of(target, 2, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 2, keep_seconds=600.0) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         await send(client, batch[:1])
         limit_memory(swarm)
         for turn in range(3):
@@ -139,7 +139,7 @@ async def test_a_conversation_that_begins_during_a_batch_misses_once(target):
 
 
 async def test_a_chat_that_kept_its_session_open_counts_as_a_conversation(target):
-    async with swarm_of(target, 2, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 2, keep_seconds=600.0) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         for turns in (1, 2):
             async with client.conversation(positions=200) as answers:
                 for turn in range(turns):

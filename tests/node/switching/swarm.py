@@ -7,7 +7,6 @@ from itertools import pairwise
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.network.identity import Identity
 from dsd_engine.weights.gguf import span_files
 from dsd_node.commands.start import serve
@@ -16,6 +15,7 @@ from dsd_node.switching.requests import read_report, submit
 from tests.conftest import eventually
 from tests.node.placement.test_newcomers import ROUND_SECONDS, Nodes, config, stopped
 from tests.ports import free_port
+from tests.swarm_client import swarm_client
 
 SMALL, LARGE = "dsd-embedded-drafter:F16", "dsd-embedded:F16"
 MEMORY = int(0.065 * 2**30)
@@ -85,7 +85,7 @@ class Swarm:
         return self.report
 
     async def answer(self, model, tokens=8):
-        async with Client([self.token], model, "none") as client:
+        async with swarm_client([self.token], model, "none") as client:
             return list((await client.generate(PROMPT, max_new_tokens=tokens)).token_ids)
 
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_node.switching.requests import Step
 from tests.node.placement.test_hours import survey_until
 from tests.node.switching.swarm import LARGE, SMALL, started
+from tests.swarm_client import swarm_client
 
 __all__ = ["started"]
 
@@ -14,7 +14,7 @@ __all__ = ["started"]
 async def test_two_nodes_switch_to_a_model_that_needs_both(started, monkeypatch):
     monkeypatch.setattr("dsd_node.membership.gossip.MIN_CALL_SECONDS", 60.0)  # A busy host must not make a node seem dead.
     async with started(SMALL) as swarm:
-        async with Client([swarm.token], SMALL, "none") as client:
+        async with swarm_client([swarm.token], SMALL, "none") as client:
             await survey_until(client, lambda found: [peer.state for peer in found.peers] == ["serving"] * 2)
         report = await swarm.use(LARGE)
         assert (report.step, report.detail) == (Step.DONE, f"the swarm serves {LARGE}")

@@ -49,7 +49,7 @@ def swarm(monkeypatch, tmp_path):
         cli.main(["bench", *arguments, *given], standalone_mode=False)
 
     client.question = question
-    monkeypatch.setattr(bench, "Client", lambda **_: client)
+    monkeypatch.setattr(bench, "SwarmClient", lambda _: client)
     swarm = SimpleNamespace(asked=[], text="In Paris.", run=run)
     return swarm
 

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import pytest
 from tokenizers import Tokenizer, models
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.drafters.auto import drafter_candidates
 from dsd_client.swarm.drafters.stored import stored_drafter
 from dsd_core.errors import OutOfCapacity, UnsupportedModel, UsageError
@@ -28,6 +27,7 @@ from tests.conftest import END, build_tokenizer
 from tests.engine.weights.gguf.hub import CHECKPOINT, REPOSITORY, serving
 from tests.engine.weights.gguf.small_model import write_model
 from tests.node.placement.test_newcomers import Nodes, config, stopped
+from tests.swarm_client import swarm_client
 
 QWEN2 = {"<|im_start|>": 151644}
 GENERAL = "Qwen3-0.6B-GGUF:Q8_0"
@@ -51,7 +51,7 @@ def ask(target, caplog):
 
     async def ask(join, drafter):
         caplog.clear()
-        async with Client(join, str(target), drafter) as client:
+        async with swarm_client(join, str(target), drafter) as client:
             result = await client.generate([5, 6], max_new_tokens=6, speculation="blocking", lookahead=2)
         target.greedy([5, 6], 6).assert_same(result.token_ids)
         loggers = ("dsd_client.swarm.drafters.auto", "dsd_engine.drafters.local")
@@ -218,7 +218,7 @@ async def test_a_drafter_recommendation_outlives_the_founder(target, hub, ask, c
         [founder] = await nodes.start(config([], model=str(target), layers="0:4", recommend_drafter=CHECKPOINT))
         [joiner] = await nodes.start(config([founder["join"]], layers="0:4"))
         await nodes.end(0)
-        async with Client([joiner["address"]], drafter="none") as client:
+        async with swarm_client([joiner["address"]], drafter="none") as client:
             holding = client._swarm.roster.directory.records[joiner["peer_id"]].holding
         assert (holding.drafter, holding.drafter_is_inherited) == (CHECKPOINT, True)
         assert await ask([joiner["address"]], "auto") == (f"{CHECKPOINT} and ngram", [])

@@ -6,10 +6,10 @@ import pytest
 import torch
 
 from dsd_client import SamplingParams
-from dsd_client.swarm.client import Client
 from dsd_core.errors import OutOfCapacity
 from tests.conftest import save
 from tests.engine.weights.gguf.twin import Twin
+from tests.swarm_client import swarm_client
 
 PROMPT = [5, 6, 7, 8, 9, 5, 6]
 SLOW = pytest.mark.faults("sessions")
@@ -31,7 +31,7 @@ async def test_nan_logits_fall_back_to_ngram_lookup(one_stage, target, broken, w
         name = str(Twin.of(broken, tmp_path / "drafter.gguf"))
     elif where == "peer":
         peers, name = [(await start_drafter(broken)).address], "swarm"
-    async with Client([*one_stage.addresses, *peers], str(target), name) as client:
+    async with swarm_client([*one_stage.addresses, *peers], str(target), name) as client:
         for sampling in (SamplingParams(), SamplingParams(temperature=1.0, seed=1)):
             result = await client.generate(PROMPT, max_new_tokens=8, sampling=sampling, speculation="blocking", lookahead=2)
             target.sampled(PROMPT, 8, sampling).assert_same(result.token_ids)
@@ -44,7 +44,7 @@ async def test_a_named_drafter_without_memory_falls_back_to_ngram_lookup(one_sta
     def fail(*_):
         raise error
 
-    async with Client(one_stage.addresses, str(target), str(drafter)) as client:
+    async with swarm_client(one_stage.addresses, str(target), str(drafter)) as client:
         monkeypatch.setattr(client._drafter.beside._span, "reserve", fail)
         result = await client.generate(PROMPT, max_new_tokens=8, speculation="blocking", lookahead=2)
     target.greedy(PROMPT, 8).assert_same(result.token_ids)
@@ -55,7 +55,7 @@ async def test_a_named_drafter_without_memory_falls_back_to_ngram_lookup(one_sta
 async def test_an_answer_outlives_its_drafter_and_the_next_one_drafts_again(one_stage, target, drafter, tmp_path, caplog):
     pytest.importorskip("xllamacpp")
     options = {"max_new_tokens": 24, "speculation": "blocking", "lookahead": 2}
-    async with Client(one_stage.addresses, str(target), str(Twin.of(drafter, tmp_path / "drafter.gguf"))) as client:
+    async with swarm_client(one_stage.addresses, str(target), str(Twin.of(drafter, tmp_path / "drafter.gguf"))) as client:
         process, tokens = client._drafter.beside._span.process, []
         async for chunk in client.stream(PROMPT, **options):
             tokens += chunk.token_ids

@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from dsd_client import SamplingParams
-from dsd_client.swarm.client import Client
 from tests.conftest import save, swarm_of
 from tests.engine.weights.gguf.twin import Twin
+from tests.swarm_client import swarm_client
 
 SAMPLED = SamplingParams(temperature=1.0, repetition_penalty=1.2, seed=4)
 PROMPT = [5, 6, 7]
@@ -34,7 +34,7 @@ async def test_the_output_is_exact_and_the_model_keeps_drafting(target, padded, 
     peers = [(await start_drafter(drafting)).address] if backend == "peer" else []
     async with (
         swarm_of(served) as swarm,
-        Client([*swarm.addresses, *peers], str(served), "swarm" if peers else str(drafting)) as client,
+        swarm_client([*swarm.addresses, *peers], str(served), "swarm" if peers else str(drafting)) as client,
     ):
         source = client._drafter
         for sampling in (SamplingParams(), SAMPLED):

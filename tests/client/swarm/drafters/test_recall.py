@@ -7,7 +7,6 @@ import pytest
 
 from dsd_client import SamplingParams
 from dsd_client.cli.commands.remember import remember
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.drafters.choice import draft_model_in
 from dsd_client.swarm.drafters.recall import MAX_CALLERS, DraftCaches
 from dsd_core.errors import UsageError
@@ -15,6 +14,7 @@ from dsd_core.speculation.schedules.plan import Measurements
 from dsd_core.speculation.tree import TokenTree
 from tests.client.conftest import Clients
 from tests.conftest import InProcessSwarm, TinyModel
+from tests.swarm_client import swarm_client
 
 PROMPT = "the quick brown fox jumps"
 MODES: list[dict[str, Any]] = [
@@ -69,7 +69,7 @@ async def test_a_repeated_request_needs_as_many_frames_without_memory_of_answers
 ) -> None:
     # A caller's acceptance rates are kept in any case, and would shape the second request's trees.
     monkeypatch.setattr("dsd_core.speculation.schedules.warm_start.WarmStartCache.give_back", lambda *_: None)
-    async with Client(swarms[2].addresses, str(target), "recall", memory_of_answers=False) as client:
+    async with swarm_client(swarms[2].addresses, str(target), "recall", memory_of_answers=False) as client:
         results = [await client.generate(PROMPT, max_new_tokens=40, speculation="blocking", lookahead=16) for _ in range(2)]
     assert results[0].stats.frames == results[1].stats.frames
 
@@ -78,14 +78,14 @@ async def test_a_repeated_request_needs_as_many_frames_without_memory_of_answers
 async def test_a_local_draft_model_keeps_prefixes_if_the_stages_do(
     swarms: dict[int, InProcessSwarm], target: TinyModel, drafter: TinyModel, keep: bool
 ) -> None:
-    async with Client(swarms[2].addresses, str(target), str(drafter), keep=keep, memory_of_answers=not keep) as client:
+    async with swarm_client(swarms[2].addresses, str(target), str(drafter), keep=keep, memory_of_answers=not keep) as client:
         await client.generate(PROMPT, max_new_tokens=8, speculation="blocking", lookahead=2, caller="alice")
         prefix = draft_model_in(client._drafter)._memory.best_prefix("alice", client.target.tokens(PROMPT))
     assert (prefix is not None) == keep
 
 
 async def test_recall_is_the_default_drafter(swarms: dict[int, InProcessSwarm], target: TinyModel) -> None:
-    async with Client(swarms[2].addresses, str(target)) as client:
+    async with swarm_client(swarms[2].addresses, str(target)) as client:
         assert (await client.generate(PROMPT, max_new_tokens=4)).stats.drafter == "recall"
 
 
@@ -109,7 +109,7 @@ async def test_remember_writes_a_draft_cache_that_another_client_can_load(
 ) -> None:
     file = tmp_path / "tiny.memory"
     await remember({"join": swarms[2].addresses, "model": str(target)}, file, minutes=0.02)
-    async with Client(swarms[2].addresses, str(target), f"recall:{file}") as client:
+    async with swarm_client(swarms[2].addresses, str(target), f"recall:{file}") as client:
         result = await client.generate(PROMPT, max_new_tokens=20)
     target.greedy(list(target.tokenizer(PROMPT)["input_ids"]), 20).assert_same(result.token_ids)
     assert result.stats.drafted > 0

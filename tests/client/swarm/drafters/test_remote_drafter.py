@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from dsd_client import SamplingParams
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.conversation_options import ChatKey
 from dsd_client.swarm.drafters import remote as module
 from dsd_client.swarm.drafters.recall import RecallSource
@@ -35,6 +34,7 @@ from testbed.simulation.world import simulated
 from tests.client.conftest import PROMPT
 from tests.client.swarm.drafters.conftest import Answer, DrafterNode
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel, eventually
+from tests.swarm_client import swarm_client
 
 Start = Callable[..., Awaitable[DrafterNode]]
 Script = Callable[[Answer], Awaitable[DrafterNode]]
@@ -51,7 +51,7 @@ def reference(target: TinyModel) -> Any:
 
 async def answer(swarm: InProcessSwarm, target: TinyModel, *nodes: DrafterNode, **options: Any) -> Any:
     join = [*swarm.addresses, *(node.address for node in nodes)]
-    async with Client(join, str(target), "swarm") as client:
+    async with swarm_client(join, str(target), "swarm") as client:
         return await client.generate(PROMPT, max_new_tokens=NEW, **BLOCKING | options)
 
 
@@ -62,7 +62,7 @@ async def test_a_remote_drafter_gives_the_same_output_as_a_local_one(
     node = await start_drafter(drafter)
     for sampling in (SamplingParams(), SamplingParams(temperature=0.8, seed=3)):
         ours = await answer(two_stages, target, node, sampling=sampling)
-        async with Client(two_stages.addresses, str(target), str(drafter)) as client:
+        async with swarm_client(two_stages.addresses, str(target), str(drafter)) as client:
             local = await client.generate(PROMPT, max_new_tokens=NEW, sampling=sampling, **BLOCKING)
         assert ours.token_ids == local.token_ids
         assert ours.stats.accepted > NEW / 4
@@ -80,7 +80,7 @@ async def test_the_remote_kv_cache_grows_with_the_text(
     share = Span.load(drafter.source, range(LAYERS)).kv_bytes(100)
     node = await start_drafter(drafter, Limits(4 * share))
     async with (
-        Client([*two_stages.addresses, node.address], str(target), "swarm") as client,
+        swarm_client([*two_stages.addresses, node.address], str(target), "swarm") as client,
         client.conversation(positions=250, **BLOCKING) as talk,
     ):
         tokens = [token async for chunk in talk.ask([5, 6, 7], max_new_tokens=47) for token in chunk.token_ids]
@@ -94,7 +94,7 @@ async def test_a_session_that_asks_for_no_drafts_is_no_served_request(start_draf
     monkeypatch.setattr(module.SwarmDrafter, "propose", lambda self, *given, **named: self._fallback.propose(*given, **named))
     node = await start_drafter(drafter)
     async with (
-        Client([*two_stages.addresses, node.address], str(target), "swarm") as client,
+        swarm_client([*two_stages.addresses, node.address], str(target), "swarm") as client,
         client.conversation(positions=100, **BLOCKING) as conversation,
     ):
         assert [chunk async for chunk in conversation.ask([5, 6, 7], max_new_tokens=4)]
@@ -110,7 +110,7 @@ async def test_every_stage_and_the_drafter_count_each_request_of_a_conversation(
     metrics = [*(stage.metrics for stage in two_stages.nodes), node.service._metrics]
     before = [each.served_requests for each in metrics]
     async with (
-        Client([*two_stages.addresses, node.address], str(target), "swarm") as client,
+        swarm_client([*two_stages.addresses, node.address], str(target), "swarm") as client,
         client.conversation(positions=100, **BLOCKING) as conversation,
     ):
         for _ in range(3):
@@ -207,7 +207,7 @@ async def test_drafting_falls_back_to_ngram_lookup_when_the_peer_dies(
     node = await start_drafter(drafter)
     tokens: list[int] = []
     async with (
-        Client([*two_stages.addresses, node.address], str(target), "swarm") as client,
+        swarm_client([*two_stages.addresses, node.address], str(target), "swarm") as client,
         client.conversation(positions=200, **BLOCKING) as answers,
     ):
         async for chunk in answers.ask(client.target.tokens(PROMPT), max_new_tokens=NEW):
@@ -232,7 +232,7 @@ async def test_drafting_resumes_after_the_peer_closed_an_idle_session(
     monkeypatch.setattr(module, "SEARCH_INTERVAL_SECONDS", 0.0)
     node = await start_drafter(drafter)
     async with (
-        Client([*two_stages.addresses, node.address], str(target), "swarm") as client,
+        swarm_client([*two_stages.addresses, node.address], str(target), "swarm") as client,
         client.conversation(positions=200, **BLOCKING) as answers,
     ):
         drafts: Any = answers._conversation._drafter.drafter  # type: ignore[union-attr]
@@ -251,7 +251,7 @@ async def test_drafting_falls_back_to_ngram_lookup_when_the_channel_closes_mid_r
     """gRPC reports a closed channel by cancelling the pending read, although no task was cancelled."""
     node = await script(lambda _: asyncio.Event().wait())
     async with (
-        Client([*two_stages.addresses, node.address], str(target), "swarm") as client,
+        swarm_client([*two_stages.addresses, node.address], str(target), "swarm") as client,
         client.conversation(positions=200, **BLOCKING) as answers,
     ):
 
@@ -285,7 +285,7 @@ async def test_a_false_claim_to_a_drafters_address_does_not_disturb_drafting(
 
     node = await script(lambda _: meanwhile())
     address = Address.parse(node.address)
-    async with Client([*two_stages.addresses, node.address], str(target), "swarm") as client:
+    async with swarm_client([*two_stages.addresses, node.address], str(target), "swarm") as client:
         assert client._swarm is not None
         swarm = client._swarm
         result = await client.generate(PROMPT, max_new_tokens=NEW, **BLOCKING)
@@ -354,7 +354,7 @@ async def test_an_unexpected_error_in_peer_discovery_propagates(
 
     thread = ComputeThread("ngram")
     drafters = SwarmSource(find, NgramSource(thread), target.source.vocab_size)
-    async with Client(two_stages.addresses, str(target), drafters) as client:
+    async with swarm_client(two_stages.addresses, str(target), drafters) as client:
         with pytest.raises(ZeroDivisionError):
             await client.generate(PROMPT, max_new_tokens=8, **BLOCKING)
     thread.close()
@@ -408,7 +408,7 @@ async def test_a_failed_peer_is_avoided_until_its_penalty_expires(
 
     thread = VirtualComputeThread("ngram")
     drafters = SwarmSource(find, NgramSource(thread), target.source.vocab_size)
-    async with Client(two_stages.addresses, str(target), drafters) as client:
+    async with swarm_client(two_stages.addresses, str(target), drafters) as client:
         names = []
         for _ in range(3):
             names.append((await client.generate(PROMPT, max_new_tokens=8, **BLOCKING)).stats.drafter)
@@ -425,7 +425,7 @@ async def test_an_abandoned_request_does_not_count_as_a_peer_failure(
     script: Script, two_stages: InProcessSwarm, target: TinyModel, caplog: pytest.LogCaptureFixture
 ) -> None:
     slow = await script(lambda _: asyncio.Event().wait())
-    async with Client([*two_stages.addresses, slow.address], str(target), "swarm") as client:
+    async with swarm_client([*two_stages.addresses, slow.address], str(target), "swarm") as client:
         async with client.conversation(positions=200) as answers:
             async for _ in answers.ask(client.target.tokens(PROMPT), max_new_tokens=NEW):
                 if slow.service.asked:
@@ -453,7 +453,7 @@ async def test_a_drafter_node_prefills_only_the_new_tokens_of_the_same_caller(
 
     monkeypatch.setattr(ModelDrafter, "_rows", counted)
     prompt = [5 + index % 40 for index in range(150)]
-    async with Client([*two_stages.addresses, node.address], str(target), "swarm", keep=keep) as client:
+    async with swarm_client([*two_stages.addresses, node.address], str(target), "swarm", keep=keep) as client:
         first = await client.generate(prompt, max_new_tokens=4, caller="ann", **BLOCKING)
         await eventually(lambda: node.sessions == 0)
         rows.clear()
@@ -468,7 +468,7 @@ async def test_a_drafter_node_prefills_only_the_new_tokens_of_the_same_caller(
 async def test_a_drafter_that_is_banned_in_mid_conversation_sees_no_further_token(script, two_stages, target, monkeypatch):
     node = await script(lambda asked: StreamDraftsResponse(runs=[0] * len(asked.tail_lengths)))
     async with (
-        Client([*two_stages.addresses, node.address], str(target), "swarm") as client,
+        swarm_client([*two_stages.addresses, node.address], str(target), "swarm") as client,
         client.conversation(positions=100, **BLOCKING) as talk,
     ):
         _ = [chunk async for chunk in talk.ask([5, 6, 7], max_new_tokens=4)]
@@ -483,7 +483,7 @@ async def test_a_drafter_that_is_banned_in_mid_conversation_sees_no_further_toke
 async def test_a_drafter_node_drops_the_prefix_of_a_deleted_chat(start_drafter, two_stages, target, drafter):
     node = await start_drafter(drafter)
     memory, join = node.service._memory, [*two_stages.addresses, node.address]
-    async with Client(join, str(target), "swarm") as client, in_background(node.service.expire_prefixes()):
+    async with swarm_client(join, str(target), "swarm") as client, in_background(node.service.expire_prefixes()):
         for name in ("kept", "deleted"):
             await client.generate(PROMPT, max_new_tokens=NEW, chat_key=ChatKey(name), **BLOCKING)
         await eventually(lambda: len(memory._prefixes) == 2)

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.drafters import sizing
 from dsd_client.swarm.drafters.choice import draft_model_in
 from dsd_client.swarm.peers.stage import CPU_SALT
@@ -23,6 +22,7 @@ from tests.conftest import END, eventually
 from tests.core.planning.test_drafter_choice import FAMILY
 from tests.engine.weights.gguf.hub import CHECKPOINT, REPOSITORY
 from tests.engine.weights.gguf.small_model import write_model
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("sessions")
 
@@ -35,7 +35,7 @@ def world(hub, one_stage, target, monkeypatch):  # noqa: F811
     """A family of two sizes, and a pipeline across an ocean."""
     write_model(hub.directory / "larger-Q4_0.gguf")
     state = SimpleNamespace(round=OCEAN, free_bytes=8e9, downloads=[], may_finish=threading.Event(), hub=hub)
-    state.client = lambda drafter: Client(one_stage.addresses, str(target), drafter)
+    state.client = lambda drafter: swarm_client(one_stage.addresses, str(target), drafter)
     state.may_finish.set()
 
     def download(name, on_progress=None):

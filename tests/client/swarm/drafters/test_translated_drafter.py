@@ -9,7 +9,6 @@ import pytest
 import torch
 
 from dsd_client import SamplingParams
-from dsd_client.swarm.client import Client
 from dsd_core.speculation.drafting.contexts import Contexts
 from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_engine.drafters.local import load_drafter
@@ -17,6 +16,7 @@ from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.model.drafter import ModelDrafter
 from tests.conftest import POSITIONS, save, swarm_of
 from tests.engine.weights.gguf.twin import Twin
+from tests.swarm_client import swarm_client
 
 pytest.importorskip("xllamacpp")
 
@@ -62,7 +62,7 @@ async def test_a_deterministic_swarm_gives_the_text_of_plain_decoding_and_accept
     # A random model is never right again once it has read a token in pieces.
     shared = replace(SAMPLED, logit_bias=tuple((len(target.tokenizer) - 1 - rank, -100.0) for rank in range(LACKING)))
     served = Deterministic.of(target, tmp_path / "target.gguf")
-    async with swarm_of(served, 2) as swarm, Client(swarm.addresses, str(served), str(drafting)) as client:
+    async with swarm_of(served, 2) as swarm, swarm_client(swarm.addresses, str(served), str(drafting)) as client:
         for options in ({"sampling": SamplingParams()}, {"sampling": SAMPLED, "schema": SCHEMA}, {"sampling": shared}):
             plain = await client.generate(PROMPT, max_new_tokens=12, speculation="off", **options)
             for mode in ({}, {"speculation": "blocking", "lookahead": 2}):

@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock
 import pytest
 import pytest_asyncio
 
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.peers import peer_list
 from dsd_client.swarm.peers.contact import Contact
 from dsd_client.swarm.peers.model_choice import find_target
@@ -42,6 +42,7 @@ from dsd_node.membership.swarm_membership import SwarmMembership, find_seeds
 from testbed.simulation.machine import Computer
 from testbed.simulation.world import World, simulated
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel, eventually
+from tests.swarm_client import swarm_client
 
 SECONDS = 20.0
 NO_CHANNEL: Any = None
@@ -103,7 +104,7 @@ async def members(target: TinyModel) -> AsyncIterator[Members]:
 
 
 async def answer(target: TinyModel, join: Sequence[str] = (), data_dir: Path | None = None) -> tuple[int, ...]:
-    async with Client(join, str(target), "none", data_dir=data_dir, timeout=10) as client:
+    async with swarm_client(join, str(target), "none", data_dir=data_dir, timeout=10) as client:
         result = await client.generate("the quick", max_new_tokens=6, speculation="off")
     return tuple(result.token_ids)
 
@@ -182,7 +183,7 @@ def named(members: Members, model: TinyModel, layers: range = range(LAYERS)) -> 
 async def test_the_model_defaults_to_the_one_that_the_swarm_serves(members: Members, target: TinyModel) -> None:
     first = await members.start(range(2), claims=named(members, target, range(2)))
     await members.start(range(2, LAYERS), [first.address], claims=named(members, target, range(2, LAYERS)))
-    async with Client([first.address]) as client:
+    async with swarm_client([first.address]) as client:
         assert client.target.name == str(target)
         assert tuple((await client.generate("the quick", max_new_tokens=6)).token_ids) == await answer(target, [first.address])
 
@@ -195,7 +196,7 @@ async def test_a_swarm_with_several_models_requires_a_model_name(
     others = Members(stranger, members.swarm, members.memberships, members.running)
     await others.start(range(LAYERS), [first.address], claims=named(others, stranger))
     with pytest.raises(UsageError, match="several models; name one of them with --model") as caught:
-        await Client([first.address]).__aenter__()
+        await swarm_client([first.address]).__aenter__()
     assert str(target) in str(caught.value)
     assert str(stranger) in str(caught.value)
     assert len(await answer(target, [first.address])) == 6
@@ -216,7 +217,7 @@ async def test_the_embedded_model_is_the_default_among_several(monkeypatch: pyte
 async def test_a_swarm_model_that_is_not_found_locally_requires_a_model_name(members: Members, target: TinyModel) -> None:
     node = await members.start(range(LAYERS), claims=replace(members.holding(range(LAYERS)), model="/home/mia/model"))
     with pytest.raises(ModelNotFound, match=r"serves '/home/mia/model'.* name your copy with --model"):
-        await Client([node.address]).__aenter__()
+        await swarm_client([node.address]).__aenter__()
 
 
 @pytest.mark.sampled("sessions")
@@ -246,7 +247,7 @@ def claim(address: Address, holding: Holding, peer: PeerId | None = None) -> Pee
     return PeerRecord(peer, b"", 1, 60, PROTOCOL_VERSION, (address,), Role.TARGET, State.SERVING, holding, Capacity(1000, 1000))
 
 
-def known(client: Client) -> Swarm:
+def known(client: SwarmClient) -> Swarm:
     assert client._swarm is not None
     return client._swarm
 
@@ -263,7 +264,7 @@ async def test_false_records_do_not_evict_the_channel_of_a_lane(
     """The records claim the lane's own address, and there are more of them than the channel limit."""
     monkeypatch.setattr(shared_channels, "MAX_CHANNELS", 3)
     address = Address.parse(two_stages.addresses[1])
-    async with Client(two_stages.addresses, str(target), "none", timeout=20) as client:
+    async with swarm_client(two_stages.addresses, str(target), "none", timeout=20) as client:
         async with client.conversation(positions=80, speculation="off") as answers:
             async for _ in answers.ask([5, 6, 7], max_new_tokens=40):
                 await known(client).dialler.dial(Contact(address, Secure.from_data_dir(None).peer_id))
@@ -277,7 +278,7 @@ async def test_known_good_peers_get_channels_first_when_records_exceed_the_limit
 ) -> None:
     monkeypatch.setattr(shared_channels, "MAX_CHANNELS", 4)
     node, holding = one_stage.nodes[0], members.holding(range(LAYERS))
-    async with Client([node.address], str(target), "none") as client:
+    async with swarm_client([node.address], str(target), "none") as client:
         swarm, shape = known(client), client.target.shape
         swarm.roster.directory.named.clear()
         claims = [claim(Address("127.0.0.1", port), holding) for port in range(1, 8)]
@@ -364,7 +365,7 @@ async def test_a_false_record_neither_displaces_a_node_nor_replaces_a_dead_one(
 ) -> None:
     first, last = await new_swarm.start(target, range(2)), await new_swarm.start(target, range(2, LAYERS))
     address = Address.parse(last.address)
-    async with Client([first.address, last.address], str(target), "none") as client:
+    async with swarm_client([first.address, last.address], str(target), "none") as client:
         swarm, shape = known(client), client.target.shape
         hear(swarm, claim(address, members.holding(range(2, LAYERS))))
         assert [stage.peer for stage in (await swarm._choose(shape, ANY)).pipeline] == [first.peer, last.peer]
@@ -379,7 +380,7 @@ async def test_a_false_record_neither_displaces_a_node_nor_replaces_a_dead_one(
 async def test_known_peers_survive_an_incomplete_list_from_a_restarted_node(members: Members, target: TinyModel) -> None:
     first = await members.start(range(2))
     last = await members.start(range(2, LAYERS), [first.address])
-    async with Client([first.address], str(target), "none") as client:
+    async with swarm_client([first.address], str(target), "none") as client:
         swarm, shape = known(client), client.target.shape
         hear(swarm, claim(Address.parse(first.address), members.holding(range(2)), first.peer))
         assert [stage.peer for stage in (await swarm._choose(shape, ANY)).pipeline] == [first.peer, last.peer]
@@ -434,7 +435,7 @@ async def test_a_private_swarm_serves_clients_with_its_join_token(members: Membe
 async def test_a_client_without_a_model_or_a_token_does_not_wait_for_a_private_swarm(members, caplog):
     first = await members.start(range(LAYERS), private=True)
     with caplog.at_level(logging.INFO), pytest.raises(Refused, match="this swarm is private"):
-        async with Client([str(first.address)]):
+        async with swarm_client([str(first.address)]):
             pass
     assert "does not say yet" not in caplog.text
 
@@ -443,4 +444,4 @@ def test_join_tokens_of_different_swarms_are_refused(target: TinyModel) -> None:
     public = JoinToken(((Address("127.0.0.1", 1), Secure.from_data_dir(None).peer_id),)).encode()
     private = JoinToken(((Address("127.0.0.1", 1), Secure.from_data_dir(None).peer_id),), b"swarm", b"s" * 32).encode()
     with pytest.raises(UsageError, match="different swarms"):
-        Client([public, private], str(target))
+        swarm_client([public, private], str(target))

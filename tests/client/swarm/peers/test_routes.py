@@ -8,7 +8,7 @@ import grpc.aio
 import pytest
 
 from dsd_client.cli.emulation.link import Link
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.peers.pipeline_choice import RouteConstraints, links_of
 from dsd_client.swarm.peers.stage import Decoding, Stage
 from dsd_client.swarm.peers.swarm import Swarm
@@ -28,6 +28,7 @@ from dsd_core.wire.hidden import DType, dtype_to_wire
 from dsd_core.wire.v1 import stage_pb2
 from tests.conftest import CALLER, LAYERS, InProcessSwarm, TinyModel
 from tests.core.membership.conftest import record_of
+from tests.swarm_client import swarm_client
 
 FAR = 0.05
 """Seconds one way."""
@@ -43,7 +44,7 @@ async def behind_links(stack: AsyncExitStack, swarm: InProcessSwarm) -> list[Lin
     return [await stack.enter_async_context(Link(Address.parse(address))) for address in swarm.addresses]
 
 
-async def route(client: Client, prompt: list[int]) -> list[str]:
+async def route(client: SwarmClient, prompt: list[int]) -> list[str]:
     """Return the route of a request whose tokens each take a round trip. A node that decodes ahead would hide its link."""
     taken = [chunk.route async for chunk in client.stream(prompt, max_new_tokens=2, schedule="plain")]
     assert len(set(taken)) == 1
@@ -58,7 +59,7 @@ async def test_the_lowest_latency_pipeline_is_chosen(target: TinyModel, new_swar
         links = await behind_links(stack, new_swarm)
         addresses = [str(link.address) for link in links]
         links[0].delay = links[3].delay = FAR
-        client = await stack.enter_async_context(Client(addresses, str(target), "none"))
+        client = await stack.enter_async_context(swarm_client(addresses, str(target), "none"))
         assert await route(client, prompt) == [addresses[1], addresses[2]]
 
 
@@ -90,7 +91,7 @@ async def test_new_conversations_follow_changes_in_link_latency(
     async with AsyncExitStack() as stack:
         one, other = await behind_links(stack, new_swarm)
         other.delay = FAR
-        client = await stack.enter_async_context(Client([str(one.address), str(other.address)], str(target), "none"))
+        client = await stack.enter_async_context(swarm_client([str(one.address), str(other.address)], str(target), "none"))
         assert await route(client, prompt) == [str(one.address)]
         monkeypatch.setattr("dsd_client.swarm.peers.roster.PEER_CACHE_SECONDS", 0.0)  # else a chain is good for a moment
         one.delay, other.delay = FAR, 0.0
@@ -108,7 +109,7 @@ async def test_a_running_conversation_moves_to_a_clearly_faster_pipeline(
     async with AsyncExitStack() as stack:
         one, other = await behind_links(stack, new_swarm)
         other.delay = FAR
-        client = await stack.enter_async_context(Client([str(one.address), str(other.address)], str(target), "none"))
+        client = await stack.enter_async_context(swarm_client([str(one.address), str(other.address)], str(target), "none"))
         routes, token_ids = [], []
         async for chunk in client.stream(prompt, max_new_tokens=60, schedule="plain"):
             routes.append(chunk.route)

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from dsd_client.cli.commands.status import status
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.peers.roster import PEER_CACHE_SECONDS
 from dsd_core.address import Address
 from dsd_core.errors import NoPeers, NotCovered, Refused
@@ -18,6 +17,7 @@ from dsd_node.limits.admission import AdmissionPhase
 from testbed.simulation.world import simulated
 from tests.client.swarm.peers.test_discovery import Members, members
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel
+from tests.swarm_client import swarm_client
 
 __all__ = ["members"]
 
@@ -103,7 +103,7 @@ async def test_a_banned_peer_is_not_in_the_route(
     [banned] = [peer for peer in peers if peer["state"] == "banned"]
     assert (banned["peer_id"], banned["layers"]) == (whole.peer, [0, LAYERS])
     assert "false verdicts" in banned["problem"]
-    async with Client([whole.address], str(target), "none", data_dir=tmp_path) as client:
+    async with swarm_client([whole.address], str(target), "none", data_dir=tmp_path) as client:
         assert [peer.address for peer in await client.peers() if peer.in_route] == [half.address for half in halves]
 
     BannedPeers(tmp_path).ban(halves[1].peer, "")
@@ -118,7 +118,7 @@ async def test_client_peers_reports_serving_suspected_and_draining_states(member
     gone = await members.start(range(2), [first.address])
     leaving = await members.start(range(2, LAYERS), [first.address])
     leaving.service._admission.phase = AdmissionPhase.DRAINING
-    async with Client([first.address], str(target), "none") as client:
+    async with swarm_client([first.address], str(target), "none") as client:
         await members.kill(gone)
         suspect_for_long(members, gone)
         await asyncio.sleep(PEER_CACHE_SECONDS)

@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.peers.trust_list import trusted_nodes
 from dsd_core.cli.settings import config_file
 from dsd_core.errors import NotCovered, UsageError
@@ -15,6 +14,7 @@ from testbed.simulation.world import simulated
 from tests.client.swarm.peers.test_discovery import members  # noqa: F401
 from tests.client.swarm.peers.test_trusted_nodes import club, token
 from tests.core.network.trust.test_invitations import CODE, GUEST
+from tests.swarm_client import swarm_client
 
 # ruff: noqa: F811
 
@@ -49,7 +49,7 @@ async def test_the_sdk_sends_no_prompt_to_a_node_that_the_settings_omit(members,
     nodes = await club(members, "north")
     set_trust(source, "east")
     with pytest.raises(NotCovered, match="not in --trust"):
-        async with Client(token(GUEST, nodes), str(target), "none", timeout=0.5) as client:
+        async with swarm_client(token(GUEST, nodes), str(target), "none", timeout=0.5) as client:
             await client.generate([1, 2, 3], max_new_tokens=1)
     assert not nodes[0].engine.stores
 
@@ -71,4 +71,4 @@ def test_a_saved_list_does_not_apply_to_another_swarm(set_trust):
 def test_an_empty_list_is_an_error_that_names_its_source(set_trust, source, value):
     set_trust(source, value)
     with pytest.raises(UsageError, match=r"config\.toml: trust|\$DSD_TRUST"):
-        Client(CODE.encode())
+        swarm_client(CODE.encode())

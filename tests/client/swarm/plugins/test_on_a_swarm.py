@@ -8,7 +8,6 @@ import traceback
 import pytest
 
 from dsd_client import Client, DraftedToken, Fate, Origin, PluginFailed, SamplingParams
-from dsd_client.swarm.client import Client as SwarmClient
 from dsd_client.swarm.conversation_options import complete
 from dsd_client.swarm.plugins.drafter import PluginSource
 from dsd_client.swarm.plugins.runner import PluginRunner
@@ -18,6 +17,7 @@ from dsd_core.speculation.drafting.guessers import NgramGuesser
 from dsd_engine.drafters.local import NgramSource
 from tests.client.swarm.session.test_auditing import heard, start, strikes
 from tests.conftest import eventually
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("sessions")
 
@@ -109,7 +109,7 @@ async def test_dsds_own_rule_decides_the_same_as_a_plugin(swarms, target, drafte
 async def test_a_rule_that_accepts_anything_passes_every_audit(new_swarm, target, drafter, speculation, monkeypatch):
     monkeypatch.setattr("dsd_core.speculation.schedules.guard.MAX_DEFICIT", 1e9)
     nodes = await start(new_swarm, target, 3)
-    async with SwarmClient([node.address for node in nodes], str(target), str(drafter), audit=1.0) as client:
+    async with swarm_client([node.address for node in nodes], str(target), str(drafter), audit=1.0) as client:
         auditor, options = client._shared.auditor, DRAFTING | {"max_tokens": 48, "speculation": speculation}
         result = await client.generate(PROMPT, acceptance=anything, **options)
         await heard(auditor)

@@ -13,7 +13,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from dsd_client import Origin, SamplingParams
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.peers.contact import Contact
 from dsd_client.swarm.peers.stage import Stage
 from dsd_client.swarm.session.auditing import Auditor, Claim
@@ -28,6 +28,7 @@ from dsd_core.wire.hidden import DType
 from dsd_core.wire.v1 import stage_pb2
 from dsd_engine.model.shape import ModelShape
 from tests.conftest import CALLER, LAYERS, InProcessNode, InProcessSwarm, TinyModel
+from tests.swarm_client import swarm_client
 
 PROMPT = [5, 6, 7, 8, 9]
 WHOLE = range(LAYERS)
@@ -53,8 +54,10 @@ def make_liar(node: InProcessNode, lie=lie) -> None:
 
 
 @asynccontextmanager
-async def auditing(nodes: Sequence[InProcessNode], model: TinyModel, **options: Any) -> AsyncIterator[tuple[Client, Auditor]]:
-    async with Client([node.address for node in nodes], str(model), "none", **{"audit": 0.05} | options) as client:
+async def auditing(
+    nodes: Sequence[InProcessNode], model: TinyModel, **options: Any
+) -> AsyncIterator[tuple[SwarmClient, Auditor]]:
+    async with swarm_client([node.address for node in nodes], str(model), "none", **{"audit": 0.05} | options) as client:
         assert client._shared.auditor is not None
         yield client, client._shared.auditor
 
@@ -74,7 +77,7 @@ def strikes(auditor: Auditor, nodes: Sequence[InProcessNode]) -> list[int]:
 
 
 async def answer_at(
-    client: Client, node: InProcessNode, nodes: Sequence[InProcessNode], prompt: Sequence[int] = PROMPT
+    client: SwarmClient, node: InProcessNode, nodes: Sequence[InProcessNode], prompt: Sequence[int] = PROMPT
 ) -> list[int]:
     """An answer of one node, however the routes are just now."""
     others = frozenset(other.peer for other in nodes if other is not node)
@@ -194,7 +197,7 @@ async def test_relaxed_output_from_two_lanes_passes_audits(
     sampling = SamplingParams(temperature=0.9, seed=11)
     lax: Any = {"acceptance": "adaptive", "tolerance": 20.0, "latency_factor": 1.0, "speculation": "blocking", "lookahead": 4}
     claims: list[Claim] = []
-    async with Client([node.address for node in nodes], str(target), str(drafter), audit=1.0) as client:
+    async with swarm_client([node.address for node in nodes], str(target), str(drafter), audit=1.0) as client:
         auditor = client._shared.auditor
         assert auditor is not None
         hear = auditor.submit_claim
@@ -271,7 +274,7 @@ async def test_a_ban_outlives_the_client(new_swarm: InProcessSwarm, target: Tiny
         await answer_at(client, nodes[0], nodes)
         await heard(auditor)
     with pytest.raises((NotCovered, Refused), match="banned"):
-        async with Client([nodes[0].address], str(target), "none", data_dir=tmp_path / "keys", insecure_loopback=False):
+        async with swarm_client([nodes[0].address], str(target), "none", data_dir=tmp_path / "keys", insecure_loopback=False):
             pass
 
 
@@ -305,7 +308,7 @@ async def test_an_audit_is_abandoned_when_its_channel_closes_and_the_next_one_ru
 
 
 async def test_audit_none_disables_the_auditor(one_stage: InProcessSwarm, target: TinyModel) -> None:
-    async with Client(one_stage.addresses, str(target), "none", audit=None) as client:
+    async with swarm_client(one_stage.addresses, str(target), "none", audit=None) as client:
         await client.generate(PROMPT, max_new_tokens=2)
         assert client._shared.auditor is None
 
@@ -313,7 +316,7 @@ async def test_audit_none_disables_the_auditor(one_stage: InProcessSwarm, target
 @pytest.mark.parametrize("share", [0.0, -0.1, 1.1, math.nan])
 def test_an_audit_share_out_of_range_is_refused(share: float) -> None:
     with pytest.raises(UsageError, match="share"):
-        Client(audit=share)
+        swarm_client(audit=share)
 
 
 def test_strikes_persist_on_disk(tmp_path: Path) -> None:

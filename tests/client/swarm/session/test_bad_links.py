@@ -13,7 +13,7 @@ import pytest
 import pytest_asyncio
 
 from dsd_client.cli.emulation.link import Link, Way
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.failover import search
 from dsd_client.swarm.peers import pipeline_finder
 from dsd_client.swarm.peers.swarm import Swarm
@@ -26,6 +26,7 @@ from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_node.rpc import stage as service
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel, eventually
+from tests.swarm_client import swarm_client
 
 TOKENS = 40
 
@@ -38,12 +39,14 @@ async def links(two_stages: InProcessSwarm) -> AsyncIterator[list[Link]]:
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def client(links: list[Link], target: TinyModel, drafter: TinyModel) -> AsyncIterator[Client]:
-    async with Client([str(link.address) for link in links], str(target), str(drafter)) as client:
+async def client(links: list[Link], target: TinyModel, drafter: TinyModel) -> AsyncIterator[SwarmClient]:
+    async with swarm_client([str(link.address) for link in links], str(target), str(drafter)) as client:
         yield client
 
 
-async def disturbed(client: Client, prompt: Sequence[int], disturb: Callable[[], None]) -> tuple[list[int], DsdError | None]:
+async def disturbed(
+    client: SwarmClient, prompt: Sequence[int], disturb: Callable[[], None]
+) -> tuple[list[int], DsdError | None]:
     """The tokens of an answer that is disturbed after its first chunk, and how it failed if it did."""
     token_ids: list[int] = []
     failure: DsdError | None = None
@@ -65,7 +68,7 @@ async def disturbed(client: Client, prompt: Sequence[int], disturb: Callable[[],
 @pytest.mark.faults("sessions")
 @pytest.mark.parametrize("index", [0, 1])
 async def test_a_stalled_link_does_not_change_the_output(
-    client: Client, links: list[Link], two_stages: InProcessSwarm, target: TinyModel, prompt: list[int], index: int
+    client: SwarmClient, links: list[Link], two_stages: InProcessSwarm, target: TinyModel, prompt: list[int], index: int
 ) -> None:
     link, loop = links[index], asyncio.get_running_loop()
 
@@ -82,7 +85,7 @@ async def test_a_stalled_link_does_not_change_the_output(
 @pytest.mark.parametrize("trouble", [Link.reset, Link.corrupt], ids=["reset", "corrupt"])
 @pytest.mark.parametrize("index", [0, 1])
 async def test_a_broken_link_never_commits_a_wrong_token(
-    client: Client,
+    client: SwarmClient,
     links: list[Link],
     two_stages: InProcessSwarm,
     target: TinyModel,
@@ -118,7 +121,7 @@ async def test_opening_a_session_is_retried_when_the_connection_breaks(
     node.engine.reserve = break_and_reserve  # type: ignore[method-assign]
     async with (
         Link(Address.parse(node.address)) as link,
-        Client([str(link.address)], str(target), str(drafter)) as client,
+        swarm_client([str(link.address)], str(target), str(drafter)) as client,
     ):
         result = await client.generate(prompt, max_new_tokens=TOKENS, speculation=speculation)
         target.greedy(prompt, TOKENS).assert_same(result.token_ids)
@@ -159,7 +162,7 @@ async def test_opening_a_session_gives_up_when_the_connection_keeps_breaking(
         return await reserve(slots)
 
     node.engine.reserve = break_and_reserve  # type: ignore[method-assign]
-    async with Link(Address.parse(node.address)) as link, Client([str(link.address)], str(target), "none") as client:
+    async with Link(Address.parse(node.address)) as link, swarm_client([str(link.address)], str(target), "none") as client:
         with pytest.raises(NoPeers, match="went away"):
             await client.generate(prompt, max_new_tokens=TOKENS)
     await new_swarm.is_free()
@@ -205,7 +208,7 @@ async def test_a_peer_that_is_back_is_found_without_waiting_for_the_reconnect_ba
 
     monkeypatch.setattr(grpc.aio, "secure_channel", with_long_backoff)
     monkeypatch.setattr(pipeline_finder, "PROBE_WAIT_SECONDS", 20.0)
-    async with Client([str(link.address) for link in links], str(target), "none") as client:
+    async with swarm_client([str(link.address) for link in links], str(target), "none") as client:
         swarm, shape = client._swarm, client.target.shape
         links[0].cut()
         swarm.invalidate_pipelines()

@@ -10,8 +10,8 @@ from dsd_client.gateway.engine.admission import Admission, AdmissionConfig
 from dsd_client.gateway.monitoring.metrics import Metrics
 from dsd_client.gateway.protocol.events import Finished
 from dsd_client.gateway.protocol.telemetry import telemetry
-from dsd_client.swarm.client import Client
 from tests.conftest import LAYERS, swarm_of
+from tests.swarm_client import swarm_client
 
 PROMPT = np.random.default_rng(0).integers(1, 300, 200).tolist()
 CHANGED = [*PROMPT[:20], 301, *PROMPT[20:]]
@@ -26,7 +26,7 @@ def miss(result):
 
 
 async def test_a_changed_prompt_and_an_eviction_are_named_to_their_caller_only(target):
-    async with swarm_of(target, 2, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 2, keep_seconds=600.0) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         first, changed = await ask(client, PROMPT), await ask(client, CHANGED)
         assert miss(first) == ("", None, "")
         assert miss(changed) == ("prompt_changed", 20, "the prompt changed at token 20")
@@ -48,7 +48,7 @@ async def test_a_changed_prompt_and_an_eviction_are_named_to_their_caller_only(t
 async def test_a_conversation_whose_node_has_died_says_that_the_pipeline_moved(target):
     async with swarm_of(target, 1, keep_seconds=600.0) as swarm:
         await swarm.start(target, range(LAYERS), keep_seconds=600.0)
-        async with Client(swarm.addresses, str(target), "none", audit=None) as client:
+        async with swarm_client(swarm.addresses, str(target), "none", audit=None) as client:
             await ask(client, PROMPT)
             await next(node for node in swarm.nodes if node.service._kv_allocator.kept).kill()
             assert miss(await ask(client, [*PROMPT, *PROMPT[:9]])) == ("pipeline_moved", None, "the pipeline moved")
@@ -56,7 +56,7 @@ async def test_a_conversation_whose_node_has_died_says_that_the_pipeline_moved(t
 
 @pytest.mark.faults("sessions")
 async def test_a_change_within_an_open_conversation_is_named(target):
-    async with swarm_of(target, 2, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 2, keep_seconds=600.0) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         notes = []
         async with client.conversation(positions=300) as answers:
             for prompt in PROMPT, [*PROMPT, *PROMPT[:9]], CHANGED:
@@ -69,6 +69,9 @@ async def test_a_change_within_an_open_conversation_is_named(target):
 @pytest.mark.faults("sessions")
 @pytest.mark.parametrize("keep_seconds", [0.0, 600.0], ids=["without a prefix cache", "with one"])
 async def test_nothing_is_blamed_on_an_eviction_that_was_never_cached(target, keep_seconds):
-    async with swarm_of(target, 1, keep_seconds=keep_seconds) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with (
+        swarm_of(target, 1, keep_seconds=keep_seconds) as swarm,
+        swarm_client(swarm.addresses, str(target), "none") as client,
+    ):
         results = [*await asyncio.gather(*(ask(client, PROMPT) for _ in range(3))), await ask(client, PROMPT)]
         assert [result.stats.cache_miss for result in results] == [""] * 4

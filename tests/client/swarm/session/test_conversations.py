@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from dsd_client import Chunk, FinishReason, SamplingParams
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.peers import stage
 from dsd_client.swarm.peers.swarm import Swarm
 from dsd_client.swarm.session.driver import Conversation
@@ -30,6 +30,7 @@ from dsd_node.stage.session import session_ended
 from testbed.simulation.world import simulated
 from tests.client.conftest import Clients
 from tests.conftest import END, LAYERS, POSITIONS, InProcessSwarm, TinyModel, build_model, eventually, save, time_limit
+from tests.swarm_client import swarm_client
 
 OtherFiles = Callable[..., Path]
 
@@ -57,7 +58,7 @@ async def test_an_end_token_ends_the_answer(
     answer = target.greedy(prompt, 40).token_ids
     at = next(index for index in range(9, 40) if answer[index] not in answer[:index])
     model = other_files(generation_config=json.dumps({"eos_token_id": [0, answer[at]]}))
-    async with Client(swarms[2].addresses, str(model), str(target)) as client:
+    async with swarm_client(swarms[2].addresses, str(model), str(target)) as client:
         result = await client.generate(prompt, max_new_tokens=40, speculation=speculation, lookahead=4)
         assert result.token_ids == answer[: at + 1]
         assert result.finish_reason is FinishReason.STOP
@@ -75,7 +76,7 @@ async def test_the_models_own_sampling_is_the_default(
     swarms: dict[int, InProcessSwarm], target: TinyModel, other_files: OtherFiles, prompt: list[int]
 ) -> None:
     own = {"do_sample": True, "temperature": 0.8, "top_p": 0.9, "top_k": 40, "repetition_penalty": 1.2}
-    async with Client(swarms[1].addresses, str(other_files(generation_config=json.dumps(own))), "ngram") as client:
+    async with swarm_client(swarms[1].addresses, str(other_files(generation_config=json.dumps(own))), "ngram") as client:
         assert client.target.sampling == SamplingParams(0.8, 0.9, 40, 1.2)
         ours = await client.generate(prompt, max_new_tokens=12)
         said = SamplingParams(0.8, 0.9, 40, 1.2, ours.stats.seed)
@@ -333,8 +334,8 @@ async def test_concurrent_requests_from_two_clients_are_exact(
 ) -> None:
     prompts = [[10 + index, 20, 30 + index] for index in range(6)]
     async with (
-        Client(swarms[4].addresses, str(target), str(drafter)) as one,
-        Client(swarms[4].addresses, str(target), "ngram") as other,
+        swarm_client(swarms[4].addresses, str(target), str(drafter)) as one,
+        swarm_client(swarms[4].addresses, str(target), "ngram") as other,
     ):
         asked = [(one, other)[index % 2].generate(prompt, max_new_tokens=25) for index, prompt in enumerate(prompts)]
         for prompt, result in zip(prompts, await asyncio.gather(*asked), strict=True):
@@ -364,7 +365,7 @@ async def test_losing_a_stage_raises_an_error_with_the_partial_output(
     nodes = [await new_swarm.start(target, span) for span in (range(1), range(1, 3), range(3, LAYERS))]
     reference = target.greedy(prompt, 300).token_ids
     shown: list[str] = []
-    async with Client(new_swarm.addresses, str(target), str(drafter), timeout=0.5) as client:
+    async with swarm_client(new_swarm.addresses, str(target), str(drafter), timeout=0.5) as client:
 
         async def kill_after_eight(chunk: Chunk) -> None:
             shown.append(chunk.text)
@@ -388,7 +389,7 @@ async def test_a_frozen_stage_raises_an_error_with_the_partial_output(
     import time
 
     await new_swarm.start(target, range(LAYERS))
-    async with Client(new_swarm.addresses, str(target), "none", timeout=0.3) as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none", timeout=0.3) as client:
         shown: list[int] = []
         forward = Span.forward
 
@@ -433,8 +434,8 @@ async def scripted(swarms: dict[int, InProcessSwarm], target: TinyModel) -> Any:
     return lambda source: _with_drafter(swarms[2], target, source)
 
 
-def _with_drafter(swarm: InProcessSwarm, target: TinyModel, source: Scripted) -> Client:
-    client = Client(swarm.addresses, str(target), "ngram")
+def _with_drafter(swarm: InProcessSwarm, target: TinyModel, source: Scripted) -> SwarmClient:
+    client = swarm_client(swarm.addresses, str(target), "ngram")
     client._drafts = source
     return client
 
@@ -544,7 +545,7 @@ async def test_a_draft_model_drafts_from_a_window_past_its_context_length(
     rope = {"rope_type": "yarn", "rope_theta": 10000.0, "factor": 2.0, "original_max_position_embeddings": 32}
     model = build_model("qwen3", len(tokenizer), max_position_embeddings=64, rope_parameters=rope)
     short = save(model, tokenizer, tmp_path)
-    async with Client(swarms[2].addresses, str(target), str(short)) as client:
+    async with swarm_client(swarms[2].addresses, str(target), str(short)) as client:
         long = [int(token) for token in range(1, 121)]
         result = await client.generate(long, max_new_tokens=10, lookahead=4, speculation="blocking")
         target.greedy(long, 10).assert_same(result.token_ids)
@@ -585,7 +586,7 @@ async def test_a_single_lane_to_near_stages_starts_with_the_slowdown_guard_engag
 ) -> None:
     monkeypatch.setattr(stage, "NEAR_SECONDS", near_seconds)
     monkeypatch.setattr("dsd_core.speculation.schedules.guard.MAX_DEFICIT", math.inf)  # A busy host must not engage it later.
-    async with Client(swarms[2].addresses, str(target), str(drafter)) as client:
+    async with swarm_client(swarms[2].addresses, str(target), str(drafter)) as client:
         result = await client.generate(prompt, max_new_tokens=8, lanes=lanes)
     assert result.stats.policy["guard_engagements"] == engagements
 

@@ -9,7 +9,6 @@ import pytest
 
 from dsd_client import SamplingParams
 from dsd_client.cli.commands.options import AuditRate
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import audit_lane, auditing
 from dsd_client.swarm.session.audited_stages import AuditedStages
 from dsd_core.speculation.events import LanePrefilled
@@ -17,6 +16,7 @@ from dsd_node.limits.quotas import Limits
 from testbed.simulation.world import simulated
 from tests.client.swarm.session.test_auditing import heard, make_liar
 from tests.conftest import LAYERS, eventually
+from tests.swarm_client import swarm_client
 
 TEXT = random.Random(1).choices(range(1, 300), k=500)
 ANSWER = 6
@@ -69,7 +69,7 @@ async def turn(client, prompt, seconds=60):
 @pytest.mark.faults("audits")
 async def test_a_spare_computes_nothing_until_an_audit_checks_all_answers_in_one_context(new_swarm, target, draw):
     _, lasts = await start(new_swarm, target)
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         pin_route(client, lasts)
         for length in (256, 320):
             await turn(client, TEXT[:length])
@@ -83,7 +83,7 @@ async def test_a_spare_computes_nothing_until_an_audit_checks_all_answers_in_one
 @pytest.mark.faults("audits")
 async def test_without_a_prefix_cache_an_audit_checks_only_the_latest_answer(new_swarm, target, draw):
     _, lasts = await start(new_swarm, target, keep_seconds=0.0)
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         pin_route(client, lasts)
         await turn(client, TEXT[:256])
         draw.value = 0
@@ -94,7 +94,7 @@ async def test_without_a_prefix_cache_an_audit_checks_only_the_latest_answer(new
 @pytest.mark.faults("audits")
 async def test_a_later_audit_bans_a_stage_that_lied_in_one_earlier_turn(new_swarm, target, draw):
     _, lasts = await start(new_swarm, target, spares=2)
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         pin_route(client, lasts)
         honest = lasts[0].engine._deliver
         make_liar(lasts[0])
@@ -110,7 +110,7 @@ async def test_a_later_audit_bans_a_stage_that_lied_in_one_earlier_turn(new_swar
 async def test_an_audit_leaves_the_conversations_prefix_on_a_shared_stage(new_swarm, target, draw, audit):
     first, lasts = await start(new_swarm, target)
     draw.value = 0
-    async with Client(new_swarm.addresses, str(target), "none", audit=audit) as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none", audit=audit) as client:
         pin_route(client, lasts)
         answer = await turn(client, TEXT[:256])
         await eventually(lambda: new_swarm.sessions == 0)
@@ -131,7 +131,9 @@ async def test_an_audit_evicts_no_running_conversation_and_is_not_skipped(new_sw
         monkeypatch.setattr(auditing, "MAX_POSTPONED_SECONDS", 60)
     _, lasts = await start(new_swarm, target, first_tokens=600)
     draw.value = 0
-    async with Client(new_swarm.addresses, str(target), "none", audit=1.0 if limit == "explicit rate" else "auto") as client:
+    async with swarm_client(
+        new_swarm.addresses, str(target), "none", audit=1.0 if limit == "explicit rate" else "auto"
+    ) as client:
         pin_route(client, lasts)
         await turn(client, TEXT[:384])
         assert (await turn(client, TEXT[:448])).stats.cached_tokens == 384
@@ -156,7 +158,7 @@ async def test_an_audit_of_a_frozen_checker_is_abandoned(new_swarm, target, draw
     _, lasts = await start(new_swarm, target)
     monkeypatch.setattr(lasts[1].engine, "compute", lambda *_, **__: asyncio.Event().wait())
     draw.value = 0
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         pin_route(client, lasts)
         await turn(client, TEXT[:8], seconds=2 * audit_lane.CHUNK_SECONDS)
     assert any("an audit was abandoned" in line and "no progress" in line for line in caplog.messages)
@@ -175,7 +177,7 @@ async def test_default_audits_add_at_most_a_tenth_to_the_rows_of_real_stages(new
     async def mean_rows(conversations, **options):
         before = rows(*new_swarm.nodes)
         for _ in range(conversations):
-            async with Client(new_swarm.addresses, str(target), "none", **options) as client:
+            async with swarm_client(new_swarm.addresses, str(target), "none", **options) as client:
                 pin_route(client, lasts)
                 for length in (64, 128):
                     await turn(client, TEXT[:length])

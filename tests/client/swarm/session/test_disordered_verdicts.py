@@ -9,13 +9,13 @@ from typing import NoReturn
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import lane_source
 from dsd_client.swarm.session.lane_link import LaneEvent, LaneLink
 from dsd_core.speculation.events import VerdictsArrived
 from dsd_core.speculation.frames import Frame
 from tests.conftest import InProcessSwarm, TinyModel
 from tests.scale import count
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.scaled("core")
 
@@ -105,7 +105,7 @@ async def test_the_text_is_the_same_whatever_order_verdicts_come_in(
     disorder = Disorder(random.Random(3))
     monkeypatch.setattr(DisorderedLink, "disorder", disorder, raising=False)
     monkeypatch.setattr(lane_source, "LaneLink", DisorderedLink)
-    async with Client(new_swarm.addresses, str(target), str(drafter)) as client:
+    async with swarm_client(new_swarm.addresses, str(target), str(drafter)) as client:
         for _ in range(ANSWERS):
             committed: list[int] = []
             async for chunk in client.stream(PROMPT, max_new_tokens=TOKENS, speculation=speculation, lanes=lanes):

@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from dsd_client import FinishReason, Origin, Result, SamplingParams
-from dsd_client.swarm.client import Client
 from tests.client.conftest import Clients
 from tests.conftest import POSITIONS, InProcessSwarm, TinyModel
+from tests.swarm_client import swarm_client
 
 NEW = 48
 MODES: list[tuple[str, int | None]] = [
@@ -101,7 +101,7 @@ async def test_every_draft_is_accepted_when_the_drafter_is_the_target(
     swarms: dict[int, InProcessSwarm], target: TinyModel
 ) -> None:
     """This holds for sampling too, because both use the same noise."""
-    async with Client(swarms[2].addresses, str(target), str(target)) as client:
+    async with swarm_client(swarms[2].addresses, str(target), str(target)) as client:
         for sampling in (SamplingParams(), SAMPLING):
             options = {"max_new_tokens": 41, "sampling": sampling, "lookahead": 4}
             result = await client.generate("the lazy dog", speculation="blocking", **options)
@@ -131,7 +131,7 @@ async def test_the_route_names_the_stages(clients: Clients, swarms: dict[int, In
 async def test_the_order_of_addresses_does_not_matter(
     swarms: dict[int, InProcessSwarm], target: TinyModel, prompt: list[int]
 ) -> None:
-    async with Client(swarms[4].addresses[::-1], str(target), "none") as client:
+    async with swarm_client(swarms[4].addresses[::-1], str(target), "none") as client:
         target.greedy(prompt, 5).assert_same((await client.generate(prompt, max_new_tokens=5)).token_ids)
 
 

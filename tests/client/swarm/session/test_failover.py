@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 
 from dsd_client import Result
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.failover import sweep
 from dsd_client.swarm.session.lane_source import LaneSource
 from dsd_client.swarm.session.output_stream import AnswerStream
@@ -24,6 +24,7 @@ from dsd_node.limits.admission import QUIET_SECONDS, preemption
 from dsd_node.limits.quotas import Limits
 from testbed.simulation.world import simulated
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel, eventually
+from tests.swarm_client import swarm_client
 
 PROMPT = [5, 6, 7, 40, 41]
 TOKENS = 80
@@ -58,7 +59,7 @@ def slow_down(node: InProcessNode, seconds: float) -> None:
     node.engine.compute = computed  # type: ignore[method-assign]
 
 
-async def disturbed(client: Client, disturb: Disturb, *, at_chunks: tuple[int, ...] = (8,), **options: Any) -> Result:
+async def disturbed(client: SwarmClient, disturb: Disturb, *, at_chunks: tuple[int, ...] = (8,), **options: Any) -> Result:
     """An answer in the middle of which something happens."""
     async with client.conversation(positions=len(PROMPT) + TOKENS, **options) as answers:
         chunks = 0
@@ -85,7 +86,7 @@ async def test_a_stage_unreachable_from_its_predecessor_is_replaced(replicas: In
         return dial(Address("127.0.0.1", 9) if address == out_of_reach[0] else address, peer)
 
     transport.channel = channel  # type: ignore[method-assign]
-    async with Client(replicas.addresses, str(target), "none") as client, asyncio.timeout(15):
+    async with swarm_client(replicas.addresses, str(target), "none") as client, asyncio.timeout(15):
         result = await client.generate(PROMPT, max_new_tokens=5)
     target.greedy(PROMPT, 5).assert_same(result.token_ids)
     assert len(set(out_of_reach)) == 2
@@ -98,7 +99,7 @@ async def test_a_stage_unreachable_from_its_predecessor_is_replaced(replicas: In
 async def test_a_dead_stage_is_replaced_without_changing_the_output(
     replicas: InProcessSwarm, target: TinyModel, drafter: TinyModel, position: int, standby: int, speculation: str
 ) -> None:
-    async with Client(replicas.addresses, str(target), str(drafter), timeout=10) as client:
+    async with swarm_client(replicas.addresses, str(target), str(drafter), timeout=10) as client:
 
         async def kill(answers: AnswerStream) -> None:
             await serving(replicas, answers._conversation.route)[position].kill()
@@ -115,7 +116,7 @@ async def test_a_dead_stage_is_replaced_without_changing_the_output(
 async def test_failover_to_a_standby_lane_does_not_resend_the_prompt(replicas: InProcessSwarm, target: TinyModel) -> None:
     long = list(range(60, 260))
     async with (
-        Client(replicas.addresses, str(target), "none", timeout=10) as client,
+        swarm_client(replicas.addresses, str(target), "none", timeout=10) as client,
         client.conversation(positions=400, speculation="off", standby=1) as answers,
     ):
         conversation, chunks, at_the_kill = answers._conversation, 0, 0
@@ -136,7 +137,7 @@ async def test_failover_to_a_standby_lane_does_not_resend_the_prompt(replicas: I
 @simulated
 async def test_failover_repeats_until_no_pipeline_is_left(replicas: InProcessSwarm, target: TinyModel) -> None:
     reference = target.greedy(PROMPT, TOKENS)
-    async with Client(replicas.addresses, str(target), "none", timeout=0.5) as client:
+    async with swarm_client(replicas.addresses, str(target), "none", timeout=0.5) as client:
 
         async def kill(answers: AnswerStream) -> None:
             ends = [node for node in replicas.nodes if not node.stopped]
@@ -157,7 +158,7 @@ async def test_the_client_waits_for_its_only_pipeline_to_recover(
     new_swarm: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = await new_swarm.start(target, range(LAYERS))
-    async with Client(new_swarm.addresses, str(target), "none", timeout=10) as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none", timeout=10) as client:
 
         async def refuse_for_a_while(answers: AnswerStream) -> None:
             async def refuse(slots: int) -> Any:
@@ -184,7 +185,7 @@ async def test_the_client_waits_for_its_only_pipeline_to_recover(
 async def test_a_frozen_stage_is_replaced_without_changing_the_output(
     replicas: InProcessSwarm, target: TinyModel, monkeypatch: pytest.MonkeyPatch, position: int, standby: int
 ) -> None:
-    async with Client(replicas.addresses, str(target), "none", timeout=10) as client:
+    async with swarm_client(replicas.addresses, str(target), "none", timeout=10) as client:
 
         async def freeze(answers: AnswerStream) -> None:
             frozen = serving(replicas, answers._conversation.route)[position]
@@ -211,7 +212,7 @@ async def test_sessions_move_off_a_draining_stage(
     replicas: InProcessSwarm, target: TinyModel, drafter: TinyModel, position: int, speculation: str
 ) -> None:
     drained: list[asyncio.Task[None]] = []
-    async with Client(replicas.addresses, str(target), str(drafter), timeout=10) as client:
+    async with swarm_client(replicas.addresses, str(target), str(drafter), timeout=10) as client:
 
         async def drain(answers: AnswerStream) -> None:
             leaving = serving(replicas, answers._conversation.route)[position]
@@ -231,7 +232,7 @@ async def test_sessions_move_off_a_draining_stage(
 @simulated
 async def test_a_draining_node_refuses_new_sessions(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     node = await new_swarm.start(target, range(LAYERS))
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         await node.service.sessions.drain()
         with pytest.raises(Refused, match="is being shut down; join another"):
             await client.generate(PROMPT, max_new_tokens=5)
@@ -241,7 +242,7 @@ async def test_a_draining_node_refuses_new_sessions(new_swarm: InProcessSwarm, t
 @simulated
 async def test_a_drain_waits_for_the_last_session(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     node = await new_swarm.start(target, range(LAYERS))
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         async with client.conversation(positions=100, speculation="off") as answers:
             draining = asyncio.create_task(node.service.sessions.drain())
             async for _ in answers.ask(PROMPT, max_new_tokens=40):
@@ -255,7 +256,7 @@ async def test_a_drain_waits_for_a_long_prompt(
     new_swarm: InProcessSwarm, target: TinyModel
 ) -> None:
     node = await new_swarm.start(target, range(LAYERS))
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         slow_down(node, 2 * QUIET_SECONDS)
         answering = asyncio.create_task(client.generate(PROMPT, max_new_tokens=1))
         await eventually(lambda: node.sessions == 1)
@@ -273,7 +274,7 @@ async def test_a_drain_waits_for_a_long_prompt(
 async def test_the_lane_count_is_capped_by_the_available_pipelines(
     replicas: InProcessSwarm, target: TinyModel, asked: int, had: int
 ) -> None:
-    async with Client(replicas.addresses, str(target), "none", timeout=10) as client:
+    async with swarm_client(replicas.addresses, str(target), "none", timeout=10) as client:
         result = await client.generate(PROMPT, max_new_tokens=100, speculation="off", lanes=asked)
         target.greedy(PROMPT, 100).assert_same(result.token_ids)
         assert result.stats.lanes == had
@@ -304,7 +305,7 @@ async def test_a_resting_replica_whose_session_was_preempted_is_reopened_and_tak
         assert answers._conversation.session.answering
         await leading.kill()
 
-    async with Client(new_swarm.addresses, str(target), str(drafter), timeout=20) as client:
+    async with swarm_client(new_swarm.addresses, str(target), str(drafter), timeout=20) as client:
         result = await disturbed(client, disturb, at_chunks=(2,), lanes=2, lookahead=1)
     target.greedy(PROMPT, TOKENS).assert_same(result.token_ids)
     assert idle_seconds[0] > 1.0
@@ -320,7 +321,7 @@ async def test_the_only_lane_may_be_replaced_by_a_pipeline_that_shares_a_stage(
     for layers in (range(2), range(2), range(2, LAYERS)):
         await new_swarm.start(target, layers)
     drained: list[asyncio.Task[None]] = []
-    async with Client(new_swarm.addresses, str(target), "none", timeout=10) as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none", timeout=10) as client:
 
         async def drain(answers: AnswerStream) -> None:
             drained.append(asyncio.create_task(serving(new_swarm, answers._conversation.route)[0].service.sessions.drain()))
@@ -353,7 +354,7 @@ async def test_missing_lanes_are_searched_for_only_during_a_request(
 
     monkeypatch.setattr(LaneSource, "_attempt", look)
     await new_swarm.start(target, range(LAYERS))
-    async with Client(new_swarm.addresses, str(target), "none", timeout=10) as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none", timeout=10) as client:
         when = "opening"
         async with client.conversation(positions=300, speculation="off", lanes=8) as answers:
             for when in ("first answer", "second answer"):
@@ -397,7 +398,7 @@ async def test_losing_a_lane_interrupts_the_backoff_of_the_standby_search(
         [session] = node.service.sessions.running
         await node.service.sessions.close(session, PeerLost("reset"))
 
-    async with Client(new_swarm.addresses, str(target), "none", timeout=20) as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none", timeout=20) as client:
         slow_down(node, seconds=0.01)
         async with asyncio.timeout(15):
             result = await disturbed(client, reset, speculation="off", standby=1)
@@ -414,7 +415,7 @@ async def test_a_request_for_two_lanes_waits_for_a_full_node_and_completes(
     monkeypatch.setattr(retry_hints, "RETRY_SECONDS", 0.1)
     node = await new_swarm.start(target, range(LAYERS), Limits(kv_bytes=1 << 30, sessions=8))
     slow_down(node, seconds=0.06)
-    async with Client(new_swarm.addresses, str(target), "none", timeout=4) as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none", timeout=4) as client:
         async with client.conversation(positions=8):
             asking = asyncio.create_task(client.generate(PROMPT, max_new_tokens=TOKENS, speculation="off", lanes=2))
             await asyncio.sleep(0.3)

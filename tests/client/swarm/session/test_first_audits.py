@@ -8,13 +8,14 @@ from types import SimpleNamespace
 import pytest
 
 import dsd_client
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.session import audited_stages, auditing
 from dsd_client.swarm.session.audited_stages import FILE, MAX_STAGES, AuditedStages
 from testbed.simulation.model import SMALL
 from testbed.simulation.world import simulated
 from tests.client.swarm.session.test_auditing import make_liar
 from tests.client.swarm.session.test_default_audits import ANSWER, TEXT, pin_route, rows, start, turn
+from tests.swarm_client import swarm_client
 
 PROMPT = TEXT[:32]
 AUDIT_ROWS = len(PROMPT) + ANSWER - 1
@@ -31,7 +32,7 @@ async def test_only_the_first_answer_is_recomputed_even_across_restarts(new_swar
     monkeypatch.setattr(audited_stages, "RETRY_SECONDS", 0.0)
     _, lasts = await start(new_swarm, target)
     for _ in range(2):
-        async with Client(new_swarm.addresses, str(target), "none", data_dir=tmp_path) as client:
+        async with swarm_client(new_swarm.addresses, str(target), "none", data_dir=tmp_path) as client:
             pin_route(client, lasts)
             for prompt in (PROMPT, TEXT[100:150]):
                 await turn(client, prompt)
@@ -42,7 +43,7 @@ async def test_only_the_first_answer_is_recomputed_even_across_restarts(new_swar
 async def test_a_stage_that_lies_in_its_first_answer_is_banned(new_swarm, target):
     _, lasts = await start(new_swarm, target, spares=2)
     make_liar(lasts[0])
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         pin_route(client, lasts)
         await turn(client, PROMPT)
         assert client._shared.auditor.book.banned == {lasts[0].peer}
@@ -51,7 +52,7 @@ async def test_a_stage_that_lies_in_its_first_answer_is_banned(new_swarm, target
 @pytest.mark.faults("audits")
 async def test_an_untrusted_replica_gets_no_text(new_swarm, target):
     first, lasts = await start(new_swarm, target)
-    async with Client(new_swarm.addresses, str(target), "none", trust=[first.peer, lasts[0].peer]) as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none", trust=[first.peer, lasts[0].peer]) as client:
         await turn(client, PROMPT)
     assert rows(lasts[1]) == 0
 
@@ -104,7 +105,7 @@ async def test_only_the_first_of_several_commands_waits_for_an_audit(world, tmp_
 
 
 @pytest.mark.faults("simulation")
-@pytest.mark.parametrize("kind", [Client, dsd_client.Client], ids=["commands", "SDK"])
+@pytest.mark.parametrize("kind", [SwarmClient, dsd_client.Client], ids=["commands", "SDK"])
 @pytest.mark.parametrize("seconds_open", [0.0, 5.0], ids=["while closing", "before"])
 @simulated
 async def test_ctrl_c_ends_the_wait_for_an_audit(world, kind, seconds_open):

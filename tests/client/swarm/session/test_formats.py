@@ -9,7 +9,6 @@ import pytest_asyncio
 
 from dsd_client import SamplingParams
 from dsd_client.cli.commands.generate import summary
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.peers import transfer
 from dsd_core.errors import DsdError
 from dsd_core.wire.activations import Activations
@@ -17,6 +16,7 @@ from dsd_engine.loader.find import find_model
 from dsd_node.stage import compression
 from dsd_node.stage.bandwidth import BandwidthMeter
 from tests.conftest import InProcessSwarm, build_model, save
+from tests.swarm_client import swarm_client
 
 MODEL = "dsd-embedded:Q8_0"
 SPANS = (range(3), range(3, 6), range(6, 8))
@@ -70,14 +70,14 @@ def nodes(swarm, bandwidths):
 
 async def ask(nodes, model=MODEL, **options):
     """Return the result of a new client, whose identity and tags are those of earlier ones with the same data directory."""
-    async with Client([node.address for node in nodes], model, "none", audit=None, **options) as client:
+    async with swarm_client([node.address for node in nodes], model, "none", audit=None, **options) as client:
         return await client.generate(PROMPT, max_new_tokens=8)
 
 
 @pytest.mark.faults("sessions")
 async def test_only_the_slow_hop_is_compressed_and_stats_and_status_say_so(nodes, bandwidths, sent):
     bandwidths[nodes[1].peer] = FAST
-    async with Client([node.address for node in nodes], MODEL, "ngram", audit=None) as client:
+    async with swarm_client([node.address for node in nodes], MODEL, "ngram", audit=None) as client:
         results = [await client.generate(PROMPT, max_new_tokens=8, speculation=mode) for mode in ("off", "streaming")]
         assert [peer.activations for peer in await client.peers()] == ["fp32", "rot8", "fp32"]
     assert [result.stats.activations for result in results] == [("fp32", "rot8")] * 2
@@ -177,7 +177,7 @@ async def test_an_exact_session_never_continues_a_compressed_prefix(nodes, tmp_p
 async def test_audits_pass_between_the_coarsest_format_and_an_uncompressed_stage(nodes, new_swarm, sent, monkeypatch):
     monkeypatch.setattr(transfer, "coarsest_format", lambda *_, **__: Activations.ROT4)
     whole = await new_swarm.start(Named(MODEL), range(8))
-    async with Client([node.address for node in (*nodes, whole)], MODEL, "none", audit=1.0) as client:
+    async with swarm_client([node.address for node in (*nodes, whole)], MODEL, "none", audit=1.0) as client:
         sampling = SamplingParams(temperature=1.0, top_k=20, seed=1)
         await client.generate("Tom has 3 apples and", max_new_tokens=48, sampling=sampling)
         await client._shared.auditor._claims.join()

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import lane_source
 from dsd_core.errors import OutOfCapacity
 from dsd_core.system.tasks import in_background
@@ -17,6 +16,7 @@ from dsd_node.stage import kv_allocator, session
 from testbed.simulation.world import simulated
 from tests.client.gateway.conftest import served
 from tests.conftest import POSITIONS, InProcessSwarm, TinyModel, build_model, save, swarm_of
+from tests.swarm_client import swarm_client
 
 ROOM = 400
 """Positions of each node, for sessions that may have 300 each."""
@@ -42,7 +42,7 @@ async def test_the_kv_cache_grows_with_the_output_instead_of_being_reserved_up_f
     small: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
     async with (
-        Client(small.addresses, str(target), "none") as client,
+        swarm_client(small.addresses, str(target), "none") as client,
         client.conversation(positions=250, speculation="off") as talk,
     ):
         assert small.nodes[0].engine.reserved_bytes == small.nodes[0].engine.span.kv_bytes(24)
@@ -70,7 +70,7 @@ async def test_oversubscribed_sessions_wait_for_memory_and_all_complete(
         async with (
             in_background(small.nodes[0].service.sessions.close_idle()),
             in_background(small.nodes[1].service.sessions.close_idle()),
-            Client(small.addresses, str(target), "none", timeout=60) as client,
+            swarm_client(small.addresses, str(target), "none", timeout=60) as client,
         ):
             questions = [[*prompt, token] for token in prompt[:8]]
             answers = await asyncio.gather(
@@ -94,7 +94,11 @@ async def test_a_request_without_a_token_limit_asks_for_the_capacity_that_fits(
     hello: Any = [{"role": "user", "content": "hello"}]
     async with swarm_of(long, 1) as swarm:
         swarm.nodes[0].service._quotas.grant(swarm.nodes[0].engine.span.kv_bytes(room))
-        async with Client(swarm.addresses, str(long), "none") as client, served(client) as gateway, gateway.openai() as openai:
+        async with (
+            swarm_client(swarm.addresses, str(long), "none") as client,
+            served(client) as gateway,
+            gateway.openai() as openai,
+        ):
             assert (await client.chat(hello, schema={"const": "a"})).value == "a"
             form: Any = {"type": "json_schema", "json_schema": {"name": "a", "schema": {"const": "a"}}}
             await openai.chat.completions.create(model=gateway.model, messages=hello, response_format=form)
@@ -105,7 +109,7 @@ async def test_a_request_without_a_token_limit_asks_for_the_capacity_that_fits(
 async def test_a_request_that_can_never_fit_is_refused_without_retry_after(
     small: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
-    async with Client(small.addresses, str(target), "none") as client:
+    async with swarm_client(small.addresses, str(target), "none") as client:
         with pytest.raises(OutOfCapacity) as refused:
             await client.generate(prompt, max_new_tokens=POSITIONS - len(prompt), speculation="off")
         assert refused.value.retry_after is None
@@ -118,7 +122,7 @@ async def test_an_idle_conversation_is_preempted_and_resumes_correctly(
 ) -> None:
     monkeypatch.setattr("dsd_node.limits.admission.QUIET_SECONDS", 0.0)
     async with (
-        Client(small.addresses, str(target), "none") as client,
+        swarm_client(small.addresses, str(target), "none") as client,
         client.conversation(positions=250, speculation="off") as talk,
     ):
         _ = [chunk async for chunk in talk.ask(prompt, max_new_tokens=60)]

@@ -7,7 +7,6 @@ from contextlib import AsyncExitStack, suppress
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.errors import DsdError
 from dsd_core.planning.absence import MAX_ABSENCE_SECONDS
 from dsd_core.system.tasks import in_background
@@ -17,6 +16,7 @@ from testbed.simulation.machine import Computer
 from testbed.simulation.model import MIB
 from testbed.simulation.world import simulated
 from tests.client.swarm.session.test_absence import COMPUTER, LONG, MODEL, PREFILL_SECONDS, SHORT, club_of
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.faults("simulation")
 
@@ -29,7 +29,7 @@ NOTICE_SECONDS = 30.0
 @simulated
 async def test_stages_that_give_no_peer_list_do_not_count_as_missed(new_swarm, target):
     await new_swarm.start(target, range(target.source.shape.num_layers))
-    async with Client(new_swarm.addresses, str(target), "none", audit=None) as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none", audit=None) as client:
         await client.generate(SHORT, max_new_tokens=2)
         assert client._swarm.roster.informants.is_unanswered
         assert client._swarm.stages.health.missed_at(new_swarm.nodes[0].peer) == -math.inf

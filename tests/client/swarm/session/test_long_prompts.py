@@ -7,7 +7,6 @@ from contextlib import AsyncExitStack
 import pytest
 import pytest_asyncio
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import lane_link
 from dsd_core.errors import NoPeers, PeerLost, TimedOut
 from dsd_core.system.tasks import first_of
@@ -15,6 +14,7 @@ from dsd_node.stage import downstream, scheduler
 from testbed.simulation.world import simulated
 from tests.conftest import eventually, swarm_of
 from tests.node.conftest import open_raw
+from tests.swarm_client import swarm_client
 
 PROMPT = [1 + 7 * index % 300 for index in range(200)]
 
@@ -64,7 +64,7 @@ async def give_up_early(client):
 @pytest.mark.parametrize("slow", [0, 1])
 @simulated
 async def test_a_retried_prefill_resumes_where_the_last_one_stopped(caching, target, slow, monkeypatch):
-    async with Client(caching.addresses, str(target), "none") as client:
+    async with swarm_client(caching.addresses, str(target), "none") as client:
         await client.generate([*PROMPT[:5], 310], max_new_tokens=1)  # A cached template header must not hide the rest.
         monkeypatch.setattr(lane_link, "CLOSE_SECONDS", 0.03)  # A pass outlasts the close.
         slow_down(caching.nodes[slow], 0.06)
@@ -81,13 +81,13 @@ async def test_a_retried_prefill_resumes_where_the_last_one_stopped(caching, tar
 async def test_a_new_client_hits_the_prefix_cache_for_a_short_prompt_on_slow_stages(caching, target, tmp_path):
     caching.nodes[0].engine.costs.add_probe(1, 1.0)
     for cached in (0, len(PROMPT) - 1):
-        async with Client(caching.addresses, str(target), "none", data_dir=tmp_path) as client:
+        async with swarm_client(caching.addresses, str(target), "none", data_dir=tmp_path) as client:
             assert (await client.generate(PROMPT, max_new_tokens=1)).stats.cached_tokens == cached
 
 
 @pytest.mark.faults("sessions")
 async def test_the_prompt_of_an_open_session_is_shared_with_its_caller_only(caching, target):
-    async with Client(caching.addresses, str(target), "ngram") as client, client.conversation(positions=300) as first:
+    async with swarm_client(caching.addresses, str(target), "ngram") as client, client.conversation(positions=300) as first:
         for prompt in (PROMPT[:30], PROMPT):  # The second turn leaves gaps in the node ids.
             async for _ in first.ask(prompt, max_new_tokens=6):
                 pass
@@ -100,7 +100,7 @@ async def test_the_prompt_of_an_open_session_is_shared_with_its_caller_only(cach
 
 async def test_a_prompt_stays_shared_if_its_session_closes_just_before_the_copy(caching, target, monkeypatch):
     allocator = caching.nodes[0].service._kv_allocator
-    async with Client(caching.addresses, str(target), "none") as client, AsyncExitStack() as source:
+    async with swarm_client(caching.addresses, str(target), "none") as client, AsyncExitStack() as source:
         first = await source.enter_async_context(client.conversation(positions=300))
         async for _ in first.ask(PROMPT, max_new_tokens=6):
             pass
@@ -121,7 +121,7 @@ async def test_a_prompt_stays_shared_if_its_session_closes_just_before_the_copy(
 
 
 async def test_a_planned_copy_never_gets_the_tokens_of_a_session_that_took_its_prefix_over(target, monkeypatch):
-    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         allocator = swarm.nodes[0].service._kv_allocator
         expected = await client.generate(PROMPT, max_new_tokens=8)
         await eventually(lambda: len(allocator.kept))
@@ -149,7 +149,7 @@ async def test_a_planned_copy_never_gets_the_tokens_of_a_session_that_took_its_p
 
 
 async def test_a_copy_succeeds_if_it_runs_before_another_session_truncates_its_prefix(target, monkeypatch):
-    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         allocator = swarm.nodes[0].service._kv_allocator
         expected = await client.generate(PROMPT, max_new_tokens=8)
         await eventually(lambda: len(allocator.kept))
@@ -178,7 +178,7 @@ async def test_a_copy_succeeds_if_it_runs_before_another_session_truncates_its_p
 @simulated
 async def test_a_prefill_may_outlast_the_timeout_while_it_advances(caching, target):
     slow_down(caching.nodes[1], 0.2)
-    async with Client(caching.addresses, str(target), "none", timeout=0.7) as client:
+    async with swarm_client(caching.addresses, str(target), "none", timeout=0.7) as client:
         result = await client.generate(PROMPT[:128], max_new_tokens=1)
     assert result.stats.seconds > 2 * 0.7
     assert result.stats.reroutes == 0
@@ -187,7 +187,7 @@ async def test_a_prefill_may_outlast_the_timeout_while_it_advances(caching, targ
 @simulated
 async def test_a_stalled_prefill_times_out(caching, target):
     passes = slow_down(caching.nodes[1], 0.05)
-    async with Client(caching.addresses, str(target), "none", timeout=0.3) as client:
+    async with swarm_client(caching.addresses, str(target), "none", timeout=0.3) as client:
         request = asyncio.create_task(client.generate(PROMPT, max_new_tokens=1))
         await eventually(lambda: len(passes) > 1)
         async with caching.nodes[1].engine.held_up():
@@ -213,7 +213,7 @@ async def test_a_blocked_write_ends_the_session_only_when_the_next_stage_stalls(
 @pytest.mark.faults("sessions")
 async def test_a_prefill_that_advances_survives_failures_further_apart_than_the_timeout(caching, target):
     passes, last = slow_down(caching.nodes[0], 0.4), caching.nodes[1].service
-    async with Client(caching.addresses, str(target), "none", timeout=2) as client:
+    async with swarm_client(caching.addresses, str(target), "none", timeout=2) as client:
         answer = asyncio.create_task(client.generate(PROMPT, max_new_tokens=4))
         for count in (2, 11):
             await eventually(lambda count=count: len(passes) >= count)

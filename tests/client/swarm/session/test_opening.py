@@ -10,13 +10,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.peers.stage import Stage
 from dsd_client.swarm.session import lane_link
 from dsd_core.errors import OutOfCapacity, UsageError
 from dsd_core.network.rpc import write_watchdog
 from testbed.simulation.world import simulated
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel, eventually, time_limit
+from tests.swarm_client import swarm_client
 
 PROMPT = [5, 6, 7]
 
@@ -44,7 +44,7 @@ async def test_frames_are_streamed_before_the_session_has_opened(
     per_stage = LAYERS // stages
     for start in range(0, LAYERS, per_stage):
         reserve_once_it_is_awaited(await new_swarm.start(target, range(start, start + per_stage)))
-    async with Client(new_swarm.addresses, str(target), str(drafter)) as client:
+    async with swarm_client(new_swarm.addresses, str(target), str(drafter)) as client:
         result = await client.generate(PROMPT, max_new_tokens=5, speculation=speculation)
         target.greedy(PROMPT, 5).assert_same(result.token_ids)
     await new_swarm.is_free()
@@ -67,7 +67,7 @@ async def test_a_pipeline_that_refuses_the_session_is_replaced(new_swarm: InProc
 
     for _ in range(2):
         refuse_first(await new_swarm.start(target, range(LAYERS)))
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         served = set[str]()
         async for chunk in client.stream(PROMPT, max_new_tokens=5):
             served.update(chunk.route)
@@ -101,7 +101,7 @@ async def test_each_retry_on_a_full_node_costs_one_describe_and_no_close(
     node.engine.reserve = reserve_in_the_end  # type: ignore[method-assign]
     monkeypatch.setattr(Stage, "at", counted_describe)
     monkeypatch.setattr(lane_link, "close_session", counted_close)
-    async with Client(new_swarm.addresses, str(target), "none", audit=None) as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none", audit=None) as client:
         assert len((await client.generate(PROMPT, max_new_tokens=5)).token_ids) == 5
     assert calls == {"open": refusals + 1, "describe": refusals + 1, "close": 1}
 
@@ -116,7 +116,7 @@ async def test_cancellation_while_a_session_opens_leaks_nothing(new_swarm: InPro
         return await reserve(slots)
 
     node.engine.reserve = reserve_slowly  # type: ignore[method-assign]
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         asking = asyncio.create_task(client.generate(PROMPT, max_new_tokens=5))
         await asked.wait()
         asking.cancel()
@@ -149,7 +149,7 @@ async def test_a_failure_to_set_up_adaptive_acceptance_closes_the_lane_and_the_d
         async def open(self, *_: Any) -> Drafter:
             return Drafter()
 
-    async with Client(two_stages.addresses, str(target), Source()) as client:
+    async with swarm_client(two_stages.addresses, str(target), Source()) as client:
         with pytest.raises(UsageError, match="comes to mind"):
             await client.generate([5, 6], max_new_tokens=3, acceptance="adaptive")
     assert closed == ["ours"]
@@ -160,7 +160,7 @@ async def test_closing_a_stream_after_its_client_logs_nothing(
     two_stages: InProcessSwarm, target: TinyModel, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)  # The default, which an earlier test's command may have lowered.
-    async with Client(two_stages.addresses, str(target), "none") as client:
+    async with swarm_client(two_stages.addresses, str(target), "none") as client:
         answer = client.stream(PROMPT, max_new_tokens=20)
         await anext(answer)
     await answer.aclose()
@@ -173,7 +173,7 @@ async def test_closing_a_stream_after_its_client_logs_nothing(
 async def test_a_closed_client_fails_running_and_new_requests(
     two_stages: InProcessSwarm, target: TinyModel, drafter: str
 ) -> None:
-    async with Client(two_stages.addresses, str(target), drafter) as client:
+    async with swarm_client(two_stages.addresses, str(target), drafter) as client:
         answer = client.stream(PROMPT, max_new_tokens=200)
         await anext(answer)
     async with time_limit(10):

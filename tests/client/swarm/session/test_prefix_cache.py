@@ -11,7 +11,7 @@ import pytest_asyncio
 from dsd_client import Result
 from dsd_client.gateway.openai.choices import usage
 from dsd_client.gateway.protocol.events import Finished
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.session import prefix_index, prefix_lookup
 from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity
@@ -23,6 +23,7 @@ from dsd_node.stage import prefix_cache
 from dsd_node.stage.kv_allocator import KvRequest
 from dsd_node.stage.scheduler import Scheduler
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel, eventually, swarm_of
+from tests.swarm_client import swarm_client
 
 NEW = 12
 
@@ -34,7 +35,7 @@ async def keeping(target: TinyModel) -> AsyncIterator[InProcessSwarm]:
         yield swarm
 
 
-async def ask(client: Client, prompt: list[int], **options: object) -> Result:
+async def ask(client: SwarmClient, prompt: list[int], **options: object) -> Result:
     return await client.generate(prompt, max_new_tokens=NEW, **options)  # type: ignore[arg-type]
 
 
@@ -45,7 +46,7 @@ def kept(swarm: InProcessSwarm) -> list[int]:
 
 async def test_the_next_turn_prefills_only_new_tokens(keeping: InProcessSwarm, target: TinyModel, prompt: list[int]) -> None:
     for speculation in ("off", "blocking", "streaming"):
-        async with Client(keeping.addresses, str(target), "ngram") as client:
+        async with swarm_client(keeping.addresses, str(target), "ngram") as client:
             first = await ask(client, prompt, speculation=speculation)
             assert first.stats.cached_tokens == 0
             longer = [*prompt, *first.token_ids, *prompt[:5]]
@@ -62,7 +63,7 @@ async def test_prompts_that_diverge_share_their_common_prefix(
     keeping: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
     system = (prompt * 20)[:200]
-    async with Client(keeping.addresses, str(target), "none") as client:
+    async with swarm_client(keeping.addresses, str(target), "none") as client:
         talks = [[*system, token, *(prompt * 5)[:80]] for token in prompt[:3]]
         await ask(client, talks[0])
         for talk in talks[1:]:
@@ -77,7 +78,7 @@ async def test_prompts_that_diverge_share_their_common_prefix(
 async def test_regenerated_and_edited_turns_prefill_only_what_changed(
     keeping: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
-    async with Client(keeping.addresses, str(target), "none") as client:
+    async with swarm_client(keeping.addresses, str(target), "none") as client:
 
         async def unread(text: list[int]) -> int:
             """How many tokens of it were read for an answer, which is appended."""
@@ -140,7 +141,7 @@ async def test_a_cancelled_prefill_is_resumed_from_the_cache(
         return await compute(scheduler, tree, kv_cache, frame, *others, **named)
 
     reported: list[int] = []
-    async with Client(keeping.addresses, str(target), "none") as client:
+    async with swarm_client(keeping.addresses, str(target), "none") as client:
         with monkeypatch.context() as patched:
             patched.setattr(Scheduler, "chunk_tokens_for", lambda *_: 16)
             patched.setattr("dsd_node.stage.scheduler.prefill_budget", lambda *_: 16)
@@ -159,7 +160,7 @@ async def test_a_cancelled_prefill_is_resumed_from_the_cache(
 async def test_cached_prefixes_are_private_to_their_caller(
     keeping: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
-    client, other = [Client(keeping.addresses, str(target), "none") for _ in range(2)]
+    client, other = [swarm_client(keeping.addresses, str(target), "none") for _ in range(2)]
     async with client, other:
         assert (await ask(client, prompt, caller="mia")).stats.cached_tokens == 0
         assert (await ask(client, prompt, caller="tom")).stats.cached_tokens == 0
@@ -180,7 +181,7 @@ async def test_plaintext_sessions_without_a_tag_are_not_cached(
     new_swarm: InProcessSwarm, target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await new_swarm.start(target, range(LAYERS), transport=Plaintext(), keep_seconds=600.0)
-    async with Client(new_swarm.addresses, str(target), "none", insecure_loopback=True) as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none", insecure_loopback=True) as client:
         await ask(client, prompt)
         assert kept(new_swarm) == [1]
         monkeypatch.setattr(prefix_index.PrefixIndex, "tag", lambda *_: b"")
@@ -191,7 +192,9 @@ async def test_plaintext_sessions_without_a_tag_are_not_cached(
 async def test_the_prompt_is_prefilled_again_when_the_caching_node_dies(target: TinyModel, prompt: list[int]) -> None:
     async with swarm_of(target, 1, keep_seconds=600.0) as swarm:
         await swarm.start(target, range(LAYERS), keep_seconds=600.0)
-        async with Client(swarm.addresses, str(target), "none", audit=None) as client:  # whoever audits keeps the text too
+        async with swarm_client(
+            swarm.addresses, str(target), "none", audit=None
+        ) as client:  # whoever audits keeps the text too
             text = [*prompt, *(await ask(client, prompt)).token_ids, *prompt[:5]]
             await swarm.nodes[kept(swarm).index(1)].kill()
             answer = await ask(client, text)
@@ -202,7 +205,7 @@ async def test_the_prompt_is_prefilled_again_when_the_caching_node_dies(target: 
 async def test_the_prompt_is_prefilled_again_when_one_stage_evicted_it(
     keeping: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
-    async with Client(keeping.addresses, str(target), "none") as client:
+    async with swarm_client(keeping.addresses, str(target), "none") as client:
         first = await ask(client, prompt)
         service = keeping.nodes[1].service
         await service._kv_allocator.drop_all()
@@ -213,7 +216,7 @@ async def test_the_prompt_is_prefilled_again_when_one_stage_evicted_it(
 
 
 async def test_keep_false_disables_the_prefix_cache(keeping: InProcessSwarm, target: TinyModel, prompt: list[int]) -> None:
-    async with Client(keeping.addresses, str(target), "none", keep=False) as client:
+    async with swarm_client(keeping.addresses, str(target), "none", keep=False) as client:
         await ask(client, prompt)
         assert (await ask(client, prompt)).stats.cached_tokens == 0
     assert kept(keeping) == [0, 0]
@@ -223,7 +226,7 @@ async def test_keep_false_disables_the_prefix_cache(keeping: InProcessSwarm, tar
 async def test_two_concurrent_requests_hit_the_same_prefix(
     keeping: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
-    async with Client(keeping.addresses, str(target), "none") as client:
+    async with swarm_client(keeping.addresses, str(target), "none") as client:
         await ask(client, prompt)
         longer = [[*prompt, token] for token in prompt[:2]]
         answers = await asyncio.gather(*(ask(client, each) for each in longer))
@@ -237,7 +240,7 @@ async def test_eviction_while_a_session_opens_does_not_change_the_output(
     keeping: InProcessSwarm, target: TinyModel, prompt: list[int], is_whole: bool
 ) -> None:
     """The prefix can be taken by another request, or evicted, while the next stage is being dialled."""
-    async with Client(keeping.addresses, str(target), "none") as client:
+    async with swarm_client(keeping.addresses, str(target), "none") as client:
         first = await ask(client, prompt)
         service = keeping.nodes[0].service
         dial, dialled = service.channels.to, list[int]()
@@ -260,7 +263,7 @@ async def test_eviction_while_a_session_opens_does_not_change_the_output(
 async def test_an_edited_prompt_is_prefilled_from_the_edit(
     keeping: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
-    async with Client(keeping.addresses, str(target), "none") as client:
+    async with swarm_client(keeping.addresses, str(target), "none") as client:
         text = (prompt * 20)[:200]
         await ask(client, text)
         for at in (150, 1, 0):
@@ -276,7 +279,7 @@ async def test_the_number_of_cached_prefixes_is_bounded(
 ) -> None:
     monkeypatch.setattr(prefix_cache, "MAX_CACHED_PREFIXES", 3)
     monkeypatch.setattr(prefix_index, "MAX_INDEXED_PREFIXES", 3)
-    async with Client(keeping.addresses, str(target), "none") as client:
+    async with swarm_client(keeping.addresses, str(target), "none") as client:
         for token in range(1, 9):
             async with client.conversation(positions=64) as answers:
                 async for _ in answers.ask([token, *prompt], max_new_tokens=NEW):
@@ -293,7 +296,7 @@ async def test_the_number_of_cached_prefixes_is_bounded(
 async def test_one_callers_prefixes_do_not_evict_anothers(
     target: TinyModel, prompt: list[int], monkeypatch: pytest.MonkeyPatch, is_full: bool
 ) -> None:
-    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         await ask(client, prompt, caller="mia")
         if is_full:
             service, span = swarm.nodes[0].service, swarm.nodes[0].engine.span
@@ -313,7 +316,7 @@ async def test_one_callers_prefixes_do_not_evict_anothers(
 async def test_a_falsely_reported_cache_hit_does_not_change_the_output(
     target: TinyModel, prompt: list[int], stage: int
 ) -> None:
-    async with swarm_of(target, 2, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 2, keep_seconds=600.0) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         await ask(client, prompt)
         service = swarm.nodes[stage].service
         await service._kv_allocator.drop_all()
@@ -336,7 +339,7 @@ async def test_a_full_prefix_cache_does_not_refuse_sessions(target: TinyModel, p
     async with swarm_of(target, 1, keep_seconds=600.0) as swarm:
         service, span = swarm.nodes[0].service, swarm.nodes[0].engine.span
         service._quotas.grant(span.kv_bytes(16 * (len(prompt) + 1 + NEW)))
-        clients = [Client(swarm.addresses, str(target), "none") for _ in range(3)]
+        clients = [swarm_client(swarm.addresses, str(target), "none") for _ in range(3)]
         for client in clients:
             async with client:
                 for token in range(1, 13):
@@ -347,7 +350,7 @@ async def test_a_full_prefix_cache_does_not_refuse_sessions(target: TinyModel, p
 
 @pytest.mark.faults("sessions")
 async def test_cached_prefixes_are_evicted_to_make_room_for_sessions(target: TinyModel, prompt: list[int]) -> None:
-    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         for token in prompt[:3]:
             await ask(client, [token, *prompt])
         assert kept(swarm) == [3]
@@ -362,7 +365,7 @@ async def test_cached_prefixes_are_evicted_to_make_room_for_sessions(target: Tin
 
 
 async def test_draining_empties_the_prefix_cache(target: TinyModel, prompt: list[int]) -> None:
-    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         await ask(client, prompt)
         assert kept(swarm) == [1]
         await swarm.nodes[0].service.sessions.drain()
@@ -371,7 +374,7 @@ async def test_draining_empties_the_prefix_cache(target: TinyModel, prompt: list
 
 
 async def test_cached_prefixes_expire(target: TinyModel, prompt: list[int]) -> None:
-    async with swarm_of(target, 1, keep_seconds=0.05) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 1, keep_seconds=0.05) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         await ask(client, prompt)
         assert kept(swarm) == [1], "nothing expires until the periodic task runs"
         tidying = asyncio.create_task(swarm.nodes[0].service.sessions.close_idle(every=0.01))
@@ -383,7 +386,7 @@ async def test_cached_prefixes_expire(target: TinyModel, prompt: list[int]) -> N
 async def test_an_auditing_pipeline_caches_the_prefix_too(target: TinyModel, prompt: list[int]) -> None:
     async with swarm_of(target, 1, keep_seconds=600.0) as swarm:
         await swarm.start(target, range(LAYERS), keep_seconds=600.0)
-        async with Client(swarm.addresses, str(target), "none", audit=1.0) as client:
+        async with swarm_client(swarm.addresses, str(target), "none", audit=1.0) as client:
             await ask(client, prompt)
             assert client._shared.auditor is not None
             await client._shared.auditor._claims.join()
@@ -394,7 +397,7 @@ async def test_an_auditing_pipeline_caches_the_prefix_too(target: TinyModel, pro
 async def test_an_unused_session_returns_its_prefix_to_the_cache(
     keeping: InProcessSwarm, target: TinyModel, prompt: list[int]
 ) -> None:
-    async with Client(keeping.addresses, str(target), "none") as client:
+    async with swarm_client(keeping.addresses, str(target), "none") as client:
         text = [*prompt, *(await ask(client, prompt)).token_ids]
         async with client.conversation(positions=len(text) + NEW, beginning=text):
             assert kept(keeping) == [0, 0], "the session has taken it"
@@ -403,7 +406,7 @@ async def test_an_unused_session_returns_its_prefix_to_the_cache(
 
 
 async def test_a_prefix_is_reused_when_there_is_no_room_to_copy_it(target: TinyModel, prompt: list[int]) -> None:
-    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         text = (prompt * 20)[:200]
         await ask(client, text)
         service, span = swarm.nodes[0].service, swarm.nodes[0].engine.span
@@ -418,7 +421,7 @@ async def test_a_prefix_is_reused_when_there_is_no_room_to_copy_it(target: TinyM
 
 
 async def test_regenerating_replaces_the_cached_completion_when_both_do_not_fit(target: TinyModel, prompt: list[int]) -> None:
-    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         text = (prompt * 20)[:200]
         first = await ask(client, text)
         service, span = swarm.nodes[0].service, swarm.nodes[0].engine.span
@@ -433,7 +436,7 @@ async def test_regenerating_replaces_the_cached_completion_when_both_do_not_fit(
 async def test_cancellation_during_a_cache_handover_keeps_the_prefix_and_leaks_no_memory(
     target: TinyModel, prompt: list[int]
 ) -> None:
-    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, Client(swarm.addresses, str(target), "none") as client:
+    async with swarm_of(target, 1, keep_seconds=600.0) as swarm, swarm_client(swarm.addresses, str(target), "none") as client:
         memories, engine = swarm.nodes[0].service._kv_allocator, swarm.nodes[0].engine
         for token in range(1, 4):
             await ask(client, [token, *prompt])
@@ -464,7 +467,7 @@ async def test_the_prompt_is_prefilled_again_when_copying_the_prefix_fails(
         raise OutOfCapacity("there is no room for it")
 
     text = (prompt * 20)[:200]
-    async with Client(keeping.addresses, str(target), "none") as client:
+    async with swarm_client(keeping.addresses, str(target), "none") as client:
         await ask(client, text)
         monkeypatch.setattr(keeping.nodes[1].engine.span, "copy", copy)
         answer = await ask(client, text[:90])

@@ -2,7 +2,6 @@
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session.lane_link import LaneLink
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.transport import Secure
@@ -13,6 +12,7 @@ from dsd_core.system.tasks import first_of
 from dsd_core.wire.v1 import stage_pb2
 from tests.conftest import dial, eventually
 from tests.node.conftest import GREEDY, open_raw
+from tests.swarm_client import swarm_client
 
 FRAME = Frame((FrameRow(1, 0, 5), FrameRow(2, 1, 6), FrameRow(3, 1, 7), FrameRow(4, 2, 8)), keep=1)
 
@@ -30,7 +30,7 @@ def test_a_pruned_branch_is_skipped_whether_pruned_before_or_after_its_frame(ear
 
 async def test_a_prune_overtakes_frames_queued_at_a_later_stage(four_stages, target):
     busy, events = four_stages.nodes[2], []
-    async with Client(four_stages.addresses, str(target), "none") as client:
+    async with swarm_client(four_stages.addresses, str(target), "none") as client:
         link = await LaneLink(1, await client._swarm.pipeline(client.target.shape), GREEDY, 8).opened()
         session = busy.service.sessions.running[link._session_id]
 
@@ -52,7 +52,7 @@ async def test_a_prune_overtakes_frames_queued_at_a_later_stage(four_stages, tar
 
 async def test_the_first_stage_prunes_only_rows_queued_behind_another_frame(one_stage, target):
     [node], events = one_stage.nodes, []
-    async with Client(one_stage.addresses, str(target), "none") as client:
+    async with swarm_client(one_stage.addresses, str(target), "none") as client:
         link = await LaneLink(1, await client._swarm.pipeline(client.target.shape), GREEDY, 8).opened()
         session = node.service.sessions.running[link._session_id]
 

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import httpx
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import lane_source, queueing
 from dsd_core.errors import OutOfCapacity
 from dsd_core.system.tasks import cancel_all
@@ -18,6 +17,7 @@ from dsd_node.stage import kv_allocator, session
 from testbed.simulation.world import simulated
 from tests.client.gateway.conftest import served
 from tests.conftest import LAYERS, eventually, swarm_of
+from tests.swarm_client import swarm_client
 
 ROOM = 200
 """The KV tokens of each stage. They hold one request for LONG."""
@@ -47,7 +47,7 @@ async def tight(target, stages=2, **options):
 
 
 def client_of(swarm, target, **options):
-    return Client(swarm.addresses, str(target), "none", **options)
+    return swarm_client(swarm.addresses, str(target), "none", **options)
 
 
 def holding(client):
@@ -170,7 +170,7 @@ async def test_a_stage_that_admits_and_then_refuses_is_not_asked_for_ever(target
 @pytest.mark.parametrize("speculation", ["off", "streaming"])
 async def test_answers_that_outgrow_the_cache_together_are_suspended_and_finish_unchanged(target, prompt, speculation):
     prompts = [[*prompt, token] for token in prompt[:5]]
-    async with tight(target) as swarm, Client(swarm.addresses, str(target), "ngram") as client:
+    async with tight(target) as swarm, swarm_client(swarm.addresses, str(target), "ngram") as client:
         requests = (client.generate(each, max_new_tokens=110, speculation=speculation) for each in prompts)
         results = await asyncio.gather(*requests)
         await eventually(lambda: not any(node.service._quotas.sessions for node in swarm.nodes))

@@ -13,7 +13,7 @@ import pytest_asyncio
 import torch
 
 from dsd_client import Origin, Result, SamplingParams
-from dsd_client.swarm.client import Client
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.drafters.recall import RecallSource
 from dsd_client.swarm.session import lane_link as lane_link_module
 from dsd_client.swarm.session import relaxation as relaxation_module
@@ -35,6 +35,7 @@ from dsd_core.wire.codec import rule_to_wire
 from dsd_engine.drafters.local import DraftModelSource
 from tests.client.swarm.peers.test_routes import PEERS, record, stage
 from tests.conftest import LAYERS, InProcessNode, InProcessSwarm, TinyModel
+from tests.swarm_client import swarm_client
 
 pytestmark = pytest.mark.usefixtures("random_text_is_prose")
 
@@ -51,22 +52,22 @@ WARM = 0.9
 @pytest_asyncio.fixture(loop_scope="session")
 async def client(
     swarms: dict[int, InProcessSwarm], target: TinyModel, drafter: TinyModel, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[Client]:
+) -> AsyncIterator[SwarmClient]:
     """A new one: what another has learnt of these small stages is that drafting does not pay, and then there is nothing to
     forgive. Nor does it find that out before an answer is over."""
     monkeypatch.setattr(guard, "MAX_DEFICIT", 1e9)
-    async with Client(swarms[2].addresses, str(target), str(drafter)) as client:
+    async with swarm_client(swarms[2].addresses, str(target), str(drafter)) as client:
         yield client
 
 
-async def ask(client: Client, prompt: list[int], temperature: float = 0.0, seed: int = 11, **options: Any) -> Result:
+async def ask(client: SwarmClient, prompt: list[int], temperature: float = 0.0, seed: int = 11, **options: Any) -> Result:
     sampling = SamplingParams(temperature=temperature, seed=seed)
     return await client.generate(prompt, max_new_tokens=NEW, sampling=sampling, **options)
 
 
 @pytest.mark.faults("sessions")
 @pytest.mark.parametrize("speculation", ["blocking", "streaming"])
-async def test_relaxed_tokens_and_their_drift_are_reported(client: Client, prompt: list[int], speculation: str) -> None:
+async def test_relaxed_tokens_and_their_drift_are_reported(client: SwarmClient, prompt: list[int], speculation: str) -> None:
     result = await ask(client, prompt, WARM, speculation=speculation, lookahead=4, **LAX)
     stats, relaxed = result.stats, [token for token in result.tokens if token.origin is Origin.RELAXED]
     assert stats.acceptance_mode == "adaptive"
@@ -97,7 +98,7 @@ async def test_a_sampled_answer_reports_its_kl_bound_and_a_greedy_one_says_that_
 @pytest.mark.parametrize("acceptance", ["adaptive", "late"])
 @pytest.mark.parametrize("strict", [{"tolerance": 0.0}, {"latency_factor": 0.0}, {"drift_budget": 0.0}])
 async def test_a_zero_tolerance_latency_factor_or_budget_gives_exact_output(
-    client: Client, target: TinyModel, prompt: list[int], temperature: float, strict: dict[str, float], acceptance: str
+    client: SwarmClient, target: TinyModel, prompt: list[int], temperature: float, strict: dict[str, float], acceptance: str
 ) -> None:
     seed = 17
     exact = await ask(client, prompt, temperature, seed)
@@ -111,7 +112,7 @@ async def test_a_zero_tolerance_latency_factor_or_budget_gives_exact_output(
 
 @pytest.mark.faults("sessions")
 async def test_late_acceptance_relaxes_a_token_only_if_the_following_drafts_are_accepted(
-    client: Client, prompt: list[int]
+    client: SwarmClient, prompt: list[int]
 ) -> None:
     result = await ask(client, prompt, WARM, speculation="blocking", lookahead=8, **LAX | {"acceptance": "late"})
     origins = [token.origin for token in result.tokens]
@@ -122,14 +123,14 @@ async def test_late_acceptance_relaxes_a_token_only_if_the_following_drafts_are_
 
 
 @pytest.mark.faults("sessions")
-async def test_fixed_acceptance_relaxes_tokens_and_is_reported_as_fixed(client: Client, prompt: list[int]) -> None:
+async def test_fixed_acceptance_relaxes_tokens_and_is_reported_as_fixed(client: SwarmClient, prompt: list[int]) -> None:
     result = await ask(client, prompt, WARM, **LAX | {"acceptance": "fixed"})
     assert result.stats.acceptance_mode == "fixed"
     assert result.stats.relaxed > 0
 
 
 @pytest.mark.faults("sessions")
-async def test_the_mode_is_reported_as_exact_without_latency_or_drafts(client: Client, prompt: list[int]) -> None:
+async def test_the_mode_is_reported_as_exact_without_latency_or_drafts(client: SwarmClient, prompt: list[int]) -> None:
     local = await ask(client, prompt, **LAX | {"latency_factor": 0.0})
     assert (local.stats.acceptance_mode, local.stats.acceptance_note) == ("exact", "there is no latency to hide")
     plain = await ask(client, prompt, speculation="off", **LAX)
@@ -139,7 +140,7 @@ async def test_the_mode_is_reported_as_exact_without_latency_or_drafts(client: C
 
 @pytest.mark.faults("sessions")
 async def test_adaptive_acceptance_works_without_token_classes_and_notes_it(
-    client: Client, prompt: list[int], monkeypatch: pytest.MonkeyPatch
+    client: SwarmClient, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(token_classes, "key_tokens", lambda *_: None)
     result = await ask(client, prompt, WARM, **LAX)
@@ -159,7 +160,7 @@ async def test_nothing_is_relaxed_in_a_fence_that_the_prompt_opened(client, targ
 @pytest.mark.parametrize(("seconds", "mode"), [(0.003, "exact"), (0.05, "adaptive")])
 async def test_lookup_drafts_are_relaxed_between_homes_but_not_on_wifi(swarms, target, prompt, monkeypatch, seconds, mode):
     monkeypatch.setattr(relaxation_module, "network_seconds", lambda _: seconds)
-    async with Client(swarms[2].addresses, str(target), FETCHED) as client:
+    async with swarm_client(swarms[2].addresses, str(target), FETCHED) as client:
         options = {"max_new_tokens": 24, **DRAFTING, "latency_factor": None}
         samplings = [SamplingParams(temperature=WARM, top_k=8, seed=seed) for seed in range(3)]
         stats = [(await client.generate(prompt, sampling=sampling, **options)).stats for sampling in samplings]
@@ -168,7 +169,7 @@ async def test_lookup_drafts_are_relaxed_between_homes_but_not_on_wifi(swarms, t
 
 
 @pytest.mark.faults("sessions")
-async def test_total_drift_stays_within_the_budget(client: Client, prompt: list[int]) -> None:
+async def test_total_drift_stays_within_the_budget(client: SwarmClient, prompt: list[int]) -> None:
     free = await ask(client, prompt, WARM, **DRAFTING)
     bound = await ask(client, prompt, WARM, **DRAFTING, drift_budget=free.stats.drift_nats / 2)
     assert bound.stats.drift_nats <= free.stats.drift_nats / 2 == bound.stats.drift_budget
@@ -176,7 +177,7 @@ async def test_total_drift_stays_within_the_budget(client: Client, prompt: list[
 
 
 @pytest.mark.faults("sessions")
-async def test_logprobs_are_returned_only_on_request(client: Client, prompt: list[int]) -> None:
+async def test_logprobs_are_returned_only_on_request(client: SwarmClient, prompt: list[int]) -> None:
     assert all(token.top == () and token.log_prob is None for token in (await ask(client, prompt, **LAX)).tokens)
     asked = await ask(client, prompt, WARM, **DRAFTING, logprobs=2)
     assert all(len(token.top) == 2 for token in asked.tokens)
@@ -185,7 +186,7 @@ async def test_logprobs_are_returned_only_on_request(client: Client, prompt: lis
 
 @pytest.mark.faults("sessions")
 async def test_acceptance_is_exact_when_a_stage_sends_no_statistics(
-    client: Client, prompt: list[int], monkeypatch: pytest.MonkeyPatch
+    client: SwarmClient, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def forgetful(rule: ChoiceRule) -> Any:
         return rule_to_wire(replace(rule, top_count=0))
@@ -229,7 +230,7 @@ async def test_filters_exclude_their_tokens_from_a_greedy_answer_too(client, pro
     assert await relaxed(SamplingParams(**narrow)) == 0 < await relaxed(SamplingParams())
 
 
-async def test_timing_a_drafter_does_not_change_its_sharpness_estimate(client: Client, prompt: list[int]) -> None:
+async def test_timing_a_drafter_does_not_change_its_sharpness_estimate(client: SwarmClient, prompt: list[int]) -> None:
     assert isinstance(client._drafter, RecallSource)
     source = client._drafter.beside
     assert isinstance(source, DraftModelSource)
@@ -258,7 +259,7 @@ async def test_measurements_are_reused_and_do_not_hide_the_drafters_cached_promp
 
 @pytest.mark.faults("sessions")
 async def test_the_latency_factor_follows_the_network_time(
-    client: Client, prompt: list[int], monkeypatch: pytest.MonkeyPatch
+    client: SwarmClient, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def adaptive() -> Any:
         return ask(client, prompt, WARM, **DRAFTING | {"latency_factor": None})
@@ -281,7 +282,7 @@ async def test_the_latency_factor_follows_the_network_time(
         *({"latency_factor": factor} for factor in (-0.1, 2.0, math.nan)),
     ],
 )
-async def test_invalid_acceptance_options_are_refused(client: Client, prompt: list[int], options: dict[str, Any]) -> None:
+async def test_invalid_acceptance_options_are_refused(client: SwarmClient, prompt: list[int], options: dict[str, Any]) -> None:
     with pytest.raises(UsageError):
         await ask(client, prompt, **{"acceptance": "adaptive"} | options)
 
@@ -315,13 +316,13 @@ def test_an_advertised_round_trip_is_capped_by_the_route_through_the_client(stat
 @pytest_asyncio.fixture(loop_scope="session")
 async def two_chains(
     target: TinyModel, drafter: TinyModel, new_swarm: InProcessSwarm, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[Client]:
+) -> AsyncIterator[SwarmClient]:
     """Like `client`, it keeps drafting on a busy machine, where that does not pay."""
     monkeypatch.setattr(guard, "MAX_DEFICIT", 1e9)
     for _ in range(2):
         await new_swarm.start(target, range(2))
         await new_swarm.start(target, range(2, LAYERS))
-    async with Client(new_swarm.addresses, str(target), str(drafter), timeout=10) as client:
+    async with swarm_client(new_swarm.addresses, str(target), str(drafter), timeout=10) as client:
         yield client
 
 
@@ -341,7 +342,7 @@ def assert_follows_from_itself(result: Result, target: TinyModel) -> None:
 
 @pytest.mark.faults("sessions")
 async def test_failover_continues_from_the_committed_relaxed_tokens(
-    two_chains: Client, target: TinyModel, new_swarm: InProcessSwarm
+    two_chains: SwarmClient, target: TinyModel, new_swarm: InProcessSwarm
 ) -> None:
     """The new pipeline is fed the committed tokens, which differ from the target's own output."""
     told: list[int] = []
@@ -376,7 +377,7 @@ def worst_first(verdict: Verdict) -> Verdict:
 @pytest.mark.faults("sessions")
 @pytest.mark.parametrize("lie", [not_a_number, likelier_than_certain, worst_first])
 async def test_a_stage_that_sends_invalid_statistics_gets_a_strike_and_is_replaced(
-    two_chains: Client,
+    two_chains: SwarmClient,
     target: TinyModel,
     new_swarm: InProcessSwarm,
     monkeypatch: pytest.MonkeyPatch,
@@ -409,7 +410,7 @@ def lies_from_now_on(node: InProcessNode, lie: Callable[[Verdict], Verdict], mon
 
 
 @pytest.mark.faults("sessions")
-async def test_an_answer_says_what_relaxing_did(client: Client, prompt: list[int]) -> None:
+async def test_an_answer_says_what_relaxing_did(client: SwarmClient, prompt: list[int]) -> None:
     stats = (await ask(client, LONG, WARM, **DRAFTING)).stats
     assert re.fullmatch(rf"{stats.relaxed} tokens? relaxed, .* s saved", stats.relaxed_note)
     assert stats.relaxed_seconds_saved > 0
@@ -419,7 +420,9 @@ async def test_an_answer_says_what_relaxing_did(client: Client, prompt: list[int
 
 
 @pytest.mark.faults("sessions")
-async def test_a_slow_drafter_is_named_as_the_reason_despite_latency(client: Client, prompt: list[int], monkeypatch) -> None:
+async def test_a_slow_drafter_is_named_as_the_reason_despite_latency(
+    client: SwarmClient, prompt: list[int], monkeypatch
+) -> None:
     monkeypatch.setattr(relaxation_module, "network_seconds", lambda _: 0.2)
     monkeypatch.setattr(relaxation_module, "_step_seconds", lambda *_: asyncio.sleep(0, 0.12))
     note = (await ask(client, prompt, acceptance="adaptive")).stats.relaxed_note

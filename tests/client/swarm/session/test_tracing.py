@@ -13,12 +13,12 @@ from opentelemetry.trace import StatusCode
 
 from dsd_client import SamplingParams
 from dsd_client.cli.commands.telemetry import exporter_name
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import tracing
 from dsd_core.errors import DsdError
 from testbed.simulation.world import simulated
 from tests.client.conftest import PROMPT, Clients
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel
+from tests.swarm_client import swarm_client
 
 TOKENS = 24
 
@@ -127,7 +127,7 @@ async def test_a_lost_swarm_is_traced_as_an_error_without_its_message(
     target: TinyModel, new_swarm: InProcessSwarm, heard: Heard
 ) -> None:
     node = await new_swarm.start(target, range(LAYERS))
-    async with Client([node.address], str(target), "none", timeout=0.5) as client:
+    async with swarm_client([node.address], str(target), "none", timeout=0.5) as client:
         chunks = client.stream(PROMPT, max_new_tokens=200)
         await anext(chunks)
         await node.kill()

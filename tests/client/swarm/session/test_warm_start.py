@@ -1,6 +1,5 @@
 """The warm-start state that one session leaves to the next."""
 
-from dsd_client.swarm.client import Client
 from dsd_core.speculation.frames import ComputeTime
 from dsd_core.speculation.ids import TokenId, TreeTokenId
 from dsd_core.speculation.schedules.estimates import DRAFT_SHARE
@@ -8,6 +7,7 @@ from dsd_core.speculation.schedules.streaming import WarmState
 from dsd_core.speculation.schedules.warm_start import MAX_PIPELINES, MAX_WARM_STARTS, WarmStartCache
 from dsd_core.speculation.tree import TokenTree
 from dsd_engine.model.shape import ModelShape
+from tests.swarm_client import swarm_client
 
 PIPELINE = ("127.0.0.1:1", "streaming")
 
@@ -65,7 +65,7 @@ def test_the_cache_is_bounded() -> None:
 
 async def test_a_new_client_estimates_the_draft_cost_from_the_drafters_size(one_stage, target, drafter):
     for name, share in ((str(drafter), 1.0), ("ngram", DRAFT_SHARE)):
-        async with Client(one_stage.addresses, str(target), name) as client:
+        async with swarm_client(one_stage.addresses, str(target), name) as client:
             await client.generate([5, 6, 7], max_new_tokens=2)
             assert [each.estimates.draft_share for [each] in client._shared.warm_starts._of_callers.values()] == [share]
 

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.peers.stage import coarsest_dtype
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, OutOfCapacity
@@ -23,6 +22,7 @@ from dsd_node.placement.serving_plan import plan_serving
 from tests.conftest import LAYERS, TinyModel, eventually, time_limit
 from tests.engine.pytorch.fake_gpu.spans import ADVICE, ATTENTION, OUT_OF_MEMORY, fail
 from tests.node.placement.test_joining import peer_with
+from tests.swarm_client import swarm_client
 
 PROMPT = list(range(3, 63))
 
@@ -55,7 +55,7 @@ def in_bf16(target, tokenizer, tmp_path):
 
 
 async def test_a_prefill_that_runs_out_of_memory_still_gives_the_text_of_generate(target, tmp_path, hooks):
-    async with node(target, tmp_path, device="fake") as (address, _), Client([address], str(target), "none") as client:
+    async with node(target, tmp_path, device="fake") as (address, _), swarm_client([address], str(target), "none") as client:
         hooks.append(fail(OUT_OF_MEMORY[0], lambda name, args: name == ATTENTION and args[0].shape[2] > 16))
         result = await client.generate(PROMPT, max_tokens=8, temperature=0)
         target.greedy(PROMPT, 8).assert_same(result.token_ids)
@@ -66,7 +66,7 @@ async def test_only_the_request_that_does_not_fit_is_refused(target, new_swarm, 
     for index, device in enumerate(on):
         placed = SimpleNamespace(source=target.source, runtime=partial(target.source.runtime, device))
         await new_swarm.start(placed, range(index * LAYERS // len(on), (index + 1) * LAYERS // len(on)))
-    async with Client(new_swarm.addresses, str(target), "none") as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         hooks.append(fail(OUT_OF_MEMORY[0], lambda name, args: name == ATTENTION and args[1].shape[2] > 40))
         with pytest.raises(OutOfCapacity, match=r"^[^\n]*the device fake ran out of memory[^\n]*$"):
             async with time_limit(10):
@@ -79,7 +79,7 @@ async def test_a_node_whose_device_fails_leaves_with_its_reason_and_another_answ
     async with (
         node(target, tmp_path / "gpu", device="fake") as (address, serving),
         node(target, tmp_path / "cpu", device="cpu", join=(address,), layers=f"0:{LAYERS}"),
-        Client([address], str(target), "none") as client,
+        swarm_client([address], str(target), "none") as client,
         time_limit(40),
     ):
         hooks.append(fail(RuntimeError("CUDA error: unspecified launch failure" + ADVICE)))
@@ -95,7 +95,7 @@ async def test_a_gpu_that_joins_a_cpu_computes_in_16_bits_and_tells_its_clients(
     async with (
         node(in_bf16, tmp_path / "cpu", device="cpu", layers="2:4") as (founder, _),
         node(in_bf16, tmp_path / "gpu", device="fake", layers="0:2", join=(founder,)) as (address, _),
-        Client([founder, address], str(in_bf16), "none") as client,
+        swarm_client([founder, address], str(in_bf16), "none") as client,
     ):
         assert len((await client.generate(PROMPT, max_tokens=4, temperature=0)).token_ids) == 4
         stages = await client._swarm.pipeline(in_bf16.source.shape)

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.peers.stage import require_model
 from dsd_core.address import Address
 from dsd_core.errors import InvalidWeights, NotCovered, PeerLost, Refused
@@ -27,6 +26,7 @@ from tests.conftest import LAYERS, TinyModel
 from tests.engine.weights.gguf.hub import CHECKPOINT, serving
 from tests.engine.weights.gguf.small_model import write_model
 from tests.engine.weights.gguf.test_hub import span_file
+from tests.swarm_client import swarm_client
 
 GGUF_TYPES = {"F16": 1, "Q4_0": 2, "Q8_0": 8}
 CONVERTED = ["safetensors:F16", "safetensors:Q8_0"]
@@ -157,7 +157,7 @@ async def test_a_fine_tune_shares_no_pipeline_with_its_base(base, target, new_sw
     await new_swarm.start(target, range(2))
     await new_swarm.start(tuned, range(2, LAYERS))
     with pytest.raises((Refused, NotCovered)):
-        await Client(new_swarm.addresses, str(target), "none").__aenter__()
+        await swarm_client(new_swarm.addresses, str(target), "none").__aenter__()
 
 
 def test_a_stage_without_a_fingerprint_is_judged_by_its_manifest():

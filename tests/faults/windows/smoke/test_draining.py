@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_core.system.event_loop import new_event_loop
 from tests.faults.windows.smoke.programs import IS_WINDOWS, MODEL, eventually, have_ended, run, start_node, windows_only
+from tests.swarm_client import swarm_client
 
 PROMPT = "Question: Mia has 3 shells and finds 4 more. How many shells does she have?\nAnswer:"
 TOKENS = 8
@@ -39,7 +39,7 @@ def runner():
 def test_a_running_request_finishes_after_a_stop_event(event, runner):
     async def generate(join):
         tokens = []
-        async with Client([join], MODEL, "none") as client:
+        async with swarm_client([join], MODEL, "none") as client:
             async for chunk in client.stream(PROMPT, max_new_tokens=TOKENS, speculation="off"):
                 if not tokens:  # This blocks the client, so the worker has to compute the rest after the event.
                     assert len(chunk.tokens) < TOKENS - 2

@@ -5,12 +5,12 @@ import shutil
 from contextlib import asynccontextmanager, suppress
 
 from dsd_client.cli.emulation.local_swarm import LocalSwarm
-from dsd_client.swarm.client import Client
 from dsd_core.network.transport import Secure
 from dsd_core.system.tasks import cancel_all
 from dsd_node.stage.disk.entry import decode_header
 from dsd_node.stage.disk.store import DIRECTORY
 from tests.conftest import InProcessSwarm, eventually
+from tests.swarm_client import swarm_client
 
 
 def longest_entry(folder, node):
@@ -49,7 +49,7 @@ class Machines:
                 node = await self.swarm.start(self.model, layers, keep_seconds=600.0, **settings, **self._runtime_options)
                 ticks.append(asyncio.create_task(node.service.sessions.close_idle(every=0.05)))
             options = {"data_dir": self._folder / "client", "audit": None} | client_options
-            async with Client(self.swarm.addresses, str(self.model), "none", **options) as client:
+            async with swarm_client(self.swarm.addresses, str(self.model), "none", **options) as client:
                 yield client
         finally:
             await cancel_all(ticks)
@@ -87,6 +87,6 @@ async def real_nodes(folder, models):
     last = list(models.values())[-1]
     async with (
         LocalSwarm(last, list(models), threads=1, options=options) as swarm,
-        Client(swarm.joins, last, "none", data_dir=folder / "client", audit=None) as client,
+        swarm_client(swarm.joins, last, "none", data_dir=folder / "client", audit=None) as client,
     ):
         yield swarm, client

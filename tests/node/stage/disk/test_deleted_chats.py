@@ -6,7 +6,6 @@ import pytest
 
 from dsd_client.chat_store.chat_keys import ChatKeys
 from dsd_client.chat_store.sealing import OWNER
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.peers import forgetting
 from dsd_client.swarm.session import prefix_index, prefix_lookup
 from dsd_node.stage import known_chats
@@ -14,6 +13,7 @@ from dsd_node.stage.disk import cache
 from dsd_node.stage.disk.store import PrefixStore
 from tests.conftest import eventually
 from tests.node.stage.disk.restarts import Machines
+from tests.swarm_client import swarm_client
 
 SYSTEM = [1 + 7 * index % 300 for index in range(128)]
 PROMPTS = {"secret": [*SYSTEM, *[5] * 172], "other": [*SYSTEM, *[9] * 172]}
@@ -129,7 +129,7 @@ async def test_a_deletion_during_a_write_leaves_no_file(machines, keys, monkeypa
 async def test_another_client_cannot_remove_a_chat_by_its_name(machines, keys):
     async with machines.running() as client:
         await cached(client, keys, "secret")
-        async with Client(machines.swarm.addresses, str(machines.model), "none", audit=None) as stranger:
+        async with swarm_client(machines.swarm.addresses, str(machines.model), "none", audit=None) as stranger:
             await stranger.forget_chats([keys.of("secret").name])
         assert await cached(client, keys, "secret") == WHOLE
 

@@ -4,11 +4,11 @@ from dataclasses import dataclass
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import prefix_lookup
 from dsd_core.errors import Refused
 from dsd_engine.loader.find import find_model
 from tests.node.stage.disk.restarts import Machines
+from tests.swarm_client import swarm_client
 
 PROMPT = [1 + 7 * index % 300 for index in range(300)]
 BACKENDS = pytest.mark.parametrize(
@@ -61,7 +61,7 @@ async def test_a_stage_keeps_its_prefix_in_memory_from_a_pipeline_with_another_f
     plain, scaled = Named(f"{target}{suffix}"), Named(f"{target}{suffix}+yarn=4")
 
     async def ask_for(model):  # One data directory has one index of the prefixes that stages keep.
-        async with Client(new_swarm.addresses, str(model), "none", data_dir=tmp_path, audit=None) as client:
+        async with swarm_client(new_swarm.addresses, str(model), "none", data_dir=tmp_path, audit=None) as client:
             return await ask(client)
 
     for layers in (range(2), range(2, 4)):

@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.swarm.client import Client
 from dsd_client.swarm.session import prefix_lookup
 from dsd_core.network.transport import Secure
 from dsd_engine.loader.find import find_model
@@ -14,6 +13,7 @@ from dsd_engine.weights.gguf.hub import HubFiles
 from dsd_engine.weights.hub.safetensors_header import read_header
 from tests.engine.weights.gguf.hub import CHECKPOINT, serving
 from tests.node.stage.disk.restarts import real_nodes
+from tests.swarm_client import swarm_client
 
 PROMPT = [1 + 7 * index % 300 for index in range(300)]
 WEIGHTS = "model.safetensors"
@@ -69,7 +69,7 @@ async def test_a_later_stage_and_a_client_that_keep_running_forget_the_replaced_
     copy, keys = replace(target, directory=shutil.copytree(target.directory, tmp_path / "copy")), tmp_path / "keys"
     first = await new_swarm.start(copy, range(2), transport=Secure.from_data_dir(keys), keep_seconds=600.0)
     await new_swarm.start(target, range(2, 4), keep_seconds=600.0)
-    async with Client(new_swarm.addresses, str(target), "none", data_dir=tmp_path / "client", audit=None) as client:
+    async with swarm_client(new_swarm.addresses, str(target), "none", data_dir=tmp_path / "client", audit=None) as client:
         _, before = await ask(client)
         await first.kill()
         edit_first_layer(copy.directory)

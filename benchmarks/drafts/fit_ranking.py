@@ -14,9 +14,9 @@ from pathlib import Path
 import numpy as np
 
 from dsd_client.processing.target_model import TargetModel
-from dsd_client.swarm.drafters.recall import load_initial_cache
+from dsd_client.swarm.drafters.draft_cache import load_initial_cache
+from dsd_core.speculation.drafting.draft_cache import DraftCache, DraftCacheView
 from dsd_core.speculation.drafting.ranking import INITIAL_WEIGHTS, OTHER, Evidence, Ranker
-from dsd_core.speculation.drafting.recall import DraftCache, Recall
 from dsd_core.speculation.drafting.successors import Successors
 from dsd_core.speculation.ids import TokenId
 from dsd_core.speculation.sampling.target import ChoiceRule
@@ -61,7 +61,7 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 def follow(trace: Trace, cache: DraftCache, rule: ChoiceRule) -> None:
     """Look up the candidates for each token of a completion and commit it, as a session does."""
-    recall, tree = Recall(cache, rule), TokenTree()
+    recall, tree = DraftCacheView(cache, rule), TokenTree()
     for token in trace.prompt:
         tree.commit(tree.add(tree.tip.id, token))
     recall.read(tree.tokens)

@@ -6,7 +6,7 @@ from statistics import geometric_mean
 from typing import Any, Protocol
 
 from dsd_core.speculation.costs import CostCurve, PipelineCosts
-from dsd_core.speculation.drafting.recall import DraftCache
+from dsd_core.speculation.drafting.draft_cache import DraftCache
 from dsd_core.speculation.schedules.estimates import DRAFT_SHARE, Estimates
 from dsd_core.speculation.schedules.streaming import Streaming, WarmState
 from dsd_engine.weights.gguf.recurrent import MAX_SNAPSHOTS

@@ -41,7 +41,7 @@ from dsd_client.swarm.conversation_options import (
 from dsd_client.swarm.deadline import Deadline
 from dsd_client.swarm.drafters.auto import drafter_candidates, missing_drafter
 from dsd_client.swarm.drafters.choice import choose_drafter, draft_model_in, name_of, sizing_for
-from dsd_client.swarm.drafters.recall import RecallSource
+from dsd_client.swarm.drafters.draft_cache import DraftCacheSource
 from dsd_client.swarm.drafters.sizing import DrafterSizing
 from dsd_client.swarm.forks import closed, opened, require_own
 from dsd_client.swarm.peers.draft_head import usable_head
@@ -201,7 +201,7 @@ class SwarmClient:
         sized = await sizing.stored_choice() if sizing else ""
         self._drafter = await asyncio.to_thread(self._load_drafter, drafter, sized=sized)
         self._drafts, self._sizing = drafter, sizing
-        if sizing and isinstance(self._drafter, RecallSource):
+        if sizing and isinstance(self._drafter, DraftCacheSource):
             self._resizing.start(sizing.run(self._drafter, self._forget_warm_starts))
 
     def _forget_warm_starts(self) -> None:
@@ -269,7 +269,7 @@ class SwarmClient:
             auditor.forget_chats(names)
         if prefixes := self._opener.prefixes:
             prefixes.forget_chats(set(names))
-        if isinstance(self._drafter, RecallSource):
+        if isinstance(self._drafter, DraftCacheSource):
             self._drafter.forget_chats(names)
         await forget_chats(self._opener.swarm, names)
 

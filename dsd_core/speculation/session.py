@@ -30,8 +30,8 @@ from dsd_core.speculation.acceptance.evidence import After, LateRule
 from dsd_core.speculation.acceptance.gain import Gain
 from dsd_core.speculation.counts import Counts
 from dsd_core.speculation.drafting.builder import DraftBuilder
+from dsd_core.speculation.drafting.draft_cache import DraftCacheView
 from dsd_core.speculation.drafting.guide import Guide
-from dsd_core.speculation.drafting.recall import Recall
 from dsd_core.speculation.events import (
     Action,
     Ask,
@@ -79,7 +79,7 @@ class Session:
         policy: Lookahead,
         config: SessionConfig,
         acceptance: Acceptance | None = None,
-        recall: Recall | None = None,
+        recall: DraftCacheView | None = None,
         guide: Guide | None = None,
     ) -> None:
         """Create an idle session.

@@ -15,7 +15,7 @@ from dsd_core.errors import DsdError, cause_of
 from dsd_core.speculation.ahead.node_decoder import NodeDecoder
 from dsd_core.speculation.costs import PipelineCosts
 from dsd_core.speculation.drafting.contexts import Contexts, Proposal
-from dsd_core.speculation.drafting.recall import DraftCache, Recall
+from dsd_core.speculation.drafting.draft_cache import DraftCache, DraftCacheView
 from dsd_core.speculation.events import Draft
 from dsd_core.speculation.frames import Grant
 from dsd_core.speculation.schedules.estimates import DRAFT_SHARE, MIN_STEP_SHARE, Estimates
@@ -120,7 +120,7 @@ class SessionDrafts:
         recall = None
         if grant.may_draft and not has_drafter:
             self._cache = self._cache or DraftCache()
-            recall = Recall(self._cache, rule)
+            recall = DraftCacheView(self._cache, rule)
         costs = self._costs(has_drafter=has_drafter)
         state = self._warm_state((grant.may_draft, has_drafter, costs.has_head, rule.grammar is not None))
         return NodeDecoder(grant, costs, self._options.max_tokens, state, has_drafter=has_drafter, recall=recall)

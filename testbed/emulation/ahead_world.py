@@ -9,8 +9,8 @@ from functools import partial
 
 from dsd_core.speculation.ahead.node_decoder import OWN_STAGE, NodeAction, NodeDecoder, NodeEvent, Stream
 from dsd_core.speculation.costs import PipelineCosts
+from dsd_core.speculation.drafting.draft_cache import DraftCache
 from dsd_core.speculation.drafting.guessers import Growth, WithNgrams
-from dsd_core.speculation.drafting.recall import DraftCache
 from dsd_core.speculation.events import Draft, Prune, Send, Tick, VerdictsArrived
 from dsd_core.speculation.frames import NO_TIME, ComputeTime, Frame, Grant, Verdict
 from dsd_core.speculation.ids import LaneId, TreeTokenId

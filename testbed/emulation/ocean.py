@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from dsd_core.planning.drafter_choice import Round, choose_draft_model
-from dsd_core.speculation.drafting.recall import DraftCache
+from dsd_core.speculation.drafting.draft_cache import DraftCache
 from dsd_core.speculation.schedules.streaming import Streaming, WarmState
 from dsd_engine.loader.siblings import SIBLINGS, gguf_sizes
 from testbed.emulation.ahead_world import AheadWorld

@@ -9,8 +9,8 @@ from dataclasses import replace
 from itertools import cycle
 
 from dsd_core.speculation.drafting.contexts import Candidates, Contexts
+from dsd_core.speculation.drafting.draft_cache import DraftCache, DraftCacheMerger, DraftCacheView
 from dsd_core.speculation.drafting.guessers import Growth, WithNgrams
-from dsd_core.speculation.drafting.recall import DraftCache, DraftCacheMerger, Recall
 from dsd_core.speculation.events import Draft
 from dsd_core.speculation.frames import Frame, Verdict
 from dsd_core.speculation.ids import ROOT, LaneId, TokenId
@@ -49,7 +49,7 @@ class GpuReplayWorld(GpuWorld):
         """Unless it `asks`, the session has no draft model."""
         super().__init__(policy, Acceptance([0] * len(trace.tokens), [], [0.0]), machines)
         self._trace, self._tokens, rule = trace, trace.tokens, rule_at(trace.temperature)
-        self.session = Session(policy, replace(self.session.config, asks_drafter=asks), recall=Recall(cache, rule))
+        self.session = Session(policy, replace(self.session.config, asks_drafter=asks), recall=DraftCacheView(cache, rule))
         self._with_ngrams, self._merger = WithNgrams(self), DraftCacheMerger(cache, rule)
         self._elsewhere = cycle(trace.drafts)
         self._lengths = {ROOT: 0}

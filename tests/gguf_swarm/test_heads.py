@@ -169,7 +169,7 @@ async def test_refuted_drafts_get_verdicts_only_if_they_may_still_be_committed(c
 
 async def test_remember_fills_the_draft_cache_on_a_pipeline_with_a_head(stages, headed):
     memory = remember.DraftCache()
-    source = remember.RecallSource(remember.DraftCaches(lambda: memory))
+    source = remember.DraftCacheSource(remember.DraftCaches(lambda: memory))
     async with swarm_client(stages.addresses, str(headed), source, audit=None) as client:
         await remember._complete(client, TEXT[:10], 8, SamplingParams(), until=float("inf"))
     assert len(memory.successors) > 0

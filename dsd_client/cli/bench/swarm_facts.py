@@ -14,7 +14,7 @@ import psutil
 from dsd_client.cli.bench.stage_profile import plain_times
 from dsd_client.processing.target_model import TargetModel
 from dsd_client.swarm.client import SwarmClient
-from dsd_client.swarm.drafters.recall import RecallSource
+from dsd_client.swarm.drafters.draft_cache import DraftCacheSource
 from dsd_client.swarm.peers.draft_head import usable_head
 from dsd_client.swarm.peers.stage import CPU_SALT, Stage, coarsest_dtype
 from dsd_client.swarm.peers.transfer import activations_of, hop_formats
@@ -101,7 +101,7 @@ async def gather_facts(client: SwarmClient) -> tuple[SwarmFacts, Sequence[Stage]
     opener = client._opener  # The SDK offers neither its stages nor its drafter.
     pipeline = await opener.pipeline()
     stages = await opener.swarm.remeasure(pipeline, PROBES)
-    drafter = client._drafter.beside if isinstance(client._drafter, RecallSource) else client._drafter
+    drafter = client._drafter.beside if isinstance(client._drafter, DraftCacheSource) else client._drafter
     own = await asyncio.to_thread(_client_facts, drafter.runtime if isinstance(drafter, DraftModelSource) else None)
     return replace(facts_of(client.target, own, stages), plain=await plain_times(stages[-1])), stages
 

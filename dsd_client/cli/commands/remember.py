@@ -13,10 +13,10 @@ from rich.console import Console
 from dsd_client.processing.target_model import TargetModel
 from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.config import ClientConfig
-from dsd_client.swarm.drafters.recall import DraftCaches, RecallSource
+from dsd_client.swarm.drafters.draft_cache import DraftCaches, DraftCacheSource
 from dsd_core.errors import UsageError
 from dsd_core.speculation.drafting.cache_file import Origin, to_bytes
-from dsd_core.speculation.drafting.recall import DraftCache
+from dsd_core.speculation.drafting.draft_cache import DraftCache
 from dsd_core.speculation.drafting.successors import Successors
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_engine.model.tokenizer import vocabulary_hash
@@ -46,7 +46,7 @@ async def remember(client_options: Mapping[str, Any], out: Path, minutes: float)
     if not out.parent.is_dir():
         raise UsageError(f"there is no directory {out.parent}", "name a file in one that exists with --out")
     memory = DraftCache(Successors(most=MAX_FILE_CONTEXTS))
-    source, until = RecallSource(DraftCaches(lambda: memory)), time.monotonic() + 60 * minutes
+    source, until = DraftCacheSource(DraftCaches(lambda: memory)), time.monotonic() + 60 * minutes
     async with SwarmClient(ClientConfig(**{**client_options, "drafter": source})) as client:
         target = client.target
         console = Console(stderr=True)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from dsd_client.processing.target_model import TargetModel
 from dsd_client.swarm.drafters.auto import CACHED, drafter_candidates, load_auto_drafter, load_fetched_drafter
-from dsd_client.swarm.drafters.recall import RecallSource
+from dsd_client.swarm.drafters.draft_cache import DraftCacheSource
 from dsd_client.swarm.drafters.remote import SwarmSource
 from dsd_client.swarm.drafters.sizing import DrafterSizing
 from dsd_client.swarm.drafters.stored import launchers_drafter
@@ -39,26 +39,26 @@ def choose_drafter(
     if drafter is not None and not isinstance(drafter, str):
         return drafter
     name, colon, quantisation = target.name.partition(":")
-    with_recall = partial(RecallSource.load, target, lasting=lasting, keep=keep)
+    with_draft_cache = partial(DraftCacheSource.load, target, lasting=lasting, keep=keep)
     if drafter and drafter.startswith(FETCHED):
         fetched = FetchedDrafter.decode(drafter)
         if fetched and fetched.target == target.shape.manifest_hash:
             found = load_fetched_drafter(fetched, target, swarm.weights, thread)
-            return with_recall(beside=found)
+            return with_draft_cache(beside=found)
         drafter = None if name == toy_model.TARGET_NAME else "recall"
     if not drafter or drafter in ("auto", CACHED):
         if name != toy_model.TARGET_NAME:
             if fetched := launchers_drafter(target.shape.manifest_hash):
-                return with_recall(beside=load_fetched_drafter(fetched, target, swarm.weights, thread))
+                return with_draft_cache(beside=load_fetched_drafter(fetched, target, swarm.weights, thread))
             names = drafter_candidates(model, target.tokenizer, sized or swarm.roster.recommended_drafter(target.shape))
             found = load_auto_drafter(names, target, thread, download=drafter == "auto", hints=drafter != CACHED)
-            return with_recall(beside=found)
+            return with_draft_cache(beside=found)
         drafter = toy_model.DRAFTER_NAME + colon + quantisation
     if drafter == "none":
         return None
     kind, _, file = drafter.partition(":")
     if kind == "recall":
-        return with_recall(Path(file).expanduser() if file else None)
+        return with_draft_cache(Path(file).expanduser() if file else None)
     drafts: DrafterSource
     if drafter == "swarm":
         peers = partial(swarm.roster.drafters, vocabulary_hash(target.tokenizer))
@@ -67,7 +67,7 @@ def choose_drafter(
         drafts = load_drafter(drafter, target.tokenizer, target.shape.vocab_size, thread)
     if kind in ("ngram", toy_model.DRAFTER_NAME):
         return drafts
-    return with_recall(beside=drafts)
+    return with_draft_cache(beside=drafts)
 
 
 def sizing_for(
@@ -83,7 +83,7 @@ def sizing_for(
 
 def draft_model_in(source: DrafterSource | Drafter | None) -> DraftModelSource | None:
     """Return the model that a source has loaded on this machine, if any."""
-    loaded = source.beside if isinstance(source, RecallSource) else source
+    loaded = source.beside if isinstance(source, DraftCacheSource) else source
     return loaded if isinstance(loaded, DraftModelSource) else None
 
 
@@ -93,5 +93,7 @@ def name_of(source: DrafterSource | Drafter | None) -> str:
         return model.name
     if isinstance(source, Drafter):
         return plugin_name(source)
-    inner = source.beside or source if isinstance(source, RecallSource) else source
-    return {RecallSource: "recall", NgramSource: "ngram", SwarmSource: "swarm", type(None): "none"}.get(type(inner), "custom")
+    inner = source.beside or source if isinstance(source, DraftCacheSource) else source
+    return {DraftCacheSource: "recall", NgramSource: "ngram", SwarmSource: "swarm", type(None): "none"}.get(
+        type(inner), "custom"
+    )

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 from dsd_client.processing.target_model import TargetModel
-from dsd_client.swarm.drafters.recall import RecallSource
+from dsd_client.swarm.drafters.draft_cache import DraftCacheSource
 from dsd_client.swarm.drafters.stored import stored_drafter
 from dsd_client.swarm.peers.pipeline_choice import RouteConstraints
 from dsd_client.swarm.peers.pipeline_costs import WITH_DRAFT_MODEL, round_of
@@ -76,7 +76,7 @@ class DrafterSizing:
             if not self._sessions:
                 self._idle.set()
 
-    async def run(self, source: RecallSource, on_change: Callable[[], None]) -> None:
+    async def run(self, source: DraftCacheSource, on_change: Callable[[], None]) -> None:
         """Keep the model that suits the pipeline in `source`, until cancelled. It ends if that has no model of the family."""
         by_name = {model.name: model for model in self._family}
         while isinstance(loaded := source.beside, DraftModelSource) and (held := by_name.get(loaded.name)):

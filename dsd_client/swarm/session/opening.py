@@ -12,7 +12,7 @@ from dsd_client.processing.images.prompt import tiles_of
 from dsd_client.processing.prompt_length import PIECE_CHARACTERS
 from dsd_client.processing.target_model import TargetModel
 from dsd_client.swarm.conversation_options import ChatKey, ConversationOptions, Schema, definition_of
-from dsd_client.swarm.drafters.recall import RecallSource
+from dsd_client.swarm.drafters.draft_cache import DraftCacheSource
 from dsd_client.swarm.peers.pipeline_choice import ANY, RouteConstraints
 from dsd_client.swarm.peers.stage import Stage
 from dsd_client.swarm.peers.swarm import Swarm
@@ -92,7 +92,7 @@ class SessionOpener:
             raise UsageError(f"the session's context length is {positions}", "ask for at least 1 token")
         drafts = drafts if given["speculation"] != "off" and given["head_drafts"] != "only" else None
         plugins = PluginRunner(self.timeout)
-        if isinstance(drafts, RecallSource):
+        if isinstance(drafts, DraftCacheSource):
             drafts = drafts.of(given["caller"], given["chat_key"])
         elif isinstance(drafts, Drafter):
             drafts = PluginSource(drafts, self.target.shape.vocab_size, plugins)

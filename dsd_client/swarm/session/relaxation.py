@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from dsd_client.processing.output.output_structure import OutputStructure
 from dsd_client.processing.target_model import TargetModel
 from dsd_client.swarm.conversation_options import ConversationOptions
-from dsd_client.swarm.drafters.recall import RecallSource
+from dsd_client.swarm.drafters.draft_cache import DraftCacheSource
 from dsd_client.swarm.failover.timers import MEASUREMENT_TTL_SECONDS, PROBE_WAIT_SECONDS
 from dsd_client.swarm.peers.pipeline_choice import links_of
 from dsd_client.swarm.peers.stage import Stage, names_of
@@ -267,7 +267,7 @@ async def _opens_soon(drafter: SessionDrafter) -> bool:
 
 async def _step_seconds(drafts: DrafterSource | None, drafter: SessionDrafter | None) -> float:
     """Time a draft step. A local model gets a session of its own, since a session's first text selects its cached prefix."""
-    model = drafts.beside if isinstance(drafts, RecallSource) else drafts
+    model = drafts.beside if isinstance(drafts, DraftCacheSource) else drafts
     if not isinstance(model, DraftModelSource):
         return await _draft_seconds(drafter) if model and drafter else 0.0
     probed = await model.open(ChoiceRule(SamplingParams()), PROBE_TOKENS)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from dsd_client.processing.target_model import TargetModel
 from dsd_client.swarm.conversation_options import ConversationOptions
-from dsd_client.swarm.drafters.recall import RecallDrafter, RecallSource
+from dsd_client.swarm.drafters.draft_cache import DraftCacheDrafter, DraftCacheSource
 from dsd_client.swarm.peers.stage import Decoding, Stage, coarsest_dtype, names_of
 from dsd_client.swarm.plugins.drafter import PluginSource
 from dsd_client.swarm.session.relaxation import AcceptanceOptions
@@ -52,7 +52,7 @@ def choice_rule(
     """Build the sampling rule. Raise UsageError if it needs the prompt length `answer_at` and that is None."""
     sampling = target.sampling_for(given["sampling"])
     seed = secrets.randbits(64) if sampling.seed is None else sampling.seed
-    learns = drafts.top_count if isinstance(drafts, RecallSource) else 0
+    learns = drafts.top_count if isinstance(drafts, DraftCacheSource) else 0
     top_count = max(_needed_top_count(given, asked), learns)
     rule = ChoiceRule(replace(sampling, seed=seed), given["choice_index"], top_count, grammar=grammar)
     if not rule.needs_prompt_length:
@@ -80,7 +80,7 @@ def may_use_head(given: ConversationOptions, drafts: DrafterSource | None) -> bo
         return False
     if drafts is None:
         return given["head_drafts"] == "only"
-    return fixed_length(given) is None or (isinstance(drafts, RecallSource) and drafts.is_alone)
+    return fixed_length(given) is None or (isinstance(drafts, DraftCacheSource) and drafts.is_alone)
 
 
 def may_decode_ahead(given: ConversationOptions, drafts: DrafterSource | None) -> bool:
@@ -96,7 +96,7 @@ def branch_slack(given: ConversationOptions, drafts: DrafterSource | None) -> in
     """
     if drafts is None:
         return BRANCH_SLACK if may_use_head(given, drafts) else 0
-    is_tree = isinstance(drafts, RecallSource) and drafts.is_alone
+    is_tree = isinstance(drafts, DraftCacheSource) and drafts.is_alone
     is_late = AcceptanceOptions.of(given).mode.startswith("late")
     branches = given["speculation"] == "streaming" and (given["candidates"] > 1 or is_late)
     return BRANCH_SLACK if branches or is_tree else 0
@@ -113,14 +113,14 @@ def warm_start_key(given: ConversationOptions, stages: Sequence[Stage], guide: G
 
 def decoding_of(given: ConversationOptions, drafts: DrafterSource | None) -> Decoding:
     """Describe a request for routing."""
-    model = drafts.beside if isinstance(drafts, RecallSource) else drafts
+    model = drafts.beside if isinstance(drafts, DraftCacheSource) else drafts
     allows_ahead = may_decode_ahead(given, drafts) and _lanes(given) == 1 and not AcceptanceOptions.of(given).is_lossy
     return Decoding(allows_ahead, has_draft_model=isinstance(model, DraftModelSource))
 
 
 def draft_share(drafts: DrafterSource | None, target: TargetModel) -> float:
     """Return the draft model's size relative to the target's, or the assumed one if this process has loaded none."""
-    model = drafts.beside if isinstance(drafts, RecallSource) else drafts
+    model = drafts.beside if isinstance(drafts, DraftCacheSource) else drafts
     return model.shape.size_relative_to(target.shape) if isinstance(model, DraftModelSource) else DRAFT_SHARE
 
 
@@ -140,7 +140,7 @@ def new_session(
     allows_runs: bool = False,
 ) -> Session:
     """Create a session with a context length of `positions` tokens, on stages that have reserved `capacity` KV tokens."""
-    recalls = drafter if isinstance(drafter, RecallDrafter) else None
+    recalls = drafter if isinstance(drafter, DraftCacheDrafter) else None
     asks_drafter = drafter is not None and (recalls is None or recalls.is_asked)
     config = SessionConfig(
         capacity=capacity,

@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from dsd_core.errors import ProtocolError
 from dsd_core.speculation.costs import PipelineCosts
 from dsd_core.speculation.counts import Counts
-from dsd_core.speculation.drafting.recall import Recall
+from dsd_core.speculation.drafting.draft_cache import DraftCacheView
 from dsd_core.speculation.events import (
     Action,
     Ask,
@@ -76,7 +76,7 @@ class NodeDecoder:
         state: WarmState | None = None,
         *,
         has_drafter: bool = False,
-        recall: Recall | None = None,
+        recall: DraftCacheView | None = None,
     ) -> None:
         """Create a run on a stage with these `costs`, whose KV cache may grow to `capacity` tokens. Raises ProtocolError.
 

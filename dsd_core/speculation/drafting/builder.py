@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 
 from dsd_core.speculation.counts import Counts
+from dsd_core.speculation.drafting.draft_cache import DraftCacheView
 from dsd_core.speculation.drafting.guide import Guide
-from dsd_core.speculation.drafting.recall import Recall
 from dsd_core.speculation.events import Branch, DraftedToken, DraftKind
 from dsd_core.speculation.ids import TokenId
 from dsd_core.speculation.images import is_image_token
@@ -17,7 +17,7 @@ SURE_LOOKUP = 0.8
 class DraftBuilder:
     """Leaves out duplicates, drafts that the grammar forbids, and branches where the stages prefer chains."""
 
-    def __init__(self, tree: TokenTree, counts: Counts, recall: Recall | None, guide: Guide | None) -> None:
+    def __init__(self, tree: TokenTree, counts: Counts, recall: DraftCacheView | None, guide: Guide | None) -> None:
         self._tree = tree
         self._counts = counts
         self._recall = recall

@@ -42,7 +42,7 @@ INITIAL_WEIGHTS: Mapping[str, float] = {
     "match_9": 2.47,
     "match_16": 3.89,
 }
-"""The weights in nats of the features that `recall.py` defines. `python -m benchmarks fit_ranking` fitted them to
+"""The weights in nats of the features that `draft_cache.py` defines. `python -m benchmarks fit_ranking` fitted them to
 SmolLM2-135M's completions of 32 MT-Bench prompts at temperature 0, and of 11 at temperature 1."""
 
 Evidence = dict[TokenId, dict[str, float]]

@@ -6,8 +6,8 @@ from functools import partial
 import numpy as np
 import pytest
 
+from dsd_core.speculation.drafting.draft_cache import DraftCache, DraftCacheView
 from dsd_core.speculation.drafting.guessers import MultiStep, NgramGuesser
-from dsd_core.speculation.drafting.recall import DraftCache, Recall
 from dsd_core.speculation.drafting.text_index import IndexCache
 from dsd_core.speculation.events import Ask, Draft, LaneOpened, Send, VerdictsArrived
 from dsd_core.speculation.prefix import packed
@@ -101,7 +101,7 @@ class Agent:
         self.rule = ChoiceRule(SamplingParams(repetition_penalty=1.1, presence_penalty=0.1), answer_at=len(self.prompt))
         self.backend.resume(len(cached))
         self.stage, self.drafter = StageTree(CAPACITY, cached), MultiStep(NgramGuesser(self.indexes))
-        self.session = Session(OneAtATime(3), SessionConfig(CAPACITY), recall=Recall(self.cache, self.rule))
+        self.session = Session(OneAtATime(3), SessionConfig(CAPACITY), recall=DraftCacheView(self.cache, self.rule))
         self.session.step(LaneOpened(1, cached), 0.0)
         self.actions = self.session.step(Ask(self.prompt, ANSWER_TOKENS), 0.0)
 

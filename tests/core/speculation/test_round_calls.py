@@ -5,7 +5,7 @@ import cProfile
 import pytest
 
 from dsd_core.speculation.costs import PipelineCosts
-from dsd_core.speculation.drafting.recall import DraftCache, Recall
+from dsd_core.speculation.drafting.draft_cache import DraftCache, DraftCacheView
 from dsd_core.speculation.events import Ask, LaneOpened, Send, VerdictsArrived
 from dsd_core.speculation.frames import ComputeTime, HeadDrafts, Verdict
 from dsd_core.speculation.schedules.policy import Plain
@@ -40,7 +40,7 @@ def calls_per_round(profile):
 def test_a_round_takes_few_calls(has_head, before_frame, in_all):
     state, config = WarmState(), SessionConfig(2000, asks_drafter=False)
     policy = WithHead(Streaming(state=state), state) if has_head else Plain()
-    session = Session(policy, config, recall=Recall(DraftCache(), rule_at(1.0)) if has_head else None)
+    session = Session(policy, config, recall=DraftCacheView(DraftCache(), rule_at(1.0)) if has_head else None)
     session.step(LaneOpened(1, costs=HYBRID), now := 0.0)
     actions = session.step(Ask((1,), 1000), now)
     stepping, settling = cProfile.Profile(builtins=False), cProfile.Profile(builtins=False)

@@ -9,7 +9,7 @@ import pytest
 from dsd_client import SamplingParams
 from dsd_client.swarm.conversation_options import ChatKey
 from dsd_client.swarm.drafters import remote as module
-from dsd_client.swarm.drafters.recall import RecallSource
+from dsd_client.swarm.drafters.draft_cache import DraftCacheSource
 from dsd_client.swarm.drafters.remote import DrafterPeer, SwarmSource
 from dsd_client.swarm.peers.contact import Contact
 from dsd_client.swarm.peers.pipeline_choice import ANY
@@ -431,7 +431,7 @@ async def test_an_abandoned_request_does_not_count_as_a_peer_failure(
                 if slow.service.asked:
                     break
         assert slow.service.asked
-        assert isinstance(client._drafter, RecallSource)
+        assert isinstance(client._drafter, DraftCacheSource)
         drafters = client._drafter.beside
         assert isinstance(drafters, SwarmSource)
         assert not drafters._failed

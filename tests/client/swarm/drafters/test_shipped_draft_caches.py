@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dsd_client.swarm.drafters.recall import BUNDLED_CACHES
+from dsd_client.swarm.drafters.draft_cache import BUNDLED_CACHES
 from dsd_core.speculation.drafting.cache_file import from_bytes
 
 FILES = sorted(BUNDLED_CACHES.glob("*.memory"))

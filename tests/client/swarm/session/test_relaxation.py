@@ -14,7 +14,7 @@ import torch
 
 from dsd_client import Origin, Result, SamplingParams
 from dsd_client.swarm.client import SwarmClient
-from dsd_client.swarm.drafters.recall import RecallSource
+from dsd_client.swarm.drafters.draft_cache import DraftCacheSource
 from dsd_client.swarm.session import lane_link as lane_link_module
 from dsd_client.swarm.session import relaxation as relaxation_module
 from dsd_client.swarm.session import token_classes
@@ -231,7 +231,7 @@ async def test_filters_exclude_their_tokens_from_a_greedy_answer_too(client, pro
 
 
 async def test_timing_a_drafter_does_not_change_its_sharpness_estimate(client: SwarmClient, prompt: list[int]) -> None:
-    assert isinstance(client._drafter, RecallSource)
+    assert isinstance(client._drafter, DraftCacheSource)
     source = client._drafter.beside
     assert isinstance(source, DraftModelSource)
     drafter = await source.open(ChoiceRule(SamplingParams()), 64)

@@ -13,7 +13,7 @@ from dsd_core.speculation.acceptance.acceptance import Adaptive
 from dsd_core.speculation.ahead.granted_run import MIN_WINDOW_TOKENS, window_tokens
 from dsd_core.speculation.ahead.node_decoder import NodeDecoder, Stream
 from dsd_core.speculation.costs import CostCurve, PipelineCosts
-from dsd_core.speculation.drafting.recall import DraftCache, Recall
+from dsd_core.speculation.drafting.draft_cache import DraftCache, DraftCacheView
 from dsd_core.speculation.events import (
     Ask,
     Draft,
@@ -122,7 +122,7 @@ class World:
         self, policy, round_trip=OCEAN, *, node_drafts=False, acceptance=0.8, seed=0, tamper=None, rule=None, cache=None,
         **config,
     ):  # fmt: skip
-        recall = cache and Recall(cache, ChoiceRule(SamplingParams(temperature=0.0)))
+        recall = cache and DraftCacheView(cache, ChoiceRule(SamplingParams(temperature=0.0)))
         self.session = Session(policy, SessionConfig(CAPACITY, asks_drafter=cache is None, **config), rule, recall)
         self.round_trip, self.node_drafts, self.acceptance, self.tamper = round_trip, node_drafts, acceptance, tamper
         self.seed, self.now, self.agenda, self.order = seed, 0.0, [], count()

@@ -9,7 +9,7 @@ from statistics import fmean
 import pytest
 
 from dsd_core.speculation.costs import CostCurve, PipelineCosts
-from dsd_core.speculation.drafting.recall import DraftCache
+from dsd_core.speculation.drafting.draft_cache import DraftCache
 from dsd_core.speculation.frames import ComputeTime
 from dsd_core.speculation.schedules.policy import Plain
 from dsd_core.speculation.schedules.retry import MAX_PAUSE_TOKENS, MIN_PAUSE_TOKENS, Retry

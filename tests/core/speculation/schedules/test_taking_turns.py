@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from dsd_core.speculation.costs import CostCurve, PipelineCosts
-from dsd_core.speculation.drafting.recall import DraftCache
+from dsd_core.speculation.drafting.draft_cache import DraftCache
 from dsd_core.speculation.events import DraftKind
 from dsd_core.speculation.schedules.loss_limit import FIRST_ALLOWANCE, TOKEN_ALLOWANCE
 from dsd_core.speculation.schedules.policy import Plain, Verify

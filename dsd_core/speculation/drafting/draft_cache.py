@@ -65,7 +65,7 @@ class _Lookup:
     """The longest n-gram match that each copied candidate follows."""
 
 
-class Recall:
+class DraftCacheView:
     """Drafts for one session from the caller's draft cache, and updates that cache from the session's verdicts."""
 
     def __init__(self, cache: DraftCache, rule: ChoiceRule) -> None:

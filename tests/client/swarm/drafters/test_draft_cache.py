@@ -8,7 +8,7 @@ import pytest
 from dsd_client import SamplingParams
 from dsd_client.cli.commands.remember import remember
 from dsd_client.swarm.drafters.choice import draft_model_in
-from dsd_client.swarm.drafters.recall import MAX_CALLERS, DraftCaches
+from dsd_client.swarm.drafters.draft_cache import MAX_CALLERS, DraftCaches
 from dsd_core.errors import UsageError
 from dsd_core.speculation.schedules.plan import Measurements
 from dsd_core.speculation.tree import TokenTree

@@ -10,7 +10,7 @@ from dsd_client.swarm.drafters.remote import SwarmSource
 from dsd_core.errors import ErrorText, UsageError
 from dsd_core.speculation.drafting.cache_file import MAX_DRAFT_CACHE_BYTES, from_bytes
 from dsd_core.speculation.drafting.contexts import Contexts, Proposal, TimedProposals, compute_seconds
-from dsd_core.speculation.drafting.recall import DraftCache, DraftCacheMerger, Recall
+from dsd_core.speculation.drafting.draft_cache import DraftCache, DraftCacheMerger, DraftCacheView
 from dsd_core.speculation.drafting.successors import WIDTH, Successors
 from dsd_core.speculation.drafting.text_index import IndexCache
 from dsd_core.speculation.sampling.target import ChoiceRule
@@ -60,7 +60,7 @@ class DraftCaches:
             self.indexes.of(caller).clear()
 
 
-class RecallSource:
+class DraftCacheSource:
     """A source of drafts from a caller's draft cache, optionally combined with the local or remote drafter `beside`.
 
     With `keep`, prompt lookup and a local draft model cache each caller's prefixes, as the stages do.
@@ -85,9 +85,9 @@ class RecallSource:
         """The number of top tokens to request per verdict. It is halved with a draft model, where few are worth sending."""
         return WIDTH if self.is_alone else WIDTH // 2
 
-    def of(self, caller: str, chat: ChatKey | None = None) -> "RecallSource":
+    def of(self, caller: str, chat: ChatKey | None = None) -> "DraftCacheSource":
         """Return a view of this source that uses the draft cache of `caller`, for its saved `chat` if any."""
-        return RecallSource(self._caches, caller, self.beside, self._keeps, chat)
+        return DraftCacheSource(self._caches, caller, self.beside, self._keeps, chat)
 
     def forget_chats(self, names: Collection[str]) -> None:
         self._caches.forget_chats(names)
@@ -101,7 +101,7 @@ class RecallSource:
         lasting: bool = True,
         beside: DrafterSource | None = None,
         keep: bool = True,
-    ) -> "RecallSource":
+    ) -> "DraftCacheSource":
         """Create a source whose caches start from `file`, or else from the bundled cache for the vocabulary, if any.
 
         Raise UsageError for an invalid file, and VocabularyMismatch for one built with another tokenizer.
@@ -109,7 +109,7 @@ class RecallSource:
         base = load_initial_cache(target, file)
         return cls(DraftCaches(lambda: DraftCache(Successors(beneath=base)), lasting=lasting), beside=beside, keep=keep)
 
-    async def open(self, rule: ChoiceRule, capacity: int) -> "RecallDrafter":
+    async def open(self, rule: ChoiceRule, capacity: int) -> "DraftCacheDrafter":
         cache = self._caches.of(self._caller, self._chat)
         cache.indexes = self._caches.indexes.of(self._caller) if self._keeps else IndexCache()
         beside: SessionDrafter | None
@@ -120,13 +120,13 @@ class RecallSource:
             beside = await self.beside.open(rule, capacity, self._caller)
         else:
             beside = await self.beside.open(rule, capacity) if self.beside is not None else None
-        return RecallDrafter(Recall(cache, rule), beside, DraftCacheMerger(cache, rule))
+        return DraftCacheDrafter(DraftCacheView(cache, rule), beside, DraftCacheMerger(cache, rule))
 
 
-class RecallDrafter:
+class DraftCacheDrafter:
     """A session's draft cache, with an optional second drafter. Without one, the session reads the cache directly."""
 
-    def __init__(self, recall: Recall, drafter: SessionDrafter | None, merger: DraftCacheMerger) -> None:
+    def __init__(self, recall: DraftCacheView, drafter: SessionDrafter | None, merger: DraftCacheMerger) -> None:
         self.recall = recall
         self.drafter = drafter
         self._merger = merger

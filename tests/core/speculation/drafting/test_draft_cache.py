@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from dsd_core.speculation.drafting.contexts import Candidates, Contexts
+from dsd_core.speculation.drafting.draft_cache import DraftCache, DraftCacheMerger, DraftCacheView
 from dsd_core.speculation.drafting.guessers import NgramGuesser
-from dsd_core.speculation.drafting.recall import DraftCache, DraftCacheMerger, Recall
 from dsd_core.speculation.drafting.successors import Successors
 from dsd_core.speculation.events import DraftedToken
 from dsd_core.speculation.frames import Candidate, Verdict
@@ -37,7 +37,7 @@ def verdict(*best: tuple[int, float]) -> Verdict:
 
 
 def recalled(memory: DraftCache, *tokens: int, rule: ChoiceRule = GREEDY) -> Candidates:
-    recall, tree = Recall(memory, rule), tree_of(*tokens)
+    recall, tree = DraftCacheView(memory, rule), tree_of(*tokens)
     recall.read(tree.tokens)
     return recall.after(tree, tree.tip)
 
@@ -48,7 +48,7 @@ def tokens(candidates: Candidates) -> list[int]:
 
 def taught(*best: tuple[int, float], after: Sequence[int] = (5, 6), rule: ChoiceRule = GREEDY) -> DraftCache:
     memory, tree = DraftCache(), tree_of(*after)
-    recall = Recall(memory, rule)
+    recall = DraftCacheView(memory, rule)
     recall.learn(tree, tree.tip, verdict(*best))
     recall.settle()
     return memory
@@ -67,7 +67,7 @@ def test_a_one_token_match_is_less_confident_than_a_two_token_match() -> None:
 
 def test_a_new_verdict_replaces_the_cached_successors() -> None:
     memory, tree = taught((7, -0.2)), tree_of(5, 6)
-    recall = Recall(memory, GREEDY)
+    recall = DraftCacheView(memory, GREEDY)
     recall.learn(tree, tree.tip, verdict((8, -0.1)))
     recall.settle()
     assert tokens(recalled(memory, 5, 6)) == [8]
@@ -102,12 +102,12 @@ def test_a_text_that_repeats_is_copied() -> None:
 
 def test_an_earlier_text_of_the_caller_is_copied() -> None:
     memory = DraftCache()
-    Recall(memory, GREEDY).end(text(1, 2, 3, 4, 5))
+    DraftCacheView(memory, GREEDY).end(text(1, 2, 3, 4, 5))
     assert tokens(recalled(memory, 9, 1, 2, 3)) == [4]
 
 
 def test_a_copy_continues_after_its_own_draft() -> None:
-    recall, tree = Recall(DraftCache(), GREEDY), tree_of(1, 2, 3, 4, 5, 9, 1, 2, 3)
+    recall, tree = DraftCacheView(DraftCache(), GREEDY), tree_of(1, 2, 3, 4, 5, 9, 1, 2, 3)
     recall.read(tree.tokens)
     draft = tree.add(tree.tip.id, recall.after(tree, tree.tip)[0].token)
     assert tokens(recall.after(tree, draft)) == [5]
@@ -117,7 +117,7 @@ def test_accepted_copies_raise_the_confidence_of_later_ones() -> None:
     memory = DraftCache()
     first = recalled(memory, 1, 2, 3, 4, 9, 3)[0].confidence
     for _ in range(20):
-        recall, tree = Recall(memory, GREEDY), tree_of(1, 2, 3, 4, 9, 3)
+        recall, tree = DraftCacheView(memory, GREEDY), tree_of(1, 2, 3, 4, 9, 3)
         recall.read(tree.tokens)
         recall.after(tree, tree.tip)
         recall.decide(tree.tip, TokenId(4))
@@ -167,7 +167,7 @@ def test_a_new_client_drafts_everything_that_ngram_lookup_does() -> None:
 
 
 def test_a_short_loop_is_drafted_beyond_the_end_of_the_text() -> None:
-    recall, tree = Recall(DraftCache(), GREEDY), tree_of(*(1, 2, 3) * 8)
+    recall, tree = DraftCacheView(DraftCache(), GREEDY), tree_of(*(1, 2, 3) * 8)
     recall.read(tree.tokens)
     drafts = [tree.tip]
     for _ in range(9):

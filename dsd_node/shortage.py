@@ -166,7 +166,7 @@ class ShortageWatch:
             return False
         if loaded is None or not loaded.gpus:
             return True
-        is_faster = stage.layout.layer_units * MIN_SPEEDUP <= loaded.layer_units
+        is_faster = stage.layout.relative_time * MIN_SPEEDUP <= loaded.relative_time
         is_longer = stage.context >= MIN_CONTEXT_GAIN * plan.planner.context_tokens(loaded)
         return is_faster or is_longer or (loaded.quantises_kv and not stage.layout.quantises_kv)
 

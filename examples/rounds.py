@@ -11,7 +11,7 @@ from itertools import count
 from dsd_core.speculation import events
 from dsd_core.speculation.frames import ComputeTime, Frame, Verdict
 from dsd_core.speculation.ids import ROOT, LaneId, TokenId
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.policy import Lookahead, Plain
 from dsd_core.speculation.schedules.streaming import Streaming
 from dsd_core.speculation.session import Session, SessionConfig
@@ -77,6 +77,6 @@ def answer(policy: Lookahead) -> float:
 
 
 if __name__ == "__main__":
-    for name, policy in {"off": Plain(), "blocking": OneAtATime(3), "streaming": Streaming(candidates=1)}.items():
+    for name, policy in {"off": Plain(), "blocking": BlockingPolicy(3), "streaming": Streaming(candidates=1)}.items():
         print(f"--speculation {name}")
         print(f"{name} took {1000 * answer(policy):.0f} ms\n")

@@ -20,7 +20,7 @@ from rich.table import Table
 
 from benchmarks.option_types import list_of, not_negative, positive
 from benchmarks.real_models.intervals import ratio_of_few_means
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.policy import Lookahead
 from dsd_core.speculation.schedules.streaming import Streaming, WarmState
 from testbed.emulation.cpu_world import GPU_LIKE, ROUGH, CpuWorld, Machines
@@ -43,7 +43,7 @@ def streaming(state: WarmState) -> Lookahead:
 
 
 def blocking(state: WarmState) -> Lookahead:
-    return OneAtATime(None, state.estimates)
+    return BlockingPolicy(None, state.estimates)
 
 
 def tpot_ms(new_policy: NewPolicy, machines: Machines, delay_ms: float, answers: Sequence[int], seed: int) -> float:

@@ -180,7 +180,7 @@ def memory_plan(gib: int) -> tuple[MemoryPlanner, bytes, Profile]:
 
     def estimate(span: range) -> SpanEstimate | None:
         layout = planner.layout(span)
-        return SpanEstimate(layout.layer_units, planner.context_tokens(layout)) if layout else None
+        return SpanEstimate(layout.relative_time, planner.context_tokens(layout)) if layout else None
 
     reach = bytes(len(planner.widest(start)) for start in range(LAYERS))
     return planner, reach, profile_of(estimate, reach)

@@ -11,7 +11,7 @@ from functools import partial
 from dsd_core.speculation.drafting.contexts import Candidates
 from dsd_core.speculation.events import DraftedToken
 from dsd_core.speculation.ids import TokenId
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.policy import Lookahead, Plain
 from dsd_core.speculation.schedules.streaming import Streaming
 from testbed.emulation.gpu_profiles import LINKS, PROFILES
@@ -20,7 +20,7 @@ from testbed.emulation.virtual_time import RIGHT, Acceptance
 
 POLICIES: Mapping[str, Callable[[], Lookahead]] = {
     "off": Plain,
-    "blocking": OneAtATime,
+    "blocking": BlockingPolicy,
     "chains": partial(Streaming, candidates=1),
     "default": Streaming,
 }

@@ -16,7 +16,7 @@ class Point:
     """The cost of the spans with `length` layers."""
 
     length: int
-    layer_units: float
+    relative_time: float
     """One token's time in those layers. The unit is one layer in the machine's fastest memory."""
     context: int
     """The tokens that one session may use."""

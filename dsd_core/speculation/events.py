@@ -33,7 +33,7 @@ class DraftKind(Enum):
 
     MODEL = "model"
     """A draft model, running in this process or on a peer."""
-    MEMORY = "memory"
+    CACHE = "memory"
     """The draft cache: the target's latest top tokens after the same context."""
     COPY = "copy"
     """Prompt lookup: the continuation of the same n-gram in earlier text."""

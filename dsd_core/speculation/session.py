@@ -79,12 +79,12 @@ class Session:
         policy: Lookahead,
         config: SessionConfig,
         acceptance: Acceptance | None = None,
-        recall: DraftCacheView | None = None,
+        draft_cache: DraftCacheView | None = None,
         guide: Guide | None = None,
     ) -> None:
         """Create an idle session.
 
-        `recall` learns from every verdict and, if there is no drafter, supplies drafts synchronously. `guide` drafts the
+        `draft_cache` learns from every verdict and, if there is no drafter, supplies drafts synchronously. `guide` drafts the
         tokens that a grammar forces and filters out drafts that it forbids.
         """
         self.config = config
@@ -94,9 +94,9 @@ class Session:
         self.acceptance = None if isinstance(acceptance, Exact) else acceptance
         """The relaxed acceptance that answers Judge actions, or None in exact mode."""
         self._gain = Gain()
-        self._recall = recall
+        self._draft_cache = draft_cache
         self._guide = guide
-        self._builder = DraftBuilder(self.tree, self.counts, recall, guide)
+        self._builder = DraftBuilder(self.tree, self.counts, draft_cache, guide)
         self._chain_lanes: set[LaneId] = set()
         """The lanes whose stages prefer chains of drafts to trees."""
         self._lanes = Lanes(self.tree, serving=config.lanes, standby=config.standby, round_seconds=config.round_seconds)
@@ -198,8 +198,8 @@ class Session:
         """Learn from the last step, and plan the next. If nobody calls this, the next step does, with the same result."""
         view, self._unsettled = self._unsettled, None
         self._judge_drafts()
-        if self._recall is not None:
-            self._recall.settle()
+        if self._draft_cache is not None:
+            self._draft_cache.settle()
         if view is not None:
             self._policy.settle(view)
 
@@ -261,8 +261,8 @@ class Session:
         shared = min(common_prefix(self.tree.tokens, ask.tokens), len(ask.tokens) - 1)
         self.tree.rewind(shared)
         self.tree.extend(ask.tokens[shared:])
-        if self._recall is not None:
-            self._recall.read(self.tree.tokens)
+        if self._draft_cache is not None:
+            self._draft_cache.read(self.tree.tokens)
         if self._guide is not None:
             self._guide.begin()
         self.counts.prompt_tokens, self.counts.cached_tokens = len(ask.tokens), 0
@@ -347,8 +347,8 @@ class Session:
             row = self.tree.tip if token_id == self.tree.tip.id else draft
             if row is not None and row.verdict is None:
                 row.verdict, row.judge = verdict, lane.id
-                if self._recall is not None:
-                    self._recall.learn(self.tree, row, verdict)
+                if self._draft_cache is not None:
+                    self._draft_cache.learn(self.tree, row, verdict)
 
     def _take_streamed(self, arrived: VerdictsArrived, progress: RunProgress, now: float) -> list[Action]:
         """Commit the choices of a node that decodes ahead. End its run if another lane has committed another token."""
@@ -381,8 +381,8 @@ class Session:
         self._completion = None
         self._drafting = None
         self.settle()
-        if self._recall is not None:
-            self._recall.end(self.tree.tokens)
+        if self._draft_cache is not None:
+            self._draft_cache.end(self.tree.tokens)
         self.counts.wasted += self._lanes.refute(self.tree.drafts())
         self._lanes.clear_in_flight()
         return [*self._lanes.end_runs(), Finish(reason)]
@@ -451,16 +451,16 @@ class Session:
     def _commit_streamed(self, completion: Completion, lane: Lane, verdict: Verdict, origin: Origin) -> None:
         """Commit a choice that was made without this session's drafts, so that its policy has nothing to learn."""
         tip = self.tree.tip
-        if self._recall is not None:
-            self._recall.learn(self.tree, tip, verdict)
+        if self._draft_cache is not None:
+            self._draft_cache.learn(self.tree, tip, verdict)
         committed = self.tree.child(tip.id, verdict.choice) or self.tree.add(tip.id, verdict.choice)
         self._advance(completion, committed, CommittedToken(committed.token, origin, verdict, lane.id))
 
     def _advance(self, completion: Completion, committed: TreeToken, emitted: CommittedToken) -> None:
         """Move the tip to its child `committed`."""
         tip = self.tree.tip
-        if self._recall is not None:
-            self._recall.decide(tip, committed.token)
+        if self._draft_cache is not None:
+            self._draft_cache.decide(tip, committed.token)
         if len(tip.children) > 1:
             self.counts.wasted += self._lanes.refute(self.tree.drafts(beside=committed.id))
         self.tree.commit(committed)
@@ -547,7 +547,7 @@ class Session:
 
     def _repeats_earlier_text(self) -> bool:
         """Whether the draft cache is likely to know the next tokens, and a node is not."""
-        return self._recall is not None and self._recall.repeats_earlier_text(self.tree)
+        return self._draft_cache is not None and self._draft_cache.repeats_earlier_text(self.tree)
 
     def _announce(self, lane: Lane, completion: Completion) -> list[Action]:
         """Send the shape of the next frame while the head drafts its tokens."""
@@ -593,7 +593,7 @@ class Session:
             if move.next_drafts is not None and is_round and len(part) == len(rows):
                 frame = self._feeding(lane, frame, move.next_drafts, completion)
             if move.ahead_tokens and last.id == tip.id and not drafts:
-                may_draft = self.config.asks_drafter or self._recall is not None
+                may_draft = self.config.asks_drafter or self._draft_cache is not None
                 frame = lane.begin_run(frame, tip, move.ahead_tokens, completion.end_tokens, may_draft)
             sends.append(Send(lane.id, frame))
         if path:

@@ -39,7 +39,7 @@ def profile_from_bytes(content: bytes) -> Profile | None:
 def _curve_to_wire(curve: Curve, surcharges: Steps) -> peer_pb2.Profile.Curve:
     return peer_pb2.Profile.Curve(
         lengths=[point.length for point in curve],
-        centilayers=[min(round(100 * point.layer_units), MAX_UINT32) for point in curve],
+        centilayers=[min(round(100 * point.relative_time), MAX_UINT32) for point in curve],
         context_tokens=[min(point.context, MAX_UINT32) for point in curve],
         surcharges=bytes(value for step in surcharges for value in step),
     )

@@ -166,7 +166,7 @@ class ServingPlan:
     def estimate(self, span: range) -> SpanEstimate | None:
         if (layout := self.planner.layout(span)) is None:
             return None
-        return SpanEstimate(layout.layer_units, self.planner.context_tokens(layout), layout.spills)
+        return SpanEstimate(layout.relative_time, self.planner.context_tokens(layout), layout.spills)
 
     def layout_of(self, span: Span) -> MemoryLayout | None:
         """Return the layout with which a span was loaded, or None if it exceeds the plan."""

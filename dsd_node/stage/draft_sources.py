@@ -117,13 +117,13 @@ class SessionDrafts:
         assert rule is not None, "a stage with the whole model is the last one"
         # A draft model cannot read the rows of an image.
         has_drafter = grant.may_draft and self._shared.model is not None and not self._options.images
-        recall = None
+        draft_cache = None
         if grant.may_draft and not has_drafter:
             self._cache = self._cache or DraftCache()
-            recall = DraftCacheView(self._cache, rule)
+            draft_cache = DraftCacheView(self._cache, rule)
         costs = self._costs(has_drafter=has_drafter)
         state = self._warm_state((grant.may_draft, has_drafter, costs.has_head, rule.grammar is not None))
-        return NodeDecoder(grant, costs, self._options.max_tokens, state, has_drafter=has_drafter, recall=recall)
+        return NodeDecoder(grant, costs, self._options.max_tokens, state, has_drafter=has_drafter, draft_cache=draft_cache)
 
     async def propose(self, contexts: Contexts, draft: Draft) -> tuple[Proposal, ...]:
         """Ask the draft model, which may first have to load. If it does not, there are no drafts."""

@@ -46,7 +46,7 @@ class ModelChoice:
     missing_library: str = ""
     """What to install, if it is unsupported only because this machine's llama.cpp is too old."""
     drafter: str | None = None
-    """The short title of its automatic draft model; "" if only recall drafts for it, and None if that is unknown."""
+    """The short title of its automatic draft model; "" if only the draft cache drafts for it, and None if that is unknown."""
     draft_head: str = ""
     """The kind of its automatic draft head, or "" if none is known."""
     swarm: SwarmPlan | None = None

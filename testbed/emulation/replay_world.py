@@ -49,7 +49,7 @@ class GpuReplayWorld(GpuWorld):
         """Unless it `asks`, the session has no draft model."""
         super().__init__(policy, Acceptance([0] * len(trace.tokens), [], [0.0]), machines)
         self._trace, self._tokens, rule = trace, trace.tokens, rule_at(trace.temperature)
-        self.session = Session(policy, replace(self.session.config, asks_drafter=asks), recall=DraftCacheView(cache, rule))
+        self.session = Session(policy, replace(self.session.config, asks_drafter=asks), draft_cache=DraftCacheView(cache, rule))
         self._with_ngrams, self._merger = WithNgrams(self), DraftCacheMerger(cache, rule)
         self._elsewhere = cycle(trace.drafts)
         self._lengths = {ROOT: 0}

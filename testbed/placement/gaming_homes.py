@@ -119,7 +119,7 @@ class HollowTarget:
             if small is None or span in packer.parts.refused:
                 return math.inf
             layout = large if large and small.uploads else small
-            return layout.layer_units * machine.speed.layer_seconds + machine.speed.head_seconds * is_last
+            return layout.relative_time * machine.speed.layer_seconds + machine.speed.head_seconds * is_last
 
         return {span: seconds(span) for cut in layers for span in (layers[: cut + 1], layers[cut:])}
 

@@ -76,7 +76,7 @@ class FakeSpan:
         self.caches: dict[FakeKvCache, None] = {}
         self.linking_worker = FakeLinks(machine) if machine.world.links_workers else None
         self._machine = machine
-        self._layer_units = time_factor * (len(layers) + self.ends * model.end_bytes / model.layer_bytes)
+        self._relative_time = time_factor * (len(layers) + self.ends * model.end_bytes / model.layer_bytes)
 
     def kv_bytes(self, tokens: int) -> int:
         return tokens * len(self.layers) * self.model.token_bytes
@@ -120,7 +120,7 @@ class FakeSpan:
                 return
         is_synthetic = batch[0].positions[0] == 0 and batch[0].tokens[0] == 0
         count = sum(len(rows.ids) for rows in batch)
-        time.sleep(self._layer_units * self._machine.layer_seconds(count, is_synthetic=is_synthetic))
+        time.sleep(self._relative_time * self._machine.layer_seconds(count, is_synthetic=is_synthetic))
         outputs = [self._forward(rows) for rows in batch]
         if len(batch) == 1 and batch[0].feeds and (was_late or self.ends):
             self._feed(batch[0], outputs[0])

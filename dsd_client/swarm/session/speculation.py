@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from dsd_client.swarm.conversation_options import ConversationOptions
 from dsd_client.swarm.peers.stage import Stage, are_near
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.estimates import Estimates
 from dsd_core.speculation.schedules.guard import SlowdownGuard
 from dsd_core.speculation.schedules.policy import Lookahead, Plain
@@ -34,5 +34,5 @@ def new_policy(given: ConversationOptions, state: WarmState, *, has_drafts: bool
         forced = None if given["schedule"] == "auto" else Schedule(given["schedule"])
         policy = Streaming(given["candidates"], given["lookahead"], state, forced)
     else:
-        policy = OneAtATime(given["lookahead"], state.estimates)
+        policy = BlockingPolicy(given["lookahead"], state.estimates)
     return WithHead(policy, state, given["candidates"], fixed_length(given)) if uses_head else policy

@@ -41,8 +41,8 @@ class MemoryLayout:
     """The cells of the KV cache, for all sessions together."""
     host_bytes: int
     """The host memory at the peak, without what a GPU in unified memory takes."""
-    layer_units: float
-    """The predicted time of one token, in units of a layer that does not spill."""
+    relative_time: float
+    """The predicted time per token, as a multiple of the time of one layer that does not spill."""
     spills: bool
     """Whether the host has parts of layers for lack of GPU memory."""
     host_name: str = "cpu"

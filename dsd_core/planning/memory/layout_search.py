@@ -131,9 +131,9 @@ class LayoutSearch:
         others = span.start + self._fixed_units(range(span.start))
         return (drafting.units + others) * drafting.context_price < objective.HEAD_GAIN * (plain.units + others) * plain_price
 
-    def surcharge_units(self, layout: MemoryLayout, hardware: Hardware) -> float:
+    def surcharge_time(self, layout: MemoryLayout, hardware: Hardware) -> float:
         """Return the layer units that the score adds to a layout's time for all but its context."""
-        return round(self._priced_units(layout, hardware) - layout.layer_units - self._fixed_units(layout.span), 6)
+        return round(self._priced_units(layout, hardware) - layout.relative_time - self._fixed_units(layout.span), 6)
 
     def _unspilled_units(self, span: range, hardware: Hardware) -> float | None:
         """Return the layer units of a whole model that the GPUs can hold, or None for any other span.
@@ -143,15 +143,15 @@ class LayoutSearch:
         if len(span) < len(self._parts.layers) or self._workload.spills_for_head:
             return None
         layouts = (packer.fastest(span, hardware, self.least) for packer in self.packers)
-        return next((layout.layer_units for layout in layouts if layout and not layout.spills), None)
+        return next((layout.relative_time for layout in layouts if layout and not layout.spills), None)
 
     def _fixed_units(self, span: range) -> float:
         """Return what any layout takes besides its layers' weights: a share of the LM head, and attention at USUAL_DEPTH."""
         return len(span) * (self._layer_share - 1) + self.packers[0].attended_bytes(span, USUAL_DEPTH) / self._read_bytes
 
     def _deep_units(self, layout: MemoryLayout, hardware: Hardware) -> float:
-        depth_units = self.packers[layout.quantises_kv].depth_units(layout, hardware, USUAL_DEPTH)
-        return layout.layer_units + self._fixed_units(layout.span) + depth_units
+        attention_time = self.packers[layout.quantises_kv].attention_time(layout, hardware, USUAL_DEPTH)
+        return layout.relative_time + self._fixed_units(layout.span) + attention_time
 
     def _priced_units(self, layout: MemoryLayout, hardware: Hardware) -> float:
         price = objective.PASS_PRICES.get(layout.pass_rows, 1.0) * self._snapshot_prices[layout.snapshots]
@@ -162,4 +162,4 @@ def _is_within(layout: MemoryLayout, context: int, unspilled_units: float | None
     """Return whether a layout keeps to `_unspilled_units`. Only the context of agents is worth a spill."""
     if unspilled_units is None or not layout.spills:
         return True
-    return context >= objective.AGENT_CONTEXT and layout.layer_units <= objective.AGENT_SLOWDOWN * unspilled_units
+    return context >= objective.AGENT_CONTEXT and layout.relative_time <= objective.AGENT_SLOWDOWN * unspilled_units

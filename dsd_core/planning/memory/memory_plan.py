@@ -196,14 +196,14 @@ class MemoryPlanner:
         """Put the draft model into memory that `context` tokens leave, without slowing the span. None if there is none."""
         rest = self.hardware.without(self.workload.drafter_bytes)
         beside = self._like(alone, rest, tokens=max(self.workload.cells_for(context), self._least.tokens))
-        if beside is None or beside.layer_units > alone.layer_units:
+        if beside is None or beside.relative_time > alone.relative_time:
             return None
         return self._sharing(self._with_all_memory(beside, rest), alone)
 
     def _in_reserved_memory(self, alone: MemoryLayout, gain: float) -> MemoryLayout | None:
         """Lay out a span in the memory that the draft model leaves. Return None if that slows it by more than `gain`."""
         beside = self._planned_anew(alone, self.hardware.without(self.workload.drafter_bytes))
-        is_worth_it = beside and beside.layer_units <= gain * alone.layer_units and beside.snapshots >= alone.snapshots
+        is_worth_it = beside and beside.relative_time <= gain * alone.relative_time and beside.snapshots >= alone.snapshots
         return self._sharing(beside, alone) if beside and is_worth_it else None
 
     def _sharing(self, beside: MemoryLayout, alone: MemoryLayout) -> MemoryLayout | None:
@@ -260,7 +260,7 @@ class MemoryPlanner:
         useful = LARGE_PASS_ROWS[1:] if layout.gpus and not layout.uploads else LARGE_PASS_ROWS
         sizes = (rows for rows in useful if rows > layout.pass_rows)
         larger = (self._like(layout, hardware, tokens=tokens, sessions=workload.sessions, pass_rows=rows) for rows in sizes)
-        return next((each for each in larger if each and each.layer_units <= layout.layer_units), layout)
+        return next((each for each in larger if each and each.relative_time <= layout.relative_time), layout)
 
     def _with_all_memory(self, layout: MemoryLayout, hardware: Hardware) -> MemoryLayout:
         """Give the KV cache all that it can use without slowing the span. Layers may move on to an equally fast GPU."""
@@ -273,7 +273,7 @@ class MemoryPlanner:
             @cache
             def grown(tokens: int) -> MemoryLayout | None:
                 larger = self._like(layout, hardware, tokens=tokens, sessions=sessions)
-                return larger if larger and (hardware.spreads or larger.layer_units <= layout.layer_units) else None
+                return larger if larger and (hardware.spreads or larger.relative_time <= layout.relative_time) else None
 
             if (shortest := grown(least)) is None:
                 return None

@@ -134,7 +134,7 @@ class Packer:
             pass_rows=demand.pass_rows,
             tokens=demand.tokens,
             host_bytes=host,
-            layer_units=self._units(span, hardware, seconds),
+            relative_time=self._relative_time(span, hardware, seconds),
             spills=spilled > 0,
             spilled_bytes=weights,
             host_ffn=divided_layers if self._is_dense else 0,
@@ -143,8 +143,8 @@ class Packer:
             snapshots=demand.snapshots,
         )
 
-    def depth_units(self, layout: MemoryLayout, hardware: Hardware, tokens: int) -> float:
-        """Return the layer units that a conversation of `tokens` tokens adds to a pass, beyond attending to f16 on a GPU."""
+    def attention_time(self, layout: MemoryLayout, hardware: Hardware, tokens: int) -> float:
+        """Return the relative time that a conversation of `tokens` tokens adds to a pass, beyond attending to f16 on a GPU."""
         speeds = {gpu.name: gpu.bytes_per_second for gpu in hardware.gpus}
         on_cpu = self.attended_bytes(layout.span[: layout.cpu_layers], tokens)
         seconds = CPU_ATTENTION_FACTOR * on_cpu / hardware.host_bytes_per_second if speeds else 0.0
@@ -225,7 +225,7 @@ class Packer:
             pass_rows=demand.pass_rows,
             tokens=demand.tokens,
             host_bytes=host,
-            layer_units=self._units(span, hardware, seconds),
+            relative_time=self._relative_time(span, hardware, seconds),
             spills=spills,
             host_name=hardware.host_name,
             spilled_bytes=(held.weights + held.experts) * spills,
@@ -259,7 +259,7 @@ class Packer:
         masks = MASK_BYTES * (parts.full_masks * cells + in_windows)
         return demand.pass_rows * (masks + parts.bias_bytes * (cells + in_windows))
 
-    def _units(self, span: range, hardware: Hardware, seconds: float) -> float:
+    def _relative_time(self, span: range, hardware: Hardware, seconds: float) -> float:
         """Convert a span's seconds per token to multiples of one of its layers on the fastest device."""
         unspilled = self._unspilled_seconds(span, hardware)
         return len(span) * max(1.0, round(seconds / unspilled, 6)) if unspilled else float(len(span))

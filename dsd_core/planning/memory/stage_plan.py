@@ -89,9 +89,9 @@ class StagePlanner:
             return None
         context, layout = plan.context, plan.layout
         planner = self._with_head[0] if plan.has_head else self._plain
-        surcharge = planner.search.surcharge_units(layout, self.hardware) if layout.gpus else 0.0
+        surcharge = planner.search.surcharge_time(layout, self.hardware) if layout.gpus else 0.0
         # What a spilled layer, a snapshot or q8_0 leaves over jumps up and down, which no short curve can follow.
         if layout.spills or (surcharge and context < self.workload.max_context):
             level = context_level(context) or self._given_context or context
             context = max(min(context, self.workload.context_length), min(context, level))
-        return SpanEstimate(layout.layer_units, context, layout.spills, surcharge)
+        return SpanEstimate(layout.relative_time, context, layout.spills, surcharge)

@@ -29,14 +29,14 @@ Table = NDArray[np.float64]
 class SpanEstimate:
     """How a machine would serve a span."""
 
-    layer_units: float
+    relative_time: float
     """One token's time in the span's layers, without the LM head. The unit is one layer in the machine's fastest memory."""
     context: int
     """The tokens that one session may use."""
     spills: bool = False
     """A part of the span lies in slower memory."""
-    surcharge_units: float = 0.0
-    """What the score adds to `layer_units` for a q8_0 KV cache, few snapshots or small passes."""
+    surcharge_time: float = 0.0
+    """What the score adds to `relative_time` for a q8_0 KV cache, few snapshots or small passes."""
 
 
 def profile_of(estimate: Callable[[range], SpanEstimate | None], reach: bytes, *, has_middle: bool = True) -> Profile:
@@ -52,8 +52,8 @@ def profile_of(estimate: Callable[[range], SpanEstimate | None], reach: bytes, *
             estimates = (estimate(span) for span in spans_of(length) if length <= reach[span.start])
             if found := next(filter(None, estimates), None):
                 # Rounded as on the wire, so that a node plans with the same figures as its peers.
-                points.append(Point(length, max(0.01, round(found.layer_units, 2)), max(1, found.context)))
-                surcharges.append((length, 100 * found.surcharge_units / found.layer_units))
+                points.append(Point(length, max(0.01, round(found.relative_time, 2)), max(1, found.context)))
+                surcharges.append((length, 100 * found.surcharge_time / found.relative_time))
         return _simplified(points), steps_of(surcharges)
 
     def middle_spans(length: int) -> list[range]:
@@ -68,7 +68,7 @@ def profile_of(estimate: Callable[[range], SpanEstimate | None], reach: bytes, *
 
 @lru_cache(maxsize=32)
 def span_tables(profile: Profile | None, num_layers: int) -> tuple[Table, Table]:
-    """Return the layer units and the context of every span. Without a profile, nothing spills and the context is unlimited."""
+    """Return the relative time and the context of every span. Without a profile, nothing spills or limits a context."""
     boundaries = np.arange(num_layers + 1)
     starts, stops = boundaries[:, None], boundaries[None, :]
     profile, lengths = profile or Profile(), np.maximum(1, stops - starts)
@@ -78,14 +78,14 @@ def span_tables(profile: Profile | None, num_layers: int) -> tuple[Table, Table]
 
 
 @lru_cache(maxsize=CACHED_SPANS)
-def layer_units(profile: Profile | None, span: range, num_layers: int) -> float:
+def relative_time(profile: Profile | None, span: range, num_layers: int) -> float:
     """Return one token's time in `span`, in layers of the machine's fastest memory."""
     return float(span_tables(profile, num_layers)[0][span.start, span.stop]) if profile and span else len(span)
 
 
 def spill_cost(profile: Profile) -> float:
     """Return the most that spilling adds to the time of a layer, in layers of the machine's fastest memory."""
-    steps = ((more.layer_units - less.layer_units) / (more.length - less.length) for less, more in pairwise(profile.last))
+    steps = ((more.relative_time - less.relative_time) / (more.length - less.length) for less, more in pairwise(profile.last))
     return max(steps, default=1.0) - 1
 
 
@@ -93,22 +93,22 @@ def with_spill_scaled(profile: Profile, factor: float) -> Profile:
     """Return the profile of a machine on which spilling adds `factor` times as much."""
 
     def scaled(point: Point) -> Point:
-        spilling = max(0.0, point.layer_units - point.length)
-        return replace(point, layer_units=round(point.layer_units + (factor - 1) * spilling, 2))
+        spilling = max(0.0, point.relative_time - point.length)
+        return replace(point, relative_time=round(point.relative_time + (factor - 1) * spilling, 2))
 
     first, middle, last = (tuple(map(scaled, curve)) for curve in (profile.first, profile.middle, profile.last))
     return replace(profile, first=first, middle=middle, last=last)
 
 
 def _interpolated(curve: Sequence[Point], lengths: NDArray[np.int_]) -> tuple[Table, Table]:
-    """Return the layer units and the contexts at `lengths`. Beyond the curve's ends, the time per layer is constant."""
+    """Return the relative time and the contexts at `lengths`. Beyond the curve's ends, the time per layer is constant."""
     if not curve:
         return lengths.astype(float), np.full(len(lengths), np.inf)
     known = [point.length for point in curve]
-    units = np.interp(lengths, known, [point.layer_units for point in curve]) * lengths / lengths.clip(known[0], known[-1])
+    times = np.interp(lengths, known, [point.relative_time for point in curve]) * lengths / lengths.clip(known[0], known[-1])
     # The KV cache gets what the weights leave, so its bytes fall linearly with the length. Its tokens do not.
     cells = np.interp(lengths, known, [point.context * point.length for point in curve])
-    return units, np.round(cells / lengths.clip(known[0], known[-1]))
+    return times, np.round(cells / lengths.clip(known[0], known[-1]))
 
 
 def _simplified(points: Sequence[Point]) -> Curve:
@@ -116,7 +116,7 @@ def _simplified(points: Sequence[Point]) -> Curve:
     if len(points) <= 2:
         return tuple(points)
     lengths = np.array([point.length for point in points])
-    exact = np.array([[point.layer_units for point in points], [point.context for point in points]])
+    exact = np.array([[point.relative_time for point in points], [point.context for point in points]])
     kept = {0, len(points) - 1, *_around_spilling(points)[:MAX_SPILL_POINTS]}
     while True:
         curve = tuple(points[index] for index in sorted(kept))
@@ -131,6 +131,6 @@ def _simplified(points: Sequence[Point]) -> Curve:
 
 def _around_spilling(points: Sequence[Point]) -> list[int]:
     """Return the indices, in order, of the neighbouring points of which just one spills."""
-    spills = [point.layer_units > point.length for point in points]
+    spills = [point.relative_time > point.length for point in points]
     changes = [index for index, (before, after) in enumerate(pairwise(spills)) if before != after]
     return sorted({*changes, *(index + 1 for index in changes)})

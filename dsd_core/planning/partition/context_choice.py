@@ -20,7 +20,7 @@ from dsd_core.planning.memory.objective import (
     TARGET_CONTEXT,
     context_price,
 )
-from dsd_core.planning.memory.tiers import layer_units, span_tables
+from dsd_core.planning.memory.tiers import relative_time, span_tables
 from dsd_core.planning.partition.members import SpanHolder
 from dsd_core.planning.partition.orders import ROUNDING
 from dsd_core.planning.partition.splits import TIE_SECONDS, Bounds, Split, SplitSearch
@@ -168,7 +168,7 @@ class ContextChoice:
     def _is_unspilled_whole(self, members: Sequence[SpanHolder], split: Split) -> bool:
         whole = range(self._search.num_layers)
         profiles = (each.profile for each in members if split.spans.get(each.peer) == whole)
-        return any(layer_units(profile, whole, len(whole)) <= len(whole) for profile in profiles)
+        return any(relative_time(profile, whole, len(whole)) <= len(whole) for profile in profiles)
 
     def _agent_seconds(self, shorter: Split, split: Split) -> float:
         """Return the time per token that AGENT_CONTEXT is worth in `split`, given the fastest with a `shorter` context."""

@@ -86,5 +86,5 @@ def forecast(machines: Sequence[Machine], round_trip: float = LAN_ROUND_TRIP_SEC
         if (plan := machine.planner.plan(span)) is None:
             return None
         stages.append(Stage(name, plan))
-        seconds += plan.layout.layer_units * machine.speed.layer_seconds
+        seconds += plan.layout.relative_time * machine.speed.layer_seconds
     return Forecast(tuple(stages), seconds + machine.speed.head_seconds)

@@ -10,7 +10,7 @@ from dsd_core.membership.names import clean_name
 from dsd_core.membership.profile import Profile
 from dsd_core.membership.record import PeerRecord, State
 from dsd_core.membership.traffic import Traffic
-from dsd_core.planning.memory.tiers import layer_units, spill_cost, with_spill_scaled
+from dsd_core.planning.memory.tiers import relative_time, spill_cost, with_spill_scaled
 from dsd_core.planning.needs import DEFAULT_LAYER_SECONDS
 from dsd_core.planning.partition.flow import HeldSpan
 from dsd_core.planning.routes.routing import ROWS_PER_ROUND
@@ -39,7 +39,7 @@ class Speed:
 
     def seconds(self, span: range, num_layers: int, profile: Profile | None = None) -> float:
         """Return one token's time in `span`. With a `profile`, layers that spill into slower memory take longer."""
-        return layer_units(profile, span, num_layers) * self.layer_seconds + self.head_seconds * (span.stop == num_layers)
+        return relative_time(profile, span, num_layers) * self.layer_seconds + self.head_seconds * (span.stop == num_layers)
 
     def scaled(self, factor: float) -> "Speed":
         return Speed(self.layer_seconds * factor, self.head_seconds * factor)

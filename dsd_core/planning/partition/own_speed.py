@@ -1,7 +1,7 @@
 """The speed that a node advertises: an estimate from synthetic passes at first, and then what the passes of requests take."""
 
 from dsd_core.membership.profile import Profile
-from dsd_core.planning.memory.tiers import layer_units, with_spill_scaled
+from dsd_core.planning.memory.tiers import relative_time, with_spill_scaled
 from dsd_core.planning.partition.members import ESTIMATE_ERROR, Speed
 from dsd_core.planning.partition.recent_minimum import RecentMinimum
 
@@ -47,7 +47,7 @@ class OwnSpeed:
         count = self._num_layers
         if seconds / MIN_CHANGE < self.speed.seconds(span, count, self.profile) < seconds * MIN_CHANGE:
             return
-        spilling = layer_units(self._planned, span, count) - len(span)
+        spilling = relative_time(self._planned, span, count) - len(span)
         if self._planned and spilling >= 1 and self._unspilled_seconds:
             factor = (seconds / self._unspilled_seconds - self._unit.seconds(span, count)) / spilling
             self.profile = with_spill_scaled(self._planned, min(max(1.0, factor), ESTIMATE_ERROR**2))

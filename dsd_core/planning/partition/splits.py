@@ -230,14 +230,14 @@ def _compute_table(
     for span in refused:
         fits[span.start, span.stop] = False
     fits[held.start, held.stop] = bool(held)
-    units, contexts = span_tables(profile, num_layers)
-    compute = units * speed.layer_seconds + (boundaries == num_layers) * speed.head_seconds
+    times, contexts = span_tables(profile, num_layers)
+    compute = times * speed.layer_seconds + (boundaries == num_layers) * speed.head_seconds
     return np.where(fits & (contexts >= context), compute, math.inf)
 
 
 @lru_cache(maxsize=32)
 def _surcharge_table(profile: Profile | None, num_layers: int) -> Seconds:
-    """Return the layer units that the score adds to each span, shape [first layer, end layer].
+    """Return the relative time that the score adds to each span, shape [first layer, end layer].
 
     The whole model has none, since what one machine can serve well enough is no reason to take a second. If that
     machine spills nothing, its parts pay only for what is worse than the whole.
@@ -248,12 +248,12 @@ def _surcharge_table(profile: Profile | None, num_layers: int) -> Seconds:
     for kind, steps in enumerate((profile or Profile()).surcharges):
         for length, percentage in steps:
             percentages[kind, length:] = percentage
-    units = span_tables(profile, num_layers)[0]
+    times = span_tables(profile, num_layers)[0]
     holds_whole = profile is not None and any(point.length == num_layers for point in profile.last)
-    if holds_whole and units[0, num_layers] <= num_layers:
+    if holds_whole and times[0, num_layers] <= num_layers:
         percentages = np.maximum(0, percentages - percentages[2, num_layers])
     percentages[:, num_layers] = 0
     kinds = np.where(stops == num_layers, 2, np.where(starts == 0, 0, 1))
     lengths = np.maximum(0, stops - starts)
-    table: Seconds = percentages[kinds, lengths] / 100 * units
+    table: Seconds = percentages[kinds, lengths] / 100 * times
     return table

@@ -76,19 +76,19 @@ class NodeDecoder:
         state: WarmState | None = None,
         *,
         has_drafter: bool = False,
-        recall: DraftCacheView | None = None,
+        draft_cache: DraftCacheView | None = None,
     ) -> None:
         """Create a run on a stage with these `costs`, whose KV cache may grow to `capacity` tokens. Raises ProtocolError.
 
-        Its sources of drafts are a drafter that answers `Draft`, the lookups of `recall`, and the head of `costs`.
+        Its sources of drafts are a drafter that answers `Draft`, the lookups of `draft_cache`, and the head of `costs`.
         """
         self._streamed = 0
         self._check(grant)
         self.grant = grant
         self._costs = replace(costs, network_seconds=0.0, decodes_ahead=False)
         config = SessionConfig(capacity, asks_drafter=has_drafter, has_timeouts=False)
-        policy = _policy(state or WarmState(), has_drafts=has_drafter or recall is not None, has_head=costs.has_head)
-        self.session = Session(policy, config, recall=recall)
+        policy = _policy(state or WarmState(), has_drafts=has_drafter or draft_cache is not None, has_head=costs.has_head)
+        self.session = Session(policy, config, draft_cache=draft_cache)
         self._cached_tokens = 0
         self._unstreamed: deque[CommittedToken] = deque()
         self._deferred: list[Send | Draft] = []

@@ -17,10 +17,10 @@ SURE_LOOKUP = 0.8
 class DraftBuilder:
     """Leaves out duplicates, drafts that the grammar forbids, and branches where the stages prefer chains."""
 
-    def __init__(self, tree: TokenTree, counts: Counts, recall: DraftCacheView | None, guide: Guide | None) -> None:
+    def __init__(self, tree: TokenTree, counts: Counts, draft_cache: DraftCacheView | None, guide: Guide | None) -> None:
         self._tree = tree
         self._counts = counts
-        self._recall = recall
+        self._draft_cache = draft_cache
         self._guide = guide
         self.last_position = 0
         """The position of the completion's last token, if it reaches its limit."""
@@ -76,15 +76,17 @@ class DraftBuilder:
 
     def is_copying(self) -> bool:
         """Return whether a lookup is nearly certain of the token after the tip."""
-        if self._recall is None or not self._recall.may_be_copying(self._tree):
+        if self._draft_cache is None or not self._draft_cache.may_be_copying(self._tree):
             return False
-        return any(each.confidence >= SURE_LOOKUP for each in self._recall.after(self._tree, self._tree.tip))
+        return any(each.confidence >= SURE_LOOKUP for each in self._draft_cache.after(self._tree, self._tree.tip))
 
     def add_lookups(self, parent: TreeToken, others: Sequence[DraftedToken] = ()) -> None:
         """Add the grammar's drafts after `parent`, or else those of the draft cache and `others`, ranked by confidence."""
         if (self.chains_only and parent.children) or self.add_guided(parent):
             return
-        candidates: Sequence[DraftedToken] = self._recall.after(self._tree, parent) if self._recall is not None else ()
+        candidates: Sequence[DraftedToken] = (
+            self._draft_cache.after(self._tree, parent) if self._draft_cache is not None else ()
+        )
         if others:
             candidates = sorted((*others, *candidates), key=lambda each: -each.confidence)
         for rank, drafted in enumerate(each for each in candidates if self._allows(parent, each.token)):
@@ -94,9 +96,9 @@ class DraftBuilder:
 
     def add_sure_lookup(self, parent: TreeToken) -> TreeToken | None:
         """Add and return the best lookup after a leaf if it is nearly certain. The leaf then needs no drafter."""
-        if self._recall is None or parent.expanded or parent.children or self.is_last(parent):
+        if self._draft_cache is None or parent.expanded or parent.children or self.is_last(parent):
             return None
-        for best in self._recall.after(self._tree, parent)[:1]:
+        for best in self._draft_cache.after(self._tree, parent)[:1]:
             if best.confidence >= SURE_LOOKUP and self._allows(parent, best.token) and (draft := self._add(parent, best)):
                 parent.expanded = draft.is_sure = True
                 return draft
@@ -108,9 +110,9 @@ class DraftBuilder:
         The drafter continues a guess in the step in which it drafts after `parent`. If it proposes that token, the step has
         made two levels (staged speculative decoding, arXiv 2308.04623). Otherwise the guess's branches are dropped.
         """
-        if self._recall is None or least > 1:
+        if self._draft_cache is None or least > 1:
             return []
-        likely = [each for each in self._recall.after(self._tree, parent) if each.confidence >= least]
+        likely = [each for each in self._draft_cache.after(self._tree, parent) if each.confidence >= least]
         return [self._tree.guess(parent, each.token, each.confidence) for each in likely if not is_image_token(each.token)]
 
     def add_guided(self, parent: TreeToken) -> bool:

@@ -223,7 +223,7 @@ def _candidates(ranker: Ranker, evidence: Evidence, copied: Container[TokenId] =
     del probabilities[OTHER]
     best = sorted(probabilities.items(), key=lambda candidate: -candidate[1])[:MAX_CANDIDATES]
     return tuple(
-        DraftedToken(token, probability, DraftKind.COPY if token in copied else DraftKind.MEMORY)
+        DraftedToken(token, probability, DraftKind.COPY if token in copied else DraftKind.CACHE)
         for token, probability in best
         if probability >= MIN_CANDIDATE_PROBABILITY
     )

@@ -33,7 +33,7 @@ UNEVEN_PASS_SHARE = 0.3
 """What a frame of another size adds to a round where stages want chains. The whole group then attends to all its KV cells."""
 
 
-class OneAtATime(Lookahead):
+class BlockingPolicy(Lookahead):
     """Sends `length` drafts per frame, or if that is None as many as pay in frames of up to `max_rows` rows."""
 
     def __init__(

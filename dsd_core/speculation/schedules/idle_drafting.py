@@ -10,7 +10,7 @@ If one of them comes true, the next frame leaves at once. Pipelining would put d
 from collections.abc import Sequence
 
 from dsd_core.speculation.drafting.contexts import MAX_CONTEXTS
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.draft_queue import DraftQueue, Prospect
 from dsd_core.speculation.schedules.policy import Lookahead, Move, Propose, View
 
@@ -30,7 +30,7 @@ HOLD_FACTOR = 1.3
 class IdleDrafting(Lookahead):
     """Decides when to draft. `rounds` chooses each frame's drafts."""
 
-    def __init__(self, rounds: OneAtATime, candidates: int, max_rows: int) -> None:
+    def __init__(self, rounds: BlockingPolicy, candidates: int, max_rows: int) -> None:
         self._rounds = rounds
         self._planner, self._estimates = rounds.planner, rounds.planner.estimates
         self._candidates = candidates

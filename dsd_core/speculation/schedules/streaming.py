@@ -12,7 +12,7 @@ from dsd_core.speculation.drafting.contexts import CANDIDATES as CANDIDATES
 from dsd_core.speculation.frames import ComputeTime
 from dsd_core.speculation.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.speculation.schedules.ahead_choice import AheadChoice
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.cost_model import MAX_ROWS
 from dsd_core.speculation.schedules.estimates import Estimates
 from dsd_core.speculation.schedules.guard import SlowdownGuard
@@ -63,7 +63,7 @@ class Streaming(Lookahead):
         self._forced = forced
         self._state, self._estimates = state, state.estimates
         self._has_second_choices = candidates > 1
-        self._rounds = OneAtATime(None, state.estimates, lookahead or MAX_ROWS, candidates)
+        self._rounds = BlockingPolicy(None, state.estimates, lookahead or MAX_ROWS, candidates)
         self._planner = self._rounds.planner
         self._planner.is_forced = forced is not None
         self._idle = IdleDrafting(self._rounds, candidates, lookahead or MAX_ROWS)

@@ -114,8 +114,8 @@ def test_a_damaged_profile_is_ignored_or_gives_usable_costs(at: int, inserted: b
     said.profile = content[:at] + inserted + content[at + removed :]
     placement = record_from_wire(said).placement
     assert replace(placement, profile=None) == (PLACEMENT if placement.profile else replace(PLACEMENT, reach=b""))
-    units, contexts = span_tables(placement.profile, 4)
-    assert (units > 0).all()
+    times, contexts = span_tables(placement.profile, 4)
+    assert (times > 0).all()
     assert (contexts >= 0).all()
 
 

@@ -82,7 +82,7 @@ def test_no_cache_exceeds_a_budget_or_changes_what_is_promised(nbytes, card, ram
     workload = replace(WORKLOAD, drafter_bytes=drafter_bytes, drafter_gives_way=gives_way)
     static, plan = planned(nbytes, (Gpu("cuda", card),), workload=workload, host_budget=ram, experts_on_host=cpu_moe)
     layout, (gpu,), (before,) = plan.layout, plan.layout.gpus, static.gpus
-    for name in ("span", "tokens", "pass_rows", "cpu_layers", "layer_units", "reserved_bytes", "cache_beside_drafter"):
+    for name in ("span", "tokens", "pass_rows", "cpu_layers", "relative_time", "reserved_bytes", "cache_beside_drafter"):
         assert getattr(layout, name) == getattr(static, name)
     assert bool(plan.problem) != (0 < layout.expert_cache_bytes <= nbytes)
     assert gpu.nbytes == before.nbytes + layout.expert_cache_bytes - (layout.host_experts - static.host_experts) * GIB

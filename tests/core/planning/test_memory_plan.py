@@ -59,7 +59,7 @@ def test_a_looped_layer_costs_time_for_each_run():
     layouts = [Packer(parts).fastest(range(4), hardware, Demand(0, 1, 1)) for parts in (once, looped)]
     assert [layout.host_experts for layout in layouts] == [3, 3]
     # Of 8 and 16 equal reads, 3 and 7 take ten times as long.
-    assert [layout.layer_units for layout in layouts] == [4 * (5 + 30) / 8, 4 * (9 + 70) / 16]
+    assert [layout.relative_time for layout in layouts] == [4 * (5 + 30) / 8, 4 * (9 + 70) / 16]
 
 
 def test_a_gpu_never_shrinks_what_a_machine_can_serve():
@@ -120,7 +120,7 @@ def test_a_given_context_is_reached_and_a_longer_one_costs_no_speed():
         if layout := planner.layout(span):
             exact = Packer(parts).fastest(span, hardware, Demand(given.least_cells, 1, layout.pass_rows))
             assert planner.context_tokens(layout) >= 8192, seed
-            assert layout.layer_units <= exact.layer_units, seed
+            assert layout.relative_time <= exact.relative_time, seed
             lengthened += layout.tokens > given.least_cells
     assert lengthened > 20
 

@@ -45,10 +45,10 @@ def test_a_short_profile_gives_the_time_and_context_of_every_span():
     assert max(map(len, (found.first, found.middle, found.last))) <= MAX_POINTS
     assert len(profile_to_bytes(found)) < 256
     assert profile_from_bytes(profile_to_bytes(found)) == found
-    units, contexts = span_tables(found, 94)
+    times, contexts = span_tables(found, 94)
     for span in (range(start, stop) for start in range(0, 94, 3) for stop in range(start + 1, 95)):
         exact = computer.estimate(size, span)
-        assert units[span.start, span.stop] == pytest.approx(exact.layer_units, rel=0.03), span
+        assert times[span.start, span.stop] == pytest.approx(exact.relative_time, rel=0.03), span
         assert contexts[span.start, span.stop] == pytest.approx(exact.context, rel=0.03), span
 
 
@@ -63,18 +63,18 @@ def test_uneven_figures_of_long_spans_make_no_span_seem_to_spill():
             return SpanEstimate(length, TARGET_CONTEXT)
         return SpanEstimate(3.0 * length, TARGET_CONTEXT // 2 if length % 2 else TARGET_CONTEXT)
 
-    units, _ = span_tables(profile_of(estimate, bytes([48] * 48)), 48)
-    assert list(units[0, 1:38]) == pytest.approx([*range(1, 27), 44, *range(28, 38)], rel=0.01)
+    times, _ = span_tables(profile_of(estimate, bytes([48] * 48)), 48)
+    assert list(times[0, 1:38]) == pytest.approx([*range(1, 27), 44, *range(28, 38)], rel=0.01)
 
 
 @pytest.mark.parametrize("true_factor", [5, 15], ids=["as planned", "slower than planned"])
 def test_a_span_that_spills_corrects_the_cost_of_spilling_and_does_not_make_its_machine_look_slow(true_factor):
     planned = replace(PC, memory=60_000, fast_memory=24_500, spill_factor=5)
     true, own = replace(planned, spill_factor=true_factor), OwnSpeed(48, 1.0, profile(planned), 0.001)
-    own.observe(range(48), 0.001 * (true.estimate(SIZE, range(48)).layer_units + 1))
+    own.observe(range(48), 0.001 * (true.estimate(SIZE, range(48)).relative_time + 1))
     for span in (range(20), range(36)):
         assert own.speed.seconds(span, 48, own.profile) == pytest.approx(
-            0.001 * true.estimate(SIZE, span).layer_units, rel=0.03
+            0.001 * true.estimate(SIZE, span).relative_time, rel=0.03
         )
 
 
@@ -228,7 +228,7 @@ def test_a_node_of_a_large_swarm_spills_only_if_no_span_fits_otherwise(without_s
 def test_surcharges_keep_their_largest_steps_and_survive_the_wire():
     def estimate(span):
         jitter = 0.004 * (len(span) % 3)
-        return SpanEstimate(len(span), TARGET_CONTEXT, surcharge_units=len(span) * (jitter + 0.1 * (len(span) >= 30)))
+        return SpanEstimate(len(span), TARGET_CONTEXT, surcharge_time=len(span) * (jitter + 0.1 * (len(span) >= 30)))
 
     found = profile_of(estimate, reach_of(SIZE, 100_000))
     assert profile_from_bytes(profile_to_bytes(found)) == found
@@ -245,7 +245,7 @@ def test_a_profile_with_malformed_surcharges_counts_as_absent(surcharges):
 def test_a_split_gives_layers_away_for_a_stages_snapshots():
     def member(name, speed, tight_layers):
         def estimate(span):
-            return SpanEstimate(len(span), AGENT_CONTEXT, surcharge_units=0.1 * len(span) * (len(span) >= tight_layers))
+            return SpanEstimate(len(span), AGENT_CONTEXT, surcharge_time=0.1 * len(span) * (len(span) >= tight_layers))
 
         reach = bytes(min(40, 48 - start) for start in range(48))
         stated = profile_of(estimate, reach)

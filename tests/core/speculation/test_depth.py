@@ -14,7 +14,7 @@ from dsd_core.speculation.prefix import packed
 from dsd_core.speculation.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.sampling.target import ChoiceRule, verdict
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.session import Session, SessionConfig
 from dsd_core.speculation.stage_tree import StageTree
 from dsd_engine.llama_cpp.kv_cache.branches import NewTokens
@@ -101,7 +101,7 @@ class Agent:
         self.rule = ChoiceRule(SamplingParams(repetition_penalty=1.1, presence_penalty=0.1), answer_at=len(self.prompt))
         self.backend.resume(len(cached))
         self.stage, self.drafter = StageTree(CAPACITY, cached), MultiStep(NgramGuesser(self.indexes))
-        self.session = Session(OneAtATime(3), SessionConfig(CAPACITY), recall=DraftCacheView(self.cache, self.rule))
+        self.session = Session(BlockingPolicy(3), SessionConfig(CAPACITY), draft_cache=DraftCacheView(self.cache, self.rule))
         self.session.step(LaneOpened(1, cached), 0.0)
         self.actions = self.session.step(Ask(self.prompt, ANSWER_TOKENS), 0.0)
 

@@ -40,7 +40,7 @@ def calls_per_round(profile):
 def test_a_round_takes_few_calls(has_head, before_frame, in_all):
     state, config = WarmState(), SessionConfig(2000, asks_drafter=False)
     policy = WithHead(Streaming(state=state), state) if has_head else Plain()
-    session = Session(policy, config, recall=DraftCacheView(DraftCache(), rule_at(1.0)) if has_head else None)
+    session = Session(policy, config, draft_cache=DraftCacheView(DraftCache(), rule_at(1.0)) if has_head else None)
     session.step(LaneOpened(1, costs=HYBRID), now := 0.0)
     actions = session.step(Ask((1,), 1000), now)
     stepping, settling = cProfile.Profile(builtins=False), cProfile.Profile(builtins=False)

@@ -8,7 +8,7 @@ import pytest
 from dsd_core.speculation.costs import CostCurve, PipelineCosts
 from dsd_core.speculation.events import Ask, Emit, FinishReason, HeadDrafted, LaneOpened, Send, Stop, VerdictsArrived
 from dsd_core.speculation.frames import ComputeTime, HeadDrafts, Lateness, Verdict
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.policy import Plain
 from dsd_core.speculation.schedules.streaming import Streaming, WarmState
 from dsd_core.speculation.schedules.with_head import WithHead
@@ -26,7 +26,7 @@ def new_session(mode, **config):
     state = WarmState()
     policies = {
         "off": Plain,
-        "fixed": lambda: WithHead(OneAtATime(3, state.estimates), state, fixed_depth=3),
+        "fixed": lambda: WithHead(BlockingPolicy(3, state.estimates), state, fixed_depth=3),
         "streaming": lambda: WithHead(Streaming(state=state), state),
     }
     return Session(policies[mode](), SessionConfig(1024, 16, 512, 5.0, asks_drafter=False, **config))

@@ -33,7 +33,7 @@ from dsd_core.speculation.events import (
 )
 from dsd_core.speculation.frames import NO_TIME, Candidate, Frame, FrameRow, Verdict
 from dsd_core.speculation.ids import DraftId, LaneId, TokenId, TreeTokenId
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.policy import Lookahead, Move, Plain, Propose, Verify, View
 from dsd_core.speculation.session import Session, SessionConfig
 from tests.core.speculation.simulation import CALM, Answer, ToyDrafter, ToyTarget, Weather, World
@@ -43,7 +43,7 @@ ROUGH = Weather(jitter=0.05, scattered=True, duplication=0.3, late_draft=0.3)
 
 
 def blocking(k: int, *, capacity: int = 200, chunk: int = 512) -> Session:
-    return Session(OneAtATime(k), SessionConfig(capacity, chunk=chunk, round_seconds=10))
+    return Session(BlockingPolicy(k), SessionConfig(capacity, chunk=chunk, round_seconds=10))
 
 
 def plain(capacity: int = 200) -> Session:
@@ -245,7 +245,7 @@ def test_verdicts_below_a_rejected_draft_are_ignored() -> None:
     assert session.step(verdicts((5, 2), (7, 4)), 1.1) == []
 
 
-class TwoCandidates(OneAtATime):
+class TwoCandidates(BlockingPolicy):
     """Blocking with two branches; not one of ours."""
 
     def moves(self, view: View) -> Sequence[Move]:
@@ -534,7 +534,7 @@ def torn(node: int, choice: int, other: int, lead: float = 0.5) -> Verdict:
 
 def lax(budget: float = 9.0, window: int = 0, slack: int = 0) -> Session:
     rule = Adaptive(1.0, drift_budget=budget, weighs_importance=False, window=window)
-    return on_a_lane(Session(OneAtATime(3), SessionConfig(200, slack, round_seconds=10), rule))
+    return on_a_lane(Session(BlockingPolicy(3), SessionConfig(200, slack, round_seconds=10), rule))
 
 
 def in_flight(session: Session, *tokens_drafted: int, tokens: int = 9) -> Session:

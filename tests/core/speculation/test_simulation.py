@@ -10,7 +10,7 @@ import pytest
 from dsd_core.speculation.events import FinishReason, LaneLost, Origin, Send, VerdictsArrived
 from dsd_core.speculation.sampling.coupling import scores
 from dsd_core.speculation.sampling.sampling import SamplingParams
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.policy import Lookahead, Move, Plain, View
 from dsd_core.speculation.schedules.streaming import Streaming
 from dsd_core.speculation.session import Session, SessionConfig
@@ -31,8 +31,8 @@ def a_policy(chance: random.Random) -> Lookahead:
     return chance.choice(
         [
             lambda: Plain(),
-            lambda: OneAtATime(chance.randint(0, 6)),
-            lambda: OneAtATime(max_rows=7),
+            lambda: BlockingPolicy(chance.randint(0, 6)),
+            lambda: BlockingPolicy(max_rows=7),
             lambda: Flood(chance, depth=chance.randint(1, 12)),
             lambda: Streaming(candidates=chance.choice([1, 4])),
             lambda: Streaming(candidates=8, lookahead=chance.choice([None, 3])),

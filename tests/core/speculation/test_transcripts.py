@@ -35,7 +35,7 @@ from dsd_core.speculation.events import (
     VerdictsArrived,
 )
 from dsd_core.speculation.frames import FrameRow, Verdict
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.policy import Lookahead, Plain
 from dsd_core.speculation.session import Session, SessionConfig
 
@@ -77,7 +77,7 @@ def policy(line: str) -> Lookahead:
         case ["plain"]:
             return Plain()
         case ["blocking", k]:
-            return OneAtATime(int(k))
+            return BlockingPolicy(int(k))
     raise ValueError(line)
 
 

@@ -32,7 +32,7 @@ class Stage:
     def __init__(self, source, layers, kv_cache_type, host_ffn):
         self.source = source
         gpus = (GpuShare("cuda", len(layers), 0),)
-        layout = MemoryLayout(layers, gpus, 0, 0, 512, tokens=2048, host_bytes=0, layer_units=1.0, spills=bool(host_ffn))
+        layout = MemoryLayout(layers, gpus, 0, 0, 512, tokens=2048, host_bytes=0, relative_time=1.0, spills=bool(host_ffn))
         self._options = MemoryOptions(kv_cache_type, layout=replace(layout, host_ffn=host_ffn, snapshots=3))
 
     def runtime(self):

@@ -57,7 +57,9 @@ def load(runtime, layers, *, cached=0.4, share=0.0, host_experts=None, cpu_layer
     host_experts = len(layers) if host_experts is None else host_experts
     experts = sum(layer.experts for layer in runtime.parts().layers[layers.start + cpu_layers : layers.start + host_experts])
     gpus = (GpuShare(runtime.device, len(layers) - cpu_layers, 0),)
-    layout = MemoryLayout(layers, gpus, cpu_layers, host_experts, 512, tokens=4096, host_bytes=0, layer_units=1.0, spills=True)
+    layout = MemoryLayout(
+        layers, gpus, cpu_layers, host_experts, 512, tokens=4096, host_bytes=0, relative_time=1.0, spills=True
+    )
     layout = replace(layout, expert_cache_bytes=int(cached * experts), cached_expert_bytes=experts, snapshots=4)
     return closing(runtime.with_memory(MemoryOptions(layout=layout, expert_cache_cpu_share=share)).load(layers))
 

@@ -64,7 +64,7 @@ def assert_close(found, expected):
 def beside_cpu_layers(source, layers, cpu_layers):
     runtime = source.runtime("auto")
     gpus = (GpuShare(runtime.device, len(layers) - cpu_layers, 0),)
-    layout = MemoryLayout(layers, gpus, cpu_layers, 0, 512, tokens=4096, host_bytes=0, layer_units=1.0, spills=True)
+    layout = MemoryLayout(layers, gpus, cpu_layers, 0, 512, tokens=4096, host_bytes=0, relative_time=1.0, spills=True)
     return runtime.with_memory(replace(runtime.options, layout=layout)).load(layers)
 
 

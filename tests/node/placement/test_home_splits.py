@@ -37,9 +37,9 @@ def test_a_second_card_at_home_takes_the_layers_that_would_spill_and_a_slow_lapt
     plan = plan_of(llama_70b(tmp_path), pc(40, CARD_24))
     one = member("a", plan, 0.0007, "RTX 3090")
     assert plan.estimate(plan.all_layers).spills
-    units = span_tables(one.profile, 80)[0]
+    times = span_tables(one.profile, 80)[0]
     for span in (range(30), range(10, 70), range(25, 80)):
-        assert units[span.start, span.stop] == pytest.approx(plan.estimate(span).layer_units, rel=0.1)
+        assert times[span.start, span.stop] == pytest.approx(plan.estimate(span).relative_time, rel=0.1)
 
     split = SplitChoice(80).choose([one, replace(one, peer="b")])
     assert len(split.spans) == 2

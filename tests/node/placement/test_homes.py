@@ -133,7 +133,7 @@ def test_every_home_serves_every_model_that_llama_cpp_would_fit(model: Callable[
 def test_two_gaming_pcs_spill_less_of_gpt_oss_120b_than_one_and_keep_an_agents_context(tmp_path: Path) -> None:
     plan = plan_of(gpt_oss_120b(tmp_path), GAMING_PC)
     whole, *halves = (plan.planner.layout(span) for span in (range(36), range(18), range(18, 36)))
-    assert sum(half.layer_units for half in halves) < 0.95 * whole.layer_units
+    assert sum(half.relative_time for half in halves) < 0.95 * whole.relative_time
     for layout in halves:
         assert (layout.cpu_layers, layout.pass_rows) == (0, 2048)
         assert 0 < layout.host_experts < 18
@@ -167,7 +167,7 @@ def test_a_second_faster_card_does_not_shorten_the_context(speedup: float, tmp_p
     alone, both = (plan_of(path, pc(28, *cards)).estimate(range(36)) for cards in ([large], [large, small]))
     assert (alone.context, both.spills) == (40_960, False)
     assert both.context >= (40_960 if speedup == 2 else TARGET_CONTEXT)
-    assert both.layer_units / speedup < alone.layer_units
+    assert both.relative_time / speedup < alone.relative_time
 
 
 @pytest.mark.parametrize(
@@ -269,7 +269,7 @@ def test_a_span_is_laid_out_for_the_memory_that_a_game_has_left(tmp_path: Path, 
 def test_cpu_moe_keeps_all_experts_on_the_host_although_they_would_fit(tmp_path: Path) -> None:
     plan = plan_of(qwen3_30b_a3b(tmp_path), pc(60, CARD_24), Sizing(options=MemoryOptions(cpu_moe=True)))
     layout = plan.planner.layout(range(48))
-    assert (layout.host_experts, layout.cpu_layers, layout.layer_units, layout.pass_rows) == (48, 0, 48, 4096)
+    assert (layout.host_experts, layout.cpu_layers, layout.relative_time, layout.pass_rows) == (48, 0, 48, 4096)
 
 
 def test_headroom_is_bounded_in_gib() -> None:

@@ -100,7 +100,7 @@ def test_layers_attend_on_the_cpu_for_the_context_of_agents_only_at_its_price(tm
     demand = replace(Demand.of(layout), tokens=TARGET_CONTEXT)
     shorter = plan.planner.packer_of(layout).fastest(layout.span, plan.planner.hardware, demand)
     assert (shorter.cpu_layers, layout.cpu_layers > 0, context >= AGENT_CONTEXT) == (0, True, True)
-    assert layout.layer_units <= AGENT_SLOWDOWN * shorter.layer_units
+    assert layout.relative_time <= AGENT_SLOWDOWN * shorter.relative_time
 
 
 def test_cpu_moe_leaves_a_dense_model_on_the_gpu(tmp_path):

@@ -125,7 +125,7 @@ def test_a_draft_model_beside_a_head_may_take_the_allowance_between_homes_and_it
     at_home, distant, named = layout(), layout(is_distant=True), layout(is_drafter_named=True)
     assert (at_home.spills, at_home.reserved_bytes) == (True, 0)
     assert distant.reserved_bytes == named.reserved_bytes > 0
-    assert distant.layer_units <= SURPLUS_SLOWDOWN * at_home.layer_units
+    assert distant.relative_time <= SURPLUS_SLOWDOWN * at_home.relative_time
 
 
 def test_with_a_second_model_the_draft_model_gives_way_before_weights_spill(target):

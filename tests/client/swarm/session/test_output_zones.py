@@ -17,7 +17,7 @@ from dsd_core.speculation.acceptance.evidence import LateRule
 from dsd_core.speculation.acceptance.importance import CLASSES_UNKNOWN
 from dsd_core.speculation.acceptance.zones import Zones
 from dsd_core.speculation.frames import Candidate, Verdict
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.session import Session, SessionConfig
 from dsd_core.speculation.tree import TokenTree
 from dsd_engine.chat import tool_formats as forms
@@ -70,7 +70,7 @@ def relaxed_in(script, mode, structure=PLAIN, *, prompt=PROMPT, has_tags=False, 
     rule = AcceptanceOptions(mode).rule(1.0, key_tokens(tokenizer, size) if is_protected and has_classes else CLASSES_UNKNOWN)
     texts, detokenizer = token_texts(tokenizer, size), Detokenizer(tokenizer, start)
     zones = OutputZones(texts, start, structure, detokenizer, relaxes_reasoning=Relaxation(rule, mode).relaxes_reasoning)
-    session, lane, frames, positions, relaxed = Session(OneAtATime(500), SessionConfig(1000), rule), 1, 0, {0: -1}, []
+    session, lane, frames, positions, relaxed = Session(BlockingPolicy(500), SessionConfig(1000), rule), 1, 0, {0: -1}, []
 
     def verdict(row):
         tokens = dict.fromkeys(text[positions[row.id] + 1] for text in (chosen, drafted))

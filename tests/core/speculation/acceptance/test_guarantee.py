@@ -15,7 +15,7 @@ from dsd_core.speculation.acceptance.importance import KeyTokens
 from dsd_core.speculation.sampling.coupling import scores
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.sampling.target import ChoiceRule, verdict
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.session import Session, SessionConfig
 from tests.core.speculation.simulation import CALM, World
 from tests.core.speculation.test_simulation import ROUND_SECONDS, a_policy, some_weather
@@ -78,7 +78,9 @@ def answers(rule, model, *, seeds, tokens, has_faults=False):
     found = []
     for seed in range(seeds):
         chance, seeded = random.Random(seed), replace(model, params=replace(model.params, seed=seed))
-        policy, weather = (a_policy(chance), replace(some_weather(chance), stop=0)) if has_faults else (OneAtATime(12), CALM)
+        policy, weather = (
+            (a_policy(chance), replace(some_weather(chance), stop=0)) if has_faults else (BlockingPolicy(12), CALM)
+        )
         config = SessionConfig(100, draft_slack=40, round_seconds=ROUND_SECONDS, lanes=chance.choice([1, 1 + has_faults]))
         session = Session(policy, config, rule)
         world = SampledWorld(session, seeded, seeded, weather=weather, seed=seed, stages=1, linear=False)

@@ -10,7 +10,7 @@ from dsd_core.speculation.acceptance.fates import Fate
 from dsd_core.speculation.acceptance.importance import KeyTokens
 from dsd_core.speculation.acceptance.protocols import Ruling
 from dsd_core.speculation.events import Ask, Emit, FinishReason, Judge, Judged, Origin, Stop, Tick, VerdictsArrived
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.session import Session, SessionConfig
 from tests.core.speculation.acceptance.test_acceptance import drafts, scored
 from tests.core.speculation.acceptance.test_guarantee import PUSHED, SAMPLING, Model, SampledWorld
@@ -26,7 +26,7 @@ def never_called(*_):
 
 
 def drafted(acceptance, **config):
-    return in_flight(on_a_lane(Session(OneAtATime(3), SessionConfig(200, round_seconds=10, **config), acceptance)), 61, 62)
+    return in_flight(on_a_lane(Session(BlockingPolicy(3), SessionConfig(200, round_seconds=10, **config), acceptance)), 61, 62)
 
 
 @pytest.mark.parametrize("plugin", ["rule", "signal"])

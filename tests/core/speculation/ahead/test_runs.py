@@ -122,8 +122,8 @@ class World:
         self, policy, round_trip=OCEAN, *, node_drafts=False, acceptance=0.8, seed=0, tamper=None, rule=None, cache=None,
         **config,
     ):  # fmt: skip
-        recall = cache and DraftCacheView(cache, ChoiceRule(SamplingParams(temperature=0.0)))
-        self.session = Session(policy, SessionConfig(CAPACITY, asks_drafter=cache is None, **config), rule, recall)
+        draft_cache = cache and DraftCacheView(cache, ChoiceRule(SamplingParams(temperature=0.0)))
+        self.session = Session(policy, SessionConfig(CAPACITY, asks_drafter=cache is None, **config), rule, draft_cache)
         self.round_trip, self.node_drafts, self.acceptance, self.tamper = round_trip, node_drafts, acceptance, tamper
         self.seed, self.now, self.agenda, self.order = seed, 0.0, [], count()
         self.nodes, self.tokens, self.times, self.reason = [], [], [], None

@@ -10,7 +10,7 @@ from dsd_core.speculation.events import Branch, DraftedToken, DraftKind
 from dsd_core.speculation.images import FIRST_IMAGE_TOKEN
 from dsd_core.speculation.tree import TokenTree
 
-HEAD, COPY, MEMORY = DraftKind.HEAD, DraftKind.COPY, DraftKind.MEMORY
+HEAD, COPY, CACHE = DraftKind.HEAD, DraftKind.COPY, DraftKind.CACHE
 STEPS = [[(1, 0.6), (2, 0.1)], [(3, 0.5)]]
 
 
@@ -26,13 +26,13 @@ def built(steps, lookups=(), guide=None, *, chains=False, last_position=9):
 
 
 def test_candidates_of_both_sources_are_ranked_by_confidence():
-    lookups = [DraftedToken(7, 0.9, COPY), DraftedToken(1, 0.2, MEMORY)]
+    lookups = [DraftedToken(7, 0.9, COPY), DraftedToken(1, 0.2, CACHE)]
     assert built(STEPS, lookups) == [(1, 7, 0, COPY), (1, 1, 1, HEAD), (1, 2, 2, HEAD), (2, 3, 0, HEAD)]
 
 
 @pytest.mark.parametrize(("steps", "tokens"), [([], [7]), (STEPS, [1, 3])])
 def test_a_chain_takes_the_likeliest_candidate(steps, tokens):
-    lookups = [DraftedToken(7, 0.3, COPY), DraftedToken(8, 0.2, MEMORY)]
+    lookups = [DraftedToken(7, 0.3, COPY), DraftedToken(8, 0.2, CACHE)]
     assert [draft[1] for draft in built(steps, lookups, chains=True)] == tokens
 
 
@@ -68,7 +68,7 @@ def test_a_token_inside_a_branch_is_asked_about_again_only_if_candidates_are_mis
 
 def test_only_likely_lookups_of_text_become_guesses():
     tree = TokenTree()
-    lookups = [DraftedToken(FIRST_IMAGE_TOKEN, 0.5, COPY), DraftedToken(7, 0.3, COPY), DraftedToken(8, 0.1, MEMORY)]
+    lookups = [DraftedToken(FIRST_IMAGE_TOKEN, 0.5, COPY), DraftedToken(7, 0.3, COPY), DraftedToken(8, 0.1, CACHE)]
     builder = DraftBuilder(tree, Counts(), Mock(after=lambda *_: lookups), None)
     assert [guess.token for guess in builder.add_guesses(tree.tip, least=0.2)] == [7]
 

@@ -12,7 +12,7 @@ from dsd_core.speculation.ids import TokenId
 SIZES = [500, 150_000]
 
 
-def remembered(size: int) -> tuple[Successors, bytes]:
+def saved_cache(size: int) -> tuple[Successors, bytes]:
     successors = Successors()
     for token in range(1, 40):
         known = [(TokenId(size - token), -0.25), (TokenId(token), -2.0)]
@@ -22,22 +22,22 @@ def remembered(size: int) -> tuple[Successors, bytes]:
 
 @pytest.mark.parametrize("size", SIZES)
 def test_a_draft_cache_round_trips(size: int) -> None:
-    successors, content = remembered(size)
+    successors, content = saved_cache(size)
     assert list(from_bytes(content, "ours", size, "it")) == list(successors)
 
 
 def test_a_draft_cache_loads_for_a_differently_padded_vocabulary() -> None:
-    successors, content = remembered(500)
+    successors, content = saved_cache(500)
     assert list(from_bytes(content, "ours", 70_000, "it")) == list(successors)
 
 
 def test_a_draft_cache_of_another_vocabulary_is_refused() -> None:
     with pytest.raises(VocabularyMismatch, match="different vocabulary"):
-        from_bytes(remembered(500)[1], "theirs", 500, "it")
+        from_bytes(saved_cache(500)[1], "theirs", 500, "it")
 
 
 def test_a_truncated_draft_cache_is_refused() -> None:
-    content = remembered(500)[1]
+    content = saved_cache(500)[1]
     for length in (0, 1, 40, len(content) // 2, len(content) - 1):
         with pytest.raises(UsageError, match="truncated"):
             from_bytes(content[:length], "ours", 500, "it")

@@ -5,7 +5,7 @@ from functools import cache
 
 import pytest
 
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from testbed.emulation.gpu_profiles import PROFILES
 from testbed.emulation.gpu_world import RACE_HOST, Gpus, GpuWorld, Rig
 from testbed.emulation.simulated_turns import ANSWER_TOKENS, HITS, Turns, take_turns
@@ -50,7 +50,7 @@ def test_trees_beat_chains_of_the_same_schedule(depth):
 def test_trees_beat_a_fixed_chain_that_replays_its_graphs(depth):
     rigs = [Rig(on("dense", depth=depth, has_kv_rows=True, seed=100 + turn)) for turn in range(len(llama(depth).rigs))]
     for turn, rig in enumerate(rigs):
-        GpuWorld(OneAtATime(4), acceptance(HITS, seed=1).beginning_at(turn * ANSWER_TOKENS), rig)
+        GpuWorld(BlockingPolicy(4), acceptance(HITS, seed=1).beginning_at(turn * ANSWER_TOKENS), rig)
     chains = Turns(rigs, [rig.answer(ANSWER_TOKENS) for rig in rigs])
     assert chains.replayed_share > 0.6
     assert chains.tpot / llama(depth).tpot > 1.03

@@ -5,7 +5,7 @@ from statistics import mean
 import pytest
 
 from dsd_core.speculation.events import Draft
-from dsd_core.speculation.schedules.blocking import PROBE_AFTER, OneAtATime
+from dsd_core.speculation.schedules.blocking import PROBE_AFTER, BlockingPolicy
 from dsd_core.speculation.schedules.estimates import Estimates
 from testbed.emulation.virtual_time import Acceptance, Cell, World, acceptance, best_blocking, plain
 
@@ -22,7 +22,7 @@ class Watched(World):
 
 def answered(cell: Cell, text: Acceptance, tokens: int, max_rows: int = 64) -> tuple[float, list[tuple[int, int]]]:
     """Milliseconds a token, and what the drafter was asked."""
-    world = Watched(OneAtATime(max_rows=max_rows), cell, text)
+    world = Watched(BlockingPolicy(max_rows=max_rows), cell, text)
     return world.run(tokens).milliseconds, world.asked
 
 
@@ -67,7 +67,7 @@ def test_an_idle_drafter_is_probed_across_short_requests() -> None:
     learnt, times = Estimates(), []
     for answer in range(8):
         text = Acceptance([answer >= 2] * 50, [0.9] * 50, [0.9])
-        times.append(World(OneAtATime(estimates=learnt), NEAR, text).run(48).milliseconds)
+        times.append(World(BlockingPolicy(estimates=learnt), NEAR, text).run(48).milliseconds)
     assert times[-1] < 0.5 * plain(NEAR)
 
 

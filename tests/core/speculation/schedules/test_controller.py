@@ -3,7 +3,7 @@
 import pytest
 
 from dsd_core.speculation.costs import CostCurve
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.estimates import Estimates
 from dsd_core.speculation.schedules.policy import Plain
 from dsd_core.speculation.schedules.streaming import Streaming, WarmState
@@ -33,7 +33,7 @@ def answered(policy, delay, tokens=64, **options):
 @pytest.mark.parametrize("real", [COMPUTE_BOUND, MEMORY_BOUND], ids=["compute bound", "memory bound"])
 @pytest.mark.parametrize("delay", [0.5, 10, 50])
 def test_a_first_request_on_shared_cores_keeps_up_with_off_and_blocking(delay, real):
-    policies = Streaming(), Plain(), OneAtATime(3)
+    policies = Streaming(), Plain(), BlockingPolicy(3)
     default, off, blocking = (answered(policy, delay, real=real, shared=True) for policy in policies)
     assert 0.95 * default.tpot() <= min(off.tpot(), blocking.tpot())
     assert default.committed_at[0] == blocking.committed_at[0] == off.committed_at[0]
@@ -113,7 +113,7 @@ def test_a_malformed_cost_curve_is_refused(points):
         CostCurve(points)
 
 
-@pytest.mark.parametrize(("delay", "rival", "speedup"), [(10, OneAtATime(3), 1.0), (50, Plain(), 1.84)])
+@pytest.mark.parametrize(("delay", "rival", "speedup"), [(10, BlockingPolicy(3), 1.0), (50, Plain(), 1.84)])
 def test_the_real_pairs_costs_give_the_published_speedups(delay, rival, speedup):
     machines = Machines(REAL_PAIR, draft=17, shared=True)
     default, other = (CpuWorld(policy, acceptance(0.8), delay, machines).answer(128).tpot() for policy in (Streaming(), rival))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.policy import Plain
 from dsd_core.speculation.schedules.streaming import Streaming
 from testbed.emulation.gpu_profiles import PROFILES
@@ -26,7 +26,7 @@ def test_drafts_fill_the_time_in_which_the_other_machine_computes(profile, draft
     gpus = Gpus(PROFILES[profile], drafter_at=drafter_at)
     world, tpot = answered(Streaming(), gpus)
     assert world.rig.stages[drafter_at].delay < 0.03 * world.now
-    assert tpot < answered(OneAtATime(), gpus)[1] / 1.05
+    assert tpot < answered(BlockingPolicy(), gpus)[1] / 1.05
 
 
 def test_expensive_rows_are_pipelined_with_only_likely_drafts():
@@ -34,7 +34,7 @@ def test_expensive_rows_are_pipelined_with_only_likely_drafts():
     world, tpot = answered(Streaming(), gpus)
     assert world.session.report()["pipelined"]
     assert world.drafter.model.passes < 1.6 * TOKENS
-    assert tpot < answered(OneAtATime(), gpus)[1] / 1.05
+    assert tpot < answered(BlockingPolicy(), gpus)[1] / 1.05
 
 
 @pytest.mark.faults("core")
@@ -47,7 +47,7 @@ def test_distant_machines_are_still_pipelined():
 @pytest.mark.parametrize(("shares", "rate"), [((1.0,), 0.8), ((0.5, 0.5), 0.5), ((0.5, 0.5), 0.01)])
 def test_the_default_keeps_up_with_off_and_blocking(shares, rate):
     gpus = Gpus(PROFILES["dense"], shares)
-    default, off, blocking = (answered(policy, gpus, rate)[1] for policy in (Streaming(), Plain(), OneAtATime()))
+    default, off, blocking = (answered(policy, gpus, rate)[1] for policy in (Streaming(), Plain(), BlockingPolicy()))
     assert 0.97 * default <= min(off, blocking)
 
 

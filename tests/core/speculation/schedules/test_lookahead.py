@@ -1,7 +1,7 @@
 from dsd_core.speculation.ids import LaneId
 from dsd_core.speculation.lane import Lane
 from dsd_core.speculation.round_clock import RoundClock
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.policy import Plain, Propose, Verify, View
 from dsd_core.speculation.tree import TokenTree
 
@@ -25,7 +25,7 @@ def test_plain_decoding_sends_the_tip_once() -> None:
 
 
 def test_blocking_drafts_then_sends_then_waits() -> None:
-    policy = OneAtATime(3)
+    policy = BlockingPolicy(3)
     assert list(policy.moves(a_view())) == [Propose((1,), 3)]
     assert list(policy.moves(a_view(drafting=True))) == []
     assert list(policy.moves(a_view(7, 8))) == [Verify(1, (2, 3))]
@@ -33,12 +33,12 @@ def test_blocking_drafts_then_sends_then_waits() -> None:
 
 
 def test_blocking_sends_a_prompt_at_once() -> None:
-    assert list(OneAtATime(3).moves(a_view(is_prompt=True))) == [Verify(1), Propose((1,), 3)]
-    assert list(OneAtATime(0).moves(a_view(is_prompt=True))) == [Verify(1)]
+    assert list(BlockingPolicy(3).moves(a_view(is_prompt=True))) == [Verify(1), Propose((1,), 3)]
+    assert list(BlockingPolicy(0).moves(a_view(is_prompt=True))) == [Verify(1)]
 
 
 def test_blocking_drafts_no_more_than_can_still_be_used() -> None:
-    policy = OneAtATime(3)
+    policy = BlockingPolicy(3)
     assert list(policy.moves(a_view(remaining=3))) == [Propose((1,), 2)]
     assert list(policy.moves(a_view(remaining=1))) == [Verify(1)]
 
@@ -46,4 +46,4 @@ def test_blocking_drafts_no_more_than_can_still_be_used() -> None:
 def test_blocking_does_not_ask_twice_when_the_drafter_has_nothing() -> None:
     view = a_view()
     view.tree.tip.expanded = True
-    assert list(OneAtATime(3).moves(view)) == [Verify(1)]
+    assert list(BlockingPolicy(3).moves(view)) == [Verify(1)]

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from dsd_core.speculation.costs import PipelineCosts
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.head_plan import HeadCosts, plan_head
 from dsd_core.speculation.schedules.plan import Measurements, make_plans
 from dsd_core.speculation.schedules.policy import Plain
@@ -87,7 +87,7 @@ def on_gpus(profile, **options):
 WRONG = Acceptance([0] * 400, [0.7] * 400, [0.7])
 SESSIONS = {
     Schedule.PLAIN: lambda: on_cpus(Streaming(), 0.5, Machines(REAL_PAIR, 17, shared=True), WRONG),
-    Schedule.ROUNDS: lambda: on_cpus(OneAtATime(), 10, Machines(MEMORY_BOUND)),
+    Schedule.ROUNDS: lambda: on_cpus(BlockingPolicy(), 10, Machines(MEMORY_BOUND)),
     Schedule.IDLE_DRAFTING: lambda: on_gpus("dense"),
     Schedule.TURNS: lambda: on_gpus("host"),
     Schedule.TREES: lambda: on_gpus("dense", shares=(1 / 3,) * 3, delay=25),
@@ -102,7 +102,7 @@ def test_a_session_counts_its_schedule_and_a_prediction_near_its_measured_time(s
     assert 1000 * choice.token_seconds == pytest.approx(milliseconds, rel=0.35)
 
 
-@pytest.mark.parametrize(("policy", "reason"), [(Plain, Reason.OFF), (lambda: OneAtATime(3), Reason.BLOCKING)])
+@pytest.mark.parametrize(("policy", "reason"), [(Plain, Reason.OFF), (lambda: BlockingPolicy(3), Reason.BLOCKING)])
 def test_nothing_is_predicted_where_nothing_is_planned(policy, reason):
     choice = CpuWorld(policy(), acceptance(0.8), 1, Machines()).answer(8).session.counts.main_choice()
     assert (choice.token_seconds, choice.reason) == (0.0, reason)

@@ -10,7 +10,7 @@ import pytest
 from dsd_core.speculation.costs import PipelineCosts
 from dsd_core.speculation.events import Ask, DraftKind, HeadDrafted, LaneOpened, Send
 from dsd_core.speculation.frames import MAX_HEAD_DEPTH, HeadDrafts, Sharing
-from dsd_core.speculation.schedules.blocking import OneAtATime
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.streaming import Streaming, WarmState
 from dsd_core.speculation.schedules.with_head import WithHead
 from dsd_core.speculation.session import Session, SessionConfig
@@ -28,7 +28,7 @@ CONTESTS = [replace(NEAR, draft=20), DEAR_ROWS]
 
 def with_head(mode="streaming"):
     state, length = WarmState(), 5 if mode == "fixed" else None
-    policy = Streaming(state=state) if mode == "streaming" else OneAtATime(length, state.estimates)
+    policy = Streaming(state=state) if mode == "streaming" else BlockingPolicy(length, state.estimates)
     return WithHead(policy, state, fixed_depth=length)
 
 

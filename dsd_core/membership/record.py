@@ -28,7 +28,7 @@ class Role(Enum):
     TARGET = "target"
     DRAFTER = "drafter"
     RELAY = "relay"
-    """The peer has no model, is paused, or is set aside. It only bootstraps and relays."""
+    """The peer has no model, is paused, or is incompatible. It only bootstraps and relays."""
 
 
 class Reachability(StrEnum):
@@ -267,7 +267,7 @@ class PeerRecord:
     release: str = ""
     """The release of DSD that the peer names; "" if its record had no space for it."""
     unused_holding: Holding = NO_HOLDING
-    """What a peer that is set aside would serve after an upgrade."""
+    """The layers that an incompatible peer would serve after an upgrade."""
 
     @property
     def handle(self) -> Handle:
@@ -284,7 +284,7 @@ class PeerRecord:
         return self.machine.second_model if self.swarm else ""
 
     @property
-    def is_set_aside(self) -> bool:
+    def is_incompatible(self) -> bool:
         """Whether the peer speaks another protocol. It stays a member, with the role of a relay, so that it can be named."""
         return self.protocol != PROTOCOL_VERSION
 

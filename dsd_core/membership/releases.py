@@ -33,18 +33,18 @@ def describe_mismatch(machine: str, protocol: int, release: str) -> ErrorText:
     return ErrorText(f"{machine} runs {runs}, which is too new for this machine", "upgrade DSD here")
 
 
-def needed_but_set_aside(model: ModelIdentity, records: Sequence[PeerRecord]) -> list[PeerRecord]:
+def needed_but_incompatible(model: ModelIdentity, records: Sequence[PeerRecord]) -> list[PeerRecord]:
     """Return the machines of another protocol that hold layers of `model`, unless the other machines hold all of it."""
-    set_aside = [record for record in records if record.is_set_aside and is_same_model(record.unused_holding, model)]
-    if not set_aside:
+    incompatible = [record for record in records if record.is_incompatible and is_same_model(record.unused_holding, model)]
+    if not incompatible:
         return []
     held = _held_layers(model, records)
-    return [record for record in set_aside if not held.issuperset(range(record.unused_holding.num_layers))]
+    return [record for record in incompatible if not held.issuperset(range(record.unused_holding.num_layers))]
 
 
-def set_aside_with_missing_layers(model: ModelIdentity, records: Sequence[PeerRecord]) -> list[PeerRecord]:
+def incompatible_with_missing_layers(model: ModelIdentity, records: Sequence[PeerRecord]) -> list[PeerRecord]:
     """Return the machines of another protocol that hold a layer of `model` which no other machine holds."""
-    needed = needed_but_set_aside(model, records)
+    needed = needed_but_incompatible(model, records)
     if not needed:
         return []
     held = _held_layers(model, records)

@@ -8,7 +8,7 @@ from dsd_core.membership.departures import Departure
 from dsd_core.membership.names import with_id
 from dsd_core.membership.record import ModelIdentity, PeerRecord, Role, State, is_same_model
 from dsd_core.membership.relays import lost_relays, sole_relay
-from dsd_core.membership.releases import describe_mismatch, needed_but_set_aside, set_aside_with_missing_layers
+from dsd_core.membership.releases import describe_mismatch, incompatible_with_missing_layers, needed_but_incompatible
 from dsd_core.waiting import Reason
 
 MAX_NAMED_MACHINES = 3
@@ -34,7 +34,7 @@ def machine_name(record: PeerRecord) -> str:
 def describe_machine(record: PeerRecord) -> str:
     """Return words such as "laptop (layers 14:30)"."""
     span = record.holding.span
-    if record.is_set_aside:
+    if record.is_incompatible:
         return machine_name(record)
     if record.role is Role.RELAY:
         return f"{machine_name(record)} (a relay)"
@@ -76,9 +76,9 @@ def missed_machines(model: ModelIdentity, records: Sequence[PeerRecord], departe
     return [each for each in gone if not held.issuperset(each.record.holding.span)]
 
 
-def describe_set_aside(records: Iterable[PeerRecord]) -> ErrorText | None:
+def describe_incompatible(records: Iterable[PeerRecord]) -> ErrorText | None:
     """Name the machines of another protocol among `records`, and say to upgrade. Return None if there is none."""
-    machines = {machine_name(record): record for record in records if record.is_set_aside}
+    machines = {machine_name(record): record for record in records if record.is_incompatible}
     texts = [describe_mismatch(name, record.protocol, record.release) for name, record in sorted(machines.items())]
     named = texts[:MAX_NAMED_MACHINES]
     if not named:
@@ -91,11 +91,11 @@ def describe_needed_upgrade(
     model: ModelIdentity, records: Sequence[PeerRecord], departed: Sequence[Departure] = ()
 ) -> ErrorText | None:
     """Name the machines of another protocol, running or stopped, without which `model` is incomplete."""
-    stopped = [each.record for each in departed if each.record.is_set_aside]
+    stopped = [each.record for each in departed if each.record.is_incompatible]
     members = [*stopped, *records]
     if missed_machines(model, records, departed):  # A machine without the missing layers must not hide the one that has left.
-        return describe_set_aside(set_aside_with_missing_layers(model, members))
-    return describe_set_aside(needed_but_set_aside(model, members))
+        return describe_incompatible(incompatible_with_missing_layers(model, members))
+    return describe_incompatible(needed_but_incompatible(model, members))
 
 
 def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departed: Sequence[Departure]) -> str | None:
@@ -128,7 +128,7 @@ def describe_outage(model: ModelIdentity, records: Sequence[PeerRecord], departe
 
 def describe_vacancy(missing: str, relays: Sequence[PeerRecord]) -> ErrorText:
     """Say why no node holds the `missing` layers or model, in a swarm that lists only these machines without layers."""
-    if upgrade := describe_set_aside(relays):
+    if upgrade := describe_incompatible(relays):
         return upgrade
     cause = f"no node holds {missing}"
     if paused := sorted((each for each in relays if each.is_paused), key=machine_name)[:MAX_NAMED_MACHINES]:

@@ -7,7 +7,7 @@ from dsd_core.membership.departures import Departure
 from dsd_core.membership.record import PeerRecord, State, is_same_model
 from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS, has_same_dimensions
 from dsd_core.planning.needs import SwarmModel, served_models
-from dsd_core.reporting.missing_machines import describe_needed_upgrade, describe_outage, describe_set_aside
+from dsd_core.reporting.missing_machines import describe_incompatible, describe_needed_upgrade, describe_outage
 from dsd_core.waiting import Reason
 
 MAX_NAMED_GAPS = 4
@@ -32,7 +32,7 @@ class SwarmWait:
 def what_is_missing(records: Sequence[PeerRecord], departed: Sequence[Departure] = ()) -> SwarmWait | None:
     """Return what the most complete model of a swarm lacks, or None if nodes serve all layers of some model."""
     waits = [wait_for(model, tuple(records), departed) for model in served_models(records)]
-    if not waits and (upgrade := describe_set_aside(records)):
+    if not waits and (upgrade := describe_incompatible(records)):
         return SwarmWait(Reason.UPGRADE, upgrade)
     if not waits:
         message = "no node of the swarm has a model yet; if none is starting, start one with --model"
@@ -45,7 +45,7 @@ def wait_for(model: SwarmModel, records: tuple[PeerRecord, ...], departed: Seque
     holders = [record for record in records if is_same_model(record.holding, model) and record.state is not State.DRAINING]
     name = model.names[0][:MAX_NAME_CHARACTERS]
     upgrade = describe_needed_upgrade(model, records, departed)
-    records = tuple(record for record in records if not record.is_set_aside)
+    records = tuple(record for record in records if not record.is_incompatible)
     if upgrade:
         return SwarmWait(Reason.UPGRADE, upgrade, name, records)
     if outage := describe_outage(model, records, departed):

@@ -59,7 +59,7 @@ MAX_LAYERS = 1024
 """The most layers that a record may claim for its model. Placement spends time and memory on every layer."""
 MAX_LISTED_RELAYS = 3
 """The maximum number of dedicated relays in a peer list for clients."""
-MAX_LISTED_SET_ASIDE = 8
+MAX_LISTED_INCOMPATIBLE = 8
 """The same for machines of another protocol, which follow the relays."""
 
 ROLE_TO_WIRE = {Role.TARGET: peer_pb2.ROLE_TARGET, Role.DRAFTER: peer_pb2.ROLE_DRAFTER, Role.RELAY: peer_pb2.ROLE_RELAY}
@@ -226,10 +226,10 @@ def signed_to_wire(signed: SignedRecord, age_seconds: float) -> peer_pb2.SignedR
 def record_from_wire(said: peer_pb2.PeerRecord) -> PeerRecord:
     """Decode a peer record. Raises ProtocolError if it is malformed, and Refused if it needs a newer release.
 
-    A peer of another protocol is set aside: it gets no layers, takes no part in placement, and passes on no orders.
+    A peer of another protocol is incompatible: it gets no layers, takes no part in placement, and passes on no orders.
     """
     envelope = _envelope(said)
-    if envelope.is_set_aside:
+    if envelope.is_incompatible:
         return replace(envelope, unused_holding=_unused_holding(said))
     _require_known(said)
     return replace(
@@ -283,7 +283,7 @@ def _envelope(said: peer_pb2.PeerRecord) -> PeerRecord:
 
 
 def _unused_holding(said: peer_pb2.PeerRecord) -> Holding:
-    """Decode the layers of a peer that is set aside. Its protocol may state them otherwise, so no error is raised."""
+    """Decode the layers of an incompatible peer. Its protocol may state them otherwise, so no error is raised."""
     with suppress(ProtocolError, Refused):
         _require_known(said)
         if said.role == peer_pb2.ROLE_TARGET:

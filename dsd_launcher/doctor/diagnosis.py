@@ -10,7 +10,7 @@ from dsd_core.errors import DsdError, Refused
 from dsd_core.local_state.home_files import Phase
 from dsd_core.membership.record import NOT_DIALLABLE, PeerRecord, Role, State
 from dsd_core.membership.relays import runs_relay, sole_relay
-from dsd_core.membership.releases import describe_mismatch, needed_but_set_aside, release_order
+from dsd_core.membership.releases import describe_mismatch, needed_but_incompatible, release_order
 from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.planning.partition.members import members_of
 from dsd_core.planning.partition.shortfall import missing_memory
@@ -165,10 +165,10 @@ def _refusals(facts: Facts) -> Iterator[Finding]:
 
 def _protocols(facts: Facts) -> Iterator[Finding]:
     for record in facts.swarm.present:
-        if record.is_set_aside and record.peer == facts.peer:
+        if record.is_incompatible and record.peer == facts.peer:
             says = f"its node runs another release than this command; {_restart(facts)}"
             yield Finding("release", Level.WRONG, says, machine_name(record))
-        elif record.is_set_aside:
+        elif record.is_incompatible:
             says = describe_mismatch("it", record.protocol, record.release)
             yield Finding("release", _gravity(facts), says, machine_name(record))
 
@@ -284,7 +284,7 @@ def _relays(facts: Facts) -> Iterator[Finding]:
 
 
 def _releases(facts: Facts) -> Iterator[Finding]:
-    if any(record.is_set_aside for record in facts.swarm.present):
+    if any(record.is_incompatible for record in facts.swarm.present):
         return
     releases = {machine_name(record): record.release for record in facts.swarm.present if record.release}
     releases = ({facts.name: facts.release} if facts.release else {}) | releases
@@ -308,7 +308,7 @@ def _layers(facts: Facts) -> Iterator[Finding]:
     holders, name, present = stages.holders(model), model.names[0], facts.swarm.present
     if stages.is_ready(model):
         yield Finding("layers", Level.OK, f"all {holders[0].holding.num_layers} of {name} are served")
-    elif outdated := needed_but_set_aside(model, present):
+    elif outdated := needed_but_incompatible(model, present):
         yield Finding("layers", Level.WRONG, f"{name} is incomplete until all machines run one release", _names(outdated))
     elif lost := [each.record for each in facts.swarm.members if each.record not in present and _behind(each, facts)]:
         yield Finding("layers", Level.WRONG, f"{name} is incomplete while the homes are cut off", _names(lost))

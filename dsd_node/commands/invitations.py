@@ -269,7 +269,7 @@ def machine_label(record: PeerRecord) -> str:
     name = record.machine.name or str(record.addresses[0])
     if record.is_paused:  # It has the role of a relay too.
         return f"{name} (paused)"
-    if record.is_set_aside:
+    if record.is_incompatible:
         return f"{name} (another release)"
     return f"{name} (a relay)" if record.role is Role.RELAY else name
 

@@ -21,7 +21,7 @@ from dsd_core.network.tls.certificates import caller, peer_id_at
 from dsd_core.planning.partition.sample import MAX_WANTED, WHOLE_LIST, sample_halves, sample_pipelines
 from dsd_core.planning.routes.nearby import MAX_LANDMARKS
 from dsd_core.wire.gossip import request_from_wire, response_to_wire
-from dsd_core.wire.records import MAX_LISTED_RELAYS, MAX_LISTED_SET_ASIDE, ROLE_TO_WIRE, signed_to_wire
+from dsd_core.wire.records import MAX_LISTED_INCOMPATIBLE, MAX_LISTED_RELAYS, ROLE_TO_WIRE, signed_to_wire
 from dsd_core.wire.v1 import peer_pb2, peer_pb2_grpc
 from dsd_node.membership.audit_reports import AuditReports
 from dsd_node.membership.gossip import Gossiper
@@ -80,14 +80,14 @@ class PeerService(peer_pb2_grpc.PeerServiceServicer):
         departed = [last for last in gone if last.signed.record.role is Role.RELAY or _is_listed(last.signed, request)]
         if request.limit and len(listed) < len(holders):
             suspected, departed = suspected[:MAX_SAMPLED_ABSENT], departed[:MAX_SAMPLED_ABSENT]
-        set_aside = [signed for signed in alive if signed.record.is_set_aside][:MAX_LISTED_SET_ASIDE]
-        relays = [signed for signed in alive if signed.record.role is Role.RELAY and not signed.record.is_set_aside]
+        incompatible = [signed for signed in alive if signed.record.is_incompatible][:MAX_LISTED_INCOMPATIBLE]
+        relays = [signed for signed in alive if signed.record.role is Role.RELAY and not signed.record.is_incompatible]
         relays = sorted(relays, key=lambda each: (bool(each.record.relays), each.record.is_paused))[:MAX_LISTED_RELAYS]
         return peer_pb2.ListPeersResponse(
             records=[signed_to_wire(signed, 0.0) for signed in listed],
             nearby=[signed_to_wire(signed, 0.0) for signed in nearby],
             suspected=[signed_to_wire(signed, 0.0) for signed in suspected[:MAX_RECORDS]],
-            relays=[signed_to_wire(signed, 0.0) for signed in (*relays, *set_aside)],
+            relays=[signed_to_wire(signed, 0.0) for signed in (*relays, *incompatible)],
             departed=[signed_to_wire(last.signed, last.age_seconds) for last in departed],
             omitted=len(holders) - len(listed) - len(nearby),
             version=version,

@@ -82,7 +82,7 @@ class LayerChoice:
     def upgrading(self) -> list[PeerRecord]:
         """The members of another protocol that have left so recently that they may be in the middle of their upgrade."""
         recent = (last for last in self._gossiper.last_records if is_worth_waiting(last.age_seconds))
-        return [last.signed.record for last in recent if last.signed.record.is_set_aside]
+        return [last.signed.record for last in recent if last.signed.record.is_incompatible]
 
     @property
     def has_distant_peers(self) -> bool:

@@ -6,7 +6,7 @@ from dsd_core.errors import NoPeers
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.network.seeds import NOT_ON_LAN
 from dsd_core.planning.needs import wanted_model
-from dsd_core.reporting.missing_machines import describe_set_aside
+from dsd_core.reporting.missing_machines import describe_incompatible
 from dsd_core.system.tasks import in_background
 from dsd_core.waiting import Reason
 from dsd_node.membership.swarm_membership import SwarmMembership
@@ -42,7 +42,7 @@ async def choose_model(
         raise NoPeers(membership.lan.blocked.problem or NOT_ON_LAN)
     if config.join and not records:
         raise NoPeers("no peer given by --join responded with a model", "check that they are running", "pass --model")
-    if mismatch := describe_set_aside(records):
+    if mismatch := describe_incompatible(records):
         raise NoPeers(mismatch)
     if records and all(record.role is Role.RELAY for record in records):
         raise NoPeers("this swarm has only relays so far", "pass --model to choose what it serves")
@@ -70,7 +70,7 @@ async def _wait_for_model(config: NodeConfig, membership: SwarmMembership, statu
 
 
 def _what_is_missing(membership: SwarmMembership, records: list[PeerRecord]) -> str:
-    if mismatch := describe_set_aside(records):
+    if mismatch := describe_incompatible(records):
         return mismatch
     if records or membership.gossiper.has_met.is_set():
         return "no node of the swarm has a model yet; if none is starting, start one with --model"

@@ -11,7 +11,7 @@ from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.names import clean_name
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State, is_same_model
-from dsd_core.membership.releases import set_aside_with_missing_layers
+from dsd_core.membership.releases import incompatible_with_missing_layers
 from dsd_core.membership.traffic import Traffic
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.planning.drafter_choice import DraftModel, Round, choose_draft_model
@@ -275,7 +275,7 @@ class ServingPlan:
 
         In a public swarm nobody is waited for, since any stranger could claim to be such a machine.
         """
-        return any(record.swarm for record in set_aside_with_missing_layers(self.source.shape, records))
+        return any(record.swarm for record in incompatible_with_missing_layers(self.source.shape, records))
 
     def members(self, records: Iterable[PeerRecord]) -> list[SpanHolder]:
         """Describe the nodes with which this one can form a pipeline."""

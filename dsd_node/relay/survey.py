@@ -56,7 +56,7 @@ class RelaySurvey:
 
 
 def is_dedicated(relay: PeerRecord) -> bool:
-    return relay.role is Role.RELAY and not (relay.is_paused or relay.is_set_aside)
+    return relay.role is Role.RELAY and not (relay.is_paused or relay.is_incompatible)
 
 
 async def ping(transport: Secure, member: PeerRecord) -> float:

@@ -147,7 +147,7 @@ async def test_a_machine_of_another_protocol_is_named_whether_the_model_needs_it
         gateway.wait(what_is_missing([DESK, outdated]))
         await until_text(page, "#waiting-title", "A machine needs an upgrade")
         await until_text(page, "#waiting-text", advice)
-    found = Survey([PeerView.advertised(record("desk", range(64)))], None, set_aside=[outdated])
+    found = Survey([PeerView.advertised(record("desk", range(64)))], None, incompatible=[outdated])
     monkeypatch.setattr(client, "survey", AsyncMock(return_value=found))
     async with served(client) as gateway, ready_page(browser, gateway) as page:
         await until_text(page, "#departed li", advice)

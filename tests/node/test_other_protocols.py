@@ -85,9 +85,9 @@ async def test_a_swarm_that_does_not_need_the_outdated_machine_answers_and_still
     await world.until(lambda: desk.served and attic.served)
     async with world.client() as client:
         assert list((await client.generate([1, 2], max_new_tokens=4)).token_ids) == SMALL.answer([1, 2], 4)
-        set_aside = (await client.survey()).set_aside
-    assert [record.machine.name for record in set_aside] == ["attic"]
-    assert PeerList(relays=(*set_aside, *set_aside)).set_aside == tuple(set_aside)
+        incompatible = (await client.survey()).incompatible
+    assert [record.machine.name for record in incompatible] == ["attic"]
+    assert PeerList(relays=(*incompatible, *incompatible)).incompatible == tuple(incompatible)
     assert not attic.prompted_at
 
     token = await world.join_token()

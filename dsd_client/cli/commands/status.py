@@ -19,7 +19,7 @@ from dsd_client.swarm.peers.trust_list import trusted_nodes
 from dsd_core.errors import Code, DsdError, ErrorText, NotCovered
 from dsd_core.membership.record import PeerRecord, Role, is_same_model
 from dsd_core.membership.relays import sole_relay
-from dsd_core.membership.releases import needed_but_set_aside
+from dsd_core.membership.releases import needed_but_incompatible
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.network.seeds import Seeds
@@ -70,8 +70,8 @@ async def status(
     found = replace(found, peers=[peer for peer in found.peers if peer.peer_id not in drafter_ids])
     lost_relays = [each for each in found.departed if each.record.role is Role.RELAY]
     found = replace(found, departed=gone_from(shape, found.departed))
-    records = [*swarm.roster.listed.alive, *swarm.roster.listed.relays] or [*swarm.roster.set_aside]
-    lacks_machine = not (insecure_loopback or needed_but_set_aside(shape, records))
+    records = [*swarm.roster.listed.alive, *swarm.roster.listed.relays] or [*swarm.roster.incompatible]
+    lacks_machine = not (insecure_loopback or needed_but_incompatible(shape, records))
     if isinstance(found.problem, NotCovered) and found.problem.code != Code.UNTRUSTED and lacks_machine:
         _advise_joining(found.problem, seeds, records)
     others = other_models(listing.records, listing.departed, shape)
@@ -87,7 +87,7 @@ async def status(
         lines += status_table.render(name, shape.num_layers, found, drafters, MAX_TABLE_WIDTH)
         lines += status_summary.render_others(others)
         lines += status_summary.render_switch(switched_by)
-        lines += status_summary.render_set_aside(records)
+        lines += status_summary.render_incompatible(records)
         Console().print(*lines, sep="\n", soft_wrap=True)
     if found.problem is not None:
         raise found.problem
@@ -126,7 +126,7 @@ def _as_json(
     """Return the output of `--json`.
 
     `late_inputs` lists why those are off on a LAN. `without_layers` lists dedicated relays, paused machines, and machines that
-    are set aside because they speak another protocol. `sole_relay` is the machine whose loss would disconnect the others.
+    are incompatible because they speak another protocol. `sole_relay` is the machine whose loss would disconnect the others.
     """
     relay = sole_relay(records)
     return {
@@ -152,7 +152,7 @@ def _as_json(
 
 
 def _without_layers(record: PeerRecord) -> dict[str, Any]:
-    return _machine(record) | {"is_paused": record.is_paused, "is_set_aside": record.is_set_aside}
+    return _machine(record) | {"is_paused": record.is_paused, "is_set_aside": record.is_incompatible}
 
 
 def _machine(record: PeerRecord) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from dsd_client.swarm.peers.peer_view import PeerView, Survey
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import PeerRecord, Role, State
 from dsd_core.membership.relays import lost_relays, sole_relay
-from dsd_core.reporting.missing_machines import describe_leaving, describe_set_aside, describe_sole_relay, machine_name
+from dsd_core.reporting.missing_machines import describe_incompatible, describe_leaving, describe_sole_relay, machine_name
 from dsd_core.reporting.other_models import OtherModel
 from dsd_core.sizes import format_bytes
 
@@ -41,7 +41,7 @@ def render(
     blocks = [Text(strip_controls(line)) for block in (table, notes) if block for line in ("", *block)]
     # A verdict that names those machines has said so already.
     unnamed = [record for record in records if f"{machine_name(record)} runs" not in verdict.plain]
-    return [verdict, *render_others(others), *render_switch(switched_by), *render_set_aside(unnamed), *blocks]
+    return [verdict, *render_others(others), *render_switch(switched_by), *render_incompatible(unnamed), *blocks]
 
 
 def render_others(others: Sequence[OtherModel]) -> list[Text]:
@@ -54,9 +54,9 @@ def render_switch(switched_by: str) -> list[Text]:
     return [Text(strip_controls(f"the last switch was asked for by {switched_by}"))] if switched_by else []
 
 
-def render_set_aside(records: Sequence[PeerRecord]) -> list[Text]:
+def render_incompatible(records: Sequence[PeerRecord]) -> list[Text]:
     """Return a line for each machine of another protocol."""
-    return [Text(strip_controls(text), "yellow") for record in records if (text := describe_set_aside([record]))]
+    return [Text(strip_controls(text), "yellow") for record in records if (text := describe_incompatible([record]))]
 
 
 def _rows(found: Survey, records: Sequence[PeerRecord]) -> list[tuple[str, ...]]:
@@ -73,7 +73,7 @@ def _rows(found: Survey, records: Sequence[PeerRecord]) -> list[tuple[str, ...]]
 
 
 def _state_without_layers(record: PeerRecord) -> str:
-    if record.is_set_aside:
+    if record.is_incompatible:
         return "set aside"
     return "paused" if record.is_paused else "relay"
 

@@ -99,7 +99,7 @@ class ClientOpener:
         async with aclosing(_peer_lists(self._options, lambda: POLL_SECONDS)) as lists:
             async for found in lists:
                 if isinstance(found, SwarmListing):
-                    self._update(found, what_is_missing([*found.records, *found.set_aside], found.departed))
+                    self._update(found, what_is_missing([*found.records, *found.incompatible], found.departed))
                 elif isinstance(found, Refused) and not (found.is_impostor and _seeds(self._options).code):
                     raise found  # With a join code, mDNS may yet find a node that has moved.
                 else:

@@ -22,7 +22,7 @@ from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
 from dsd_core.planning.needs import held_models, second_models
 from dsd_core.planning.partition.shortfall import missing_memory
 from dsd_core.planning.switch import switching
-from dsd_core.reporting.missing_machines import describe_departure, describe_set_aside, gone_from
+from dsd_core.reporting.missing_machines import describe_departure, describe_incompatible, gone_from
 from dsd_core.reporting.other_models import other_models
 from dsd_core.reporting.swarm_wait import SwarmWait, wait_for
 from dsd_core.system.tasks import first_of
@@ -140,7 +140,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
     drafts, outage, download, departed = None, None, None, list[Departure]()
     reasoning: Reasoning | None = None
     better_split: str | None = None
-    set_aside: Sequence[PeerRecord] = router.listing.set_aside
+    incompatible: Sequence[PeerRecord] = router.listing.incompatible
     shown: ModelIdentity | None = other or router.listing.default()
     if wait:
         model, context_length, takes_images = (wanted if other else wait.model) or "", 0, False
@@ -155,7 +155,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
             if found.problem:
                 outage = replace(await client.listing(), departed=tuple(found.departed)).outage(client.target.shape)
         model, peers, missing, shown = served.name, found.peers, found.missing_memory_bytes, client.target.shape
-        set_aside = found.set_aside
+        incompatible = found.incompatible
         better_split = found.better_split
         departed, download = gone_from(client.target.shape, found.departed), projector_download(client)
         drafts = drafts_of(client, gateway.metrics.recent, has_head=any(peer.in_route and peer.draft_head for peer in peers))
@@ -195,7 +195,7 @@ async def swarm_view(gateway: Gateway, wanted: str | None = None) -> SwarmView:
             }
             for each in departed
         ],
-        "set_aside": [text for record in set_aside if (text := describe_set_aside([record]))],
+        "set_aside": [text for record in incompatible if (text := describe_incompatible([record]))],
         "better_split": better_split,
         "drafts": drafts,
     }
@@ -249,7 +249,9 @@ async def _survey_of_outage(client: SwarmClient) -> Survey:
             missing = await asyncio.to_thread(missing_memory, records, shape)
             peers = listing(map(PeerView.advertised, records))
             problem = NotCovered(outage)
-            return Survey(peers, problem, missing_memory_bytes=missing, departed=found.departed, set_aside=found.set_aside)
+            return Survey(
+                peers, problem, missing_memory_bytes=missing, departed=found.departed, incompatible=found.incompatible
+            )
 
 
 def _advertised(wait: SwarmWait) -> tuple[list[PeerView], int | None]:

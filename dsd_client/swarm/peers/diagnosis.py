@@ -38,7 +38,7 @@ def name_vacancy(error: DsdError, model: ModelShape, listed: PeerList | None) ->
     vacancy = describe_vacancy(f"layers 0:{model.num_layers}", listed.relays)
     if isinstance(error, Refused) and error.is_loading and not listed.relays:
         error.args = (vacancy,)  # A node refuses like this long before it has chosen any layers.
-    elif listed.set_aside and isinstance(error, NoPeers | Refused):
+    elif listed.incompatible and isinstance(error, NoPeers | Refused):
         error.args = (vacancy,)
     elif isinstance(error, NoPeers) and listed.relays:
         outage = listed.outage(model)

@@ -26,7 +26,7 @@ class Directory:
         self.named = [Contact(address, peer) for address, peer in named]
         self._given = len(self.named)
         self.serving: Records = {}
-        self.aside: Records = {}
+        self.not_serving: Records = {}
         """Peers that are loading, draining or suspected. They are probed only for status listings or as a last resort."""
         self.relays: list[Contact] = []
         """The relays of the last peer list, except paused nodes that need one themselves."""
@@ -66,7 +66,7 @@ class Directory:
         self.serving = _by_peer([*drawn, *nearby])
         knows_nearby = found.nearby or (found.omitted and self._drawn is not None)  # Those of earlier lists may be probed.
         self._drawn = {record.peer for record in found.drawn} if knows_nearby else None
-        self.aside = _by_peer(sample_per_span([*others, *found.suspected]))
+        self.not_serving = _by_peer(sample_per_span([*others, *found.suspected]))
         self._suspected = {record.peer: record.addresses[0] for record in found.suspected}
         claims = Counter(record.addresses[0] for record in (*found.alive, *found.suspected))
         self._disputed = {address for address, count in claims.items() if count > 1}
@@ -121,15 +121,16 @@ class Directory:
     @property
     def late_candidates(self) -> list[Contact]:
         """Fallback contacts that are not listed as serving, but may be serving by now if the list is stale."""
-        return [Contact.of(record) for record in (*self.aside.values(), *(record for record, _ in self._earlier.values()))]
+        earlier = [record for record, _ in self._earlier.values()]
+        return [Contact.of(record) for record in (*self.not_serving.values(), *earlier)]
 
     @property
     def all_contacts(self) -> list[Contact]:
-        return [*self.candidates, *map(Contact.of, self.aside.values())]
+        return [*self.candidates, *map(Contact.of, self.not_serving.values())]
 
     @property
     def records(self) -> Records:
-        return {**self.aside, **self.serving}
+        return {**self.not_serving, **self.serving}
 
     def is_drawn(self, peer: PeerId) -> bool:
         """Return False if a claim of nearness may be why this client knows the peer."""

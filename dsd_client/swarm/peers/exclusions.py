@@ -109,7 +109,7 @@ class Exclusions:
             return not self._access.revocations.excludes(peer)
         record = self._record_of(peer)
         # A saved seed that nobody lists may be a revoked node, whose record the members have dropped.
-        if record is None or (record.is_set_aside and not record.credential):  # Such a record is not verified.
+        if record is None or (record.is_incompatible and not record.credential):  # Such a record is not verified.
             return not self._access.revocations.sequence
         return self._access.admits_node(record)
 

@@ -74,14 +74,14 @@ class PeerDiscovery:
 
     @property
     def all_paused(self) -> PeerList | None:
-        """An answer to the last query for stages that lists none, but some machine that is paused or set aside."""
+        """An answer to the last query for stages that lists none, but some machine that is paused or incompatible."""
         found = self.without_stages
-        return found if found is not None and any(each.is_paused or each.is_set_aside for each in found.relays) else None
+        return found if found is not None and any(each.is_paused or each.is_incompatible for each in found.relays) else None
 
     @property
-    def set_aside(self) -> tuple[PeerRecord, ...]:
+    def incompatible(self) -> tuple[PeerRecord, ...]:
         """The machines of another protocol in an answer to the last query for stages that lists none."""
-        return self.without_stages.set_aside if self.without_stages is not None else ()
+        return self.without_stages.incompatible if self.without_stages is not None else ()
 
     @property
     def is_misled(self) -> bool:

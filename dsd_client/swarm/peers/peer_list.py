@@ -22,7 +22,7 @@ from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
 from dsd_core.planning.partition.sample import MAX_WANTED, WHOLE_LIST
 from dsd_core.reporting.missing_machines import describe_outage
-from dsd_core.wire.records import MAX_LISTED_RELAYS, MAX_LISTED_SET_ASIDE, signed_from_wire
+from dsd_core.wire.records import MAX_LISTED_INCOMPATIBLE, MAX_LISTED_RELAYS, signed_from_wire
 from dsd_core.wire.v1 import peer_pb2, stage_pb2
 
 log = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ class PeerList:
     suspected: tuple[PeerRecord, ...] = ()
     """Peers reported as unresponsive. A direct response from such a peer overrides the report."""
     relays: tuple[PeerRecord, ...] = ()
-    """Dedicated relays, and nodes that are paused or set aside, which serve no model but list peers."""
+    """Dedicated relays, and nodes that are paused or incompatible, which serve no model but list peers."""
     departed: tuple[Departure, ...] = ()
     """The peers that have recently left or stopped answering, the latest first. They may also be in the other lists."""
     omitted: int = 0
@@ -75,13 +75,13 @@ class PeerList:
         return [record for record in self.alive if record.peer not in self.nearby]
 
     @property
-    def set_aside(self) -> tuple[PeerRecord, ...]:
+    def incompatible(self) -> tuple[PeerRecord, ...]:
         """The live machines of another protocol. An informant of that protocol may have listed one twice."""
-        return tuple({record.peer: record for record in self.relays if record.is_set_aside}.values())
+        return tuple({record.peer: record for record in self.relays if record.is_incompatible}.values())
 
     def outage(self, model: ModelIdentity) -> str | None:
         """Name the machines without which `model` is incomplete, and say what to do. Return None if there is none."""
-        return describe_outage(model, [*self.alive, *self.set_aside], self.departed)
+        return describe_outage(model, [*self.alive, *self.incompatible], self.departed)
 
     def of(self, wanted: Callable[[PeerRecord], bool]) -> "PeerList":
         """Keep only the wanted nodes, and all relays."""
@@ -153,10 +153,10 @@ def require_matching_record(record: PeerRecord, said: stage_pb2.DescribeResponse
 
 
 def _signed_peers(answer: peer_pb2.ListPeersResponse, swarm: bytes) -> PeerList:
-    lists = answer.records, answer.suspected, answer.relays[: MAX_LISTED_RELAYS + MAX_LISTED_SET_ASIDE]
+    lists = answer.records, answer.suspected, answer.relays[: MAX_LISTED_RELAYS + MAX_LISTED_INCOMPATIBLE]
     alive, suspected, relays = (_signed_records(listed, swarm) for listed in lists)
     # An informant of another protocol lists its equals as stages.
-    relays += tuple(record for record in alive if record.is_set_aside)[:MAX_LISTED_SET_ASIDE]
+    relays += tuple(record for record in alive if record.is_incompatible)[:MAX_LISTED_INCOMPATIBLE]
     departed = tuple(
         Departure(record, time.time() - message.age_millis / 1000)
         for message in answer.departed[:MAX_DEPARTURES]

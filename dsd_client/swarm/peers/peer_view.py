@@ -22,7 +22,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.membership.links import Link, link_in_use
 from dsd_core.membership.names import distinct_names, with_id
 from dsd_core.membership.record import PeerRecord, State
-from dsd_core.membership.releases import needed_but_set_aside
+from dsd_core.membership.releases import needed_but_incompatible
 from dsd_core.planning.partition.members import SpanHolder, median_speed, members_of
 from dsd_core.planning.partition.shortfall import missing_memory
 from dsd_core.planning.partition.weak_points import WeakPoints
@@ -280,7 +280,7 @@ class Survey:
     """The limit in Mbit/s of each of `relays` that has lately reached it."""
     late_inputs: Sequence[str] = ()
     """Sentences on whether this client's pipeline has late inputs, and if not, why not. Only a LAN gets any."""
-    set_aside: Sequence[PeerRecord] = ()
+    incompatible: Sequence[PeerRecord] = ()
     """The live machines of another protocol."""
     better_split: str | None = None
     """A sentence on the better split that waits for an owner's order, if any."""
@@ -289,8 +289,8 @@ class Survey:
 async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     """Refresh the peer list and probe each peer of the model. Raises NoPeers if no seed peer was given or saved."""
     records, probed = await swarm.probe_all(model)
-    set_aside = {record.peer for record in swarm.roster.set_aside}
-    probed = {contact: answer for contact, answer in probed.items() if contact.peer not in set_aside}
+    incompatible = {record.peer for record in swarm.roster.incompatible}
+    probed = {contact: answer for contact, answer in probed.items() if contact.peer not in incompatible}
     relay_only = {contact: answer for contact, answer in probed.items() if isinstance(answer, Refused) and answer.is_relay}
     answers = {contact: answer for contact, answer in probed.items() if contact not in relay_only}
     bans = {contact: ban for contact, stage in answers.items() if isinstance(stage, Stage) and (ban := swarm.ban_error(stage))}
@@ -324,7 +324,7 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     present = {peer.peer_id for peer in peers if peer.state in (State.SERVING.value, State.JOINING.value)}
     helping = [record for record in records.values() if record.peer in present]
     missing = await asyncio.to_thread(missing_memory, helping, model) if problem else 0
-    if problem and needed_but_set_aside(model, [*helping, *swarm.roster.set_aside]):
+    if problem and needed_but_incompatible(model, [*helping, *swarm.roster.incompatible]):
         missing = None  # Their memory is not known, and no further machine is needed.
     relayed = Counter(relay for peer in peers for relay in peer.relays)
     relays = {str(contact.address): 0 for contact in relay_only} | relayed
@@ -338,7 +338,7 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     late_inputs = describe_late_inputs([stages[contact] for contact in route], names)
     saturated = saturated_relays(relays, swarm.dialler.records)
     better = describe_better_split(helping)
-    return Survey(peers, problem, relays, missing, departed, context, saturated, late_inputs, swarm.roster.set_aside, better)
+    return Survey(peers, problem, relays, missing, departed, context, saturated, late_inputs, swarm.roster.incompatible, better)
 
 
 def _with_weak_points(peers: Sequence[PeerView], records: Mapping[PeerId, PeerRecord], num_layers: int) -> list[PeerView]:

@@ -90,9 +90,9 @@ class Roster:
         return bool(self._dialler.answered) or (not self.gossips and bool(self.directory.candidates))
 
     @property
-    def set_aside(self) -> tuple[PeerRecord, ...]:
+    def incompatible(self) -> tuple[PeerRecord, ...]:
         """The live machines of another protocol, as last listed."""
-        return self.informants.set_aside or self.listed.set_aside
+        return self.informants.incompatible or self.listed.incompatible
 
     @property
     def _anchor(self) -> Anchor | None:
@@ -125,7 +125,7 @@ class Roster:
     async def listing_of(self, model: ModelShape) -> SwarmListing:
         """Return the latest list of a model's nodes. It is refreshed unless it is recent."""
         await self.refresh(model)
-        return SwarmListing(self.listed.alive, self._order, self.listed.departed, set_aside=self.listed.set_aside)
+        return SwarmListing(self.listed.alive, self._order, self.listed.departed, incompatible=self.listed.incompatible)
 
     async def follow_model(self, model: ModelShape) -> SwarmListing:
         """Like `listing_of`, for a caller that keeps asking: nothing is sent until the list changes."""
@@ -134,7 +134,7 @@ class Roster:
             is_new = await self.refresh(model, to_watch=True)
             self._start_watch(self.listed if is_new else self.informants.all_paused)
         found = found or self.listed
-        return SwarmListing(found.alive, self._order, found.departed, self._silence, found.set_aside)
+        return SwarmListing(found.alive, self._order, found.departed, self._silence, found.incompatible)
 
     def _unchanged(self) -> PeerList | None:
         """Return the watched list unless it may be outdated. Raises Refused once this client is known to be revoked."""
@@ -261,7 +261,7 @@ class Roster:
                 listing = self._listing(found)
                 return [*listing.served, *listing.seconds] if with_seconds else listing.served
             is_reached = bool(self._dialler.answered) or self.informants.without_stages is not None
-            if not wait or not is_reached or self.informants.set_aside or clock() + POLL_SECONDS > until:
+            if not wait or not is_reached or self.informants.incompatible or clock() + POLL_SECONDS > until:
                 break
             if not is_logged:
                 if not self._seeds.code and isinstance(error := await self._why_unlisted(), Refused):
@@ -286,7 +286,7 @@ class Roster:
         self.require_peers()
         if error := await self._why_unlisted():
             raise error
-        return PeerList(relays=self.informants.set_aside)
+        return PeerList(relays=self.informants.incompatible)
 
     async def _why_unlisted(self) -> DsdError | None:
         error = await why_unlisted(self._dialler, self.directory.candidates, self._seeds.swarm or b"")
@@ -304,7 +304,7 @@ class Roster:
         list changes.
         """
         if (unchanged := self._unchanged()) is not None:
-            return self._listing(unchanged or PeerList(relays=unchanged.set_aside))
+            return self._listing(unchanged or PeerList(relays=unchanged.incompatible))
         found = await self.list_nodes(FOR_ROUTING, to_watch=True)
         self._start_watch(found or self.informants.all_paused)
         if found:
@@ -336,7 +336,7 @@ class Roster:
     def _listing(self, found: PeerList) -> SwarmListing:
         orders = filter(None, (self._order, latest_order(found.alive, self._anchor)))
         self._order = max(orders, key=lambda order: order.sequence, default=None)
-        return SwarmListing(found.alive, self._order, found.departed, set_aside=found.set_aside)
+        return SwarmListing(found.alive, self._order, found.departed, incompatible=found.incompatible)
 
     async def all_models(self) -> SwarmListing:
         """List the nodes of all models for a status, or none if no peer answers."""

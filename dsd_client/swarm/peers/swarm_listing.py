@@ -23,7 +23,7 @@ class SwarmListing:
     """The nodes that have recently left or stopped answering, the latest first."""
     silence: str | None = None
     """Why this list is out of date, with a remedy, if all peers have stopped answering since it arrived."""
-    set_aside: tuple[PeerRecord, ...] = ()
+    incompatible: tuple[PeerRecord, ...] = ()
     """The live machines of another protocol."""
 
     @property
@@ -33,7 +33,7 @@ class SwarmListing:
 
     def outage(self, model: ModelIdentity) -> str | None:
         """Name the machines without which `model` is incomplete, and say what to do. Return None if there is none."""
-        return describe_outage(model, [*self.records, *self.set_aside], self.departed)
+        return describe_outage(model, [*self.records, *self.incompatible], self.departed)
 
     @cached_property
     def served(self) -> list[SwarmModel]:

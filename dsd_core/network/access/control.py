@@ -200,7 +200,7 @@ class AccessControl:
         if not self.is_private:
             return not self.revocations.excludes(record.peer)
         # A guest of version 1 cannot verify a code signature. Another release may show none, and gets no requests.
-        if not record.credential and (self._code_key is None or record.is_set_aside):
+        if not record.credential and (self._code_key is None or record.is_incompatible):
             return not self._objection(None, Right.SERVE)
         return self.may_serve(record.peer, record.credential or record.code_signature)
 

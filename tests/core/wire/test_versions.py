@@ -1,4 +1,4 @@
-"""A peer of another protocol is set aside, and each side learns which one to upgrade."""
+"""A peer of another protocol is incompatible, and each side learns which one to upgrade."""
 
 import tomllib
 from pathlib import Path
@@ -34,7 +34,7 @@ def test_the_release_is_the_version_of_the_package():
 @pytest.mark.parametrize("protocols", [(1, OLDER), (NEWER,)], ids=["older", "newer"])
 def test_a_record_of_another_protocol_keeps_only_what_names_and_admits_its_machine(protocols):
     record = record_from_wire(said_in(*protocols))
-    assert record.is_set_aside
+    assert record.is_incompatible
     assert (record.role, record.holding, record.placement, record.order) == (Role.RELAY, NO_HOLDING, PlacementInfo(), b"")
     assert (record.machine.name, record.release, record.credential) == ("attic", "0.7.0", b"invited")
     assert record.unused_holding == HOLDING
@@ -45,7 +45,7 @@ def test_a_later_protocol_may_change_everything_but_the_envelope():
     said.role, said.state, said.capacity.free_positions = 77, 77, 2**31
     said.ClearField("holding")
     record = record_from_wire(said)
-    assert (record.is_set_aside, record.machine.name, record.unused_holding) == (True, "attic", NO_HOLDING)
+    assert (record.is_incompatible, record.machine.name, record.unused_holding) == (True, "attic", NO_HOLDING)
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_an_outage_names_the_machine_and_the_side_to_upgrade(protocol, words):
     assert describe_outage(HOLDING, [record_from_wire(said_in(protocol))], ()) == f"attic runs DSD 0.7.0, which is {words}"
 
 
-def test_a_machine_that_is_set_aside_causes_no_outage_if_the_others_hold_the_model():
+def test_an_incompatible_machine_causes_no_outage_if_the_others_hold_the_model():
     whole = said_in(PROTOCOL_VERSION)
     whole.holding.first_layer, whole.holding.end_layer = 0, HOLDING.num_layers
     assert describe_outage(HOLDING, [record_from_wire(whole), record_from_wire(said_in(OLDER))], ()) is None

@@ -305,7 +305,7 @@ class SwarmClient:
 
     async def drafter_nodes(self) -> list[PeerRecord]:
         """Ask a node for the records of up to 32 of the swarm's drafter nodes. The list is empty if none answers."""
-        return await self._opener.swarm.roster.informants.drafters()
+        return await self._opener.swarm.roster.discovery.drafters()
 
     def peers_at(self, route: Sequence[str]) -> tuple[str, ...]:
         """Return the peer ids of a `Chunk.route`, since a node may have several addresses. An unknown address stays."""

@@ -40,7 +40,7 @@ async def probe_swarm(seeds: Seeds, own: PeerId | None) -> SwarmFacts:
         lists = [answer for answer in answers if isinstance(answer, PeerList)]
         if not any(lists) and seeds.may_be_on_lan:
             with suppress(DsdError):
-                lists.append(await swarm.roster.informants.stages("", FOR_ROUTING) or PeerList())
+                lists.append(await swarm.roster.discovery.stages("", FOR_ROUTING) or PeerList())
 
         departures = {each.record.peer: each for listed in lists for each in reversed(listed.departed)}
         known = [record for listed in lists for record in (*listed.alive, *listed.suspected, *listed.relays)]

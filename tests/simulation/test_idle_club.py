@@ -277,7 +277,7 @@ async def test_an_idle_gateway_opens_no_connection_to_check_a_node_that_hides_no
 
     async with world.client(on=member if has_node else None, join=[club.seeds.token([seed]).encode()]) as client:
         gateway, roster = PROCESS.get(), client._opener.swarm.roster
-        world.patches.setattr(roster.informants, "_sample_contacts", lambda **_: roster.directory.named)
+        world.patches.setattr(roster.discovery, "_sample_contacts", lambda **_: roster.directory.named)
         for second in range(200):
             if second == 60:
                 world.patches.setattr(world.network, "dial", noting_dial)

@@ -91,8 +91,8 @@ class User:
         """The trusted machines whose addresses it has used, or can learn from one such. There is no DNS or mDNS."""
         home = self._home
         known = [each for each in home.machines if each.prompted_at.get(self.mark, 0.0) >= home.readdressed_at.get(each, 0.0)]
-        has_informant = any(each in home.healthy for each in known)
-        return [each for each in self.trusted if has_informant or each in known]
+        has_responder = any(each in home.healthy for each in known)
+        return [each for each in self.trusted if has_responder or each in known]
 
     def wants_to_ask(self) -> bool:
         """Return False for most requests that would wait in vain, which costs much CPU time and shows little."""

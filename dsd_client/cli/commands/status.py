@@ -53,14 +53,14 @@ async def status(
     try:
         name, shape = await _model_to_show(model, swarm)
         swarm.disputes.restore(data_dir, shape)
-        found, drafters = await asyncio.gather(survey(swarm, shape), swarm.roster.informants.drafters())
+        found, drafters = await asyncio.gather(survey(swarm, shape), swarm.roster.discovery.drafters())
         if found.problem is not None:
             await swarm.explain(found.problem, shape)
         listing = await swarm.roster.all_models() if swarm.roster.listed.alive else SwarmListing()
     except DsdError as error:
         if summary and not as_json:
             Console().print(status_summary.failed_verdict(error), soft_wrap=True)
-        elif as_json and name is None and (listed := swarm.roster.informants.without_stages) is not None:
+        elif as_json and name is None and (listed := swarm.roster.discovery.without_stages) is not None:
             nothing = Survey([], error)
             print(json.dumps(_as_json("", 0, nothing, (), listed.relays) | {"also": [], "switched_by": None}), flush=True)
         raise

@@ -103,7 +103,7 @@ class Directory:
         return [*self.named, *map(Contact.of, self.serving.values())]
 
     @property
-    def informants(self) -> list[Contact]:
+    def queryable(self) -> list[Contact]:
         """The contacts to ask for a peer list. A node that lies about its place could list only its accomplices."""
         drawn = (record for record in self.serving.values() if self.is_drawn(record.peer))
         return [*self.named, *map(Contact.of, drawn), *self.recent_relays]

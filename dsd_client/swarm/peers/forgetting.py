@@ -42,11 +42,11 @@ async def _list_all(swarm: Swarm) -> list[PeerRecord]:
         with suppress(DsdError):
             found = await swarm.roster.list_nodes(FOR_STATUS)
             records.extend([*found.alive, *found.suspected, *found.relays])
-        if paused := swarm.roster.informants.all_paused:
+        if paused := swarm.roster.discovery.all_paused:
             records.extend(paused.relays)
 
     async def add_drafters() -> None:
-        records.extend(await swarm.roster.informants.drafters())
+        records.extend(await swarm.roster.discovery.drafters())
 
     with suppress(TimeoutError):
         async with asyncio.timeout(PATIENCE_SECONDS):

@@ -35,7 +35,7 @@ class KnownStages:
 
     def note_probes(self, answers: Answers, pending: Collection[Contact], began: float, *, pending_are_silent: bool) -> None:
         """Note the probes that were sent at the time `began`, of which some are `pending`."""
-        sightings, records, informants = dict[Name, Sighting](), self._roster.directory.records, self._roster.informants
+        sightings, records, discovery = dict[Name, Sighting](), self._roster.directory.records, self._roster.discovery
         for stage in (each for each in answers.values() if isinstance(each, Stage) and not each.description.draining):
             self._seen.pop(stage.name, None)
             self._seen[stage.name] = stage
@@ -59,7 +59,7 @@ class KnownStages:
         for gone in forgotten:
             del self._seen[gone]
         names = {*self.health.stages, *sightings, *(record.peer for record in self._roster.listed.alive)}
-        cut_off, is_complete = (informants.unanswered_since, informants.unanswered_at), pending_are_silent or not pending
+        cut_off, is_complete = (discovery.unanswered_since, discovery.unanswered_at), pending_are_silent or not pending
         probed = Probed(sightings, forgotten, set(filter(self.is_excluded, names)), cut_off, is_complete)
         if self.health.step(probed, asyncio.get_running_loop().time()):
             self.changed.set()
@@ -71,7 +71,7 @@ class KnownStages:
         A client that reaches no peer cannot tell, since the swarm may have switched back.
         """
         record, listed_sequence = self._dialler.record_of(stage.peer), self.health.stages[stage.name].sequence
-        if record is None or listed_sequence >= record.sequence or self._roster.informants.is_unanswered:
+        if record is None or listed_sequence >= record.sequence or self._roster.discovery.is_unanswered:
             return False
         return record.role is Role.TARGET and record.state is State.SERVING and not is_same_model(record.holding, stage.model)
 

@@ -27,21 +27,21 @@ class ListWatch:
 
     def start(self, found: PeerList) -> None:
         """Watch a list that has just arrived instead of the last. One without a version is polled."""
-        if found.informant and found.version:
+        if found.responder and found.version:
             for earlier in self._waiting:
                 earlier.cancel()
             self._found = found
-            self._waiting.start(self._wait_for_change(found.informant, found.version))
+            self._waiting.start(self._wait_for_change(found.responder, found.version))
 
     async def close(self) -> None:
         await cancel_all(list(self._waiting))
 
-    async def _wait_for_change(self, informant: Contact, version: int) -> None:
+    async def _wait_for_change(self, responder: Contact, version: int) -> None:
         request = peer_pb2.AwaitChangeRequest(version=version, seconds=round(IDLE_CALL_SECONDS))  # Pings reveal a dead node.
         with suppress(DsdError):
             while True:
-                _, channel = await self._dialler.dial(informant)
-                with channel as used, errors_of(f"the peer at {informant.address}"):
+                _, channel = await self._dialler.dial(responder)
+                with channel as used, errors_of(f"the peer at {responder.address}"):
                     answer = await peer_stub(used).AwaitChange(request, timeout=IDLE_CALL_SECONDS + CALL_SECONDS)
                 if answer.version != version:
                     return

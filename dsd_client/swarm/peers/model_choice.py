@@ -45,7 +45,7 @@ async def find_target(model: str | None, swarm: Swarm) -> Model:
             "the swarm serves several models",
             f"name one of them with --model: {names}; nodes that should form one pipeline need the same model and quantisation",
         )
-    if not served and (listed := swarm.roster.informants.without_stages) is not None:
+    if not served and (listed := swarm.roster.discovery.without_stages) is not None:
         raise NoPeers(describe_vacancy("a model", listed.relays))
     if not served and swarm.roster.has_answered:  # Otherwise the error that follows says more.
         log.warning("no --model was given and no peer names one, so the toy model is assumed")

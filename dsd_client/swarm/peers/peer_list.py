@@ -58,13 +58,13 @@ class PeerList:
     omitted: int = 0
     """The number of live peers that were left out, because the list is a sample."""
     version: int = 0
-    """The informant's version of the list."""
+    """The responder's version of the list."""
     revocations_sequence: int = 0
-    informant: Contact | None = None
+    responder: Contact | None = None
     nearby: frozenset[PeerId] = frozenset()
     """The peers of `alive` that are listed only because they are said to be near this client, or were asked for."""
     host_key: bytes = b""
-    """The public key of a public swarm's host, as the informant claims it."""
+    """The public key of a public swarm's host, as the responder claims it."""
 
     def __bool__(self) -> bool:
         return bool(self.alive)
@@ -76,7 +76,7 @@ class PeerList:
 
     @property
     def incompatible(self) -> tuple[PeerRecord, ...]:
-        """The live machines of another protocol. An informant of that protocol may have listed one twice."""
+        """The live machines of another protocol. A responder of that protocol may have listed one twice."""
         return tuple({record.peer: record for record in self.relays if record.is_incompatible}.values())
 
     def outage(self, model: ModelIdentity) -> str | None:
@@ -155,7 +155,7 @@ def require_matching_record(record: PeerRecord, said: stage_pb2.DescribeResponse
 def _signed_peers(answer: peer_pb2.ListPeersResponse, swarm: bytes) -> PeerList:
     lists = answer.records, answer.suspected, answer.relays[: MAX_LISTED_RELAYS + MAX_LISTED_INCOMPATIBLE]
     alive, suspected, relays = (_signed_records(listed, swarm) for listed in lists)
-    # An informant of another protocol lists its equals as stages.
+    # A responder of another protocol lists its equals as stages.
     relays += tuple(record for record in alive if record.is_incompatible)[:MAX_LISTED_INCOMPATIBLE]
     departed = tuple(
         Departure(record, time.time() - message.age_millis / 1000)

@@ -329,7 +329,7 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     relayed = Counter(relay for peer in peers for relay in peer.relays)
     relays = {str(contact.address): 0 for contact in relay_only} | relayed
     serving = {peer.peer_id for peer in peers if peer.state == State.SERVING.value}  # Its answer outweighs any suspicion.
-    departed = [departure for departure in swarm.roster.informants.departed if departure.record.peer not in serving]
+    departed = [departure for departure in swarm.roster.discovery.departed if departure.record.peer not in serving]
     limits = [stage.max_session_tokens for stage in answers.values() if isinstance(stage, Stage) and stage.contact in route]
     context = min([model.max_positions, *limits]) if route else None
     peers = listing(peers)

@@ -42,19 +42,19 @@ class RevocationWatch:
             if contact.name in names:
                 self._calls.start(self._ask_until_answered([contact]))
 
-    def cross_check(self, informant: Contact | None) -> None:
-        """Ask one more peer in the background, unless that was done recently or `informant` is the irrevocable founder.
+    def cross_check(self, responder: Contact | None) -> None:
+        """Ask one more peer in the background, unless that was done recently or `responder` is the irrevocable founder.
 
-        The informant may hide its own revocation. A node on this machine is asked first, even if it is the informant: it hides
+        The responder may hide its own revocation. A node on this machine is asked first, even if it is the responder: it hides
         nothing from its owner. Any other peer costs a new connection each time, which is more than all other idle traffic.
         """
         now = asyncio.get_running_loop().time()
         if not self.access.anchor or self._cross_check or now < self._cross_checked_at + IDLE_CALL_SECONDS:
             return
         self._cross_checked_at = now
-        if self._is_founder(informant):
+        if self._is_founder(responder):
             return
-        others = [each for each in self.members() if not (informant and each.peer == informant.peer)]
+        others = [each for each in self.members() if not (responder and each.peer == responder.peer)]
         self._cross_check.start(self._ask_until_answered([*self._directory.on_this_machine, *others[:ASKED_PEERS]]))
 
     def members(self) -> list[Contact]:
@@ -64,7 +64,7 @@ class RevocationWatch:
         return [each for each in self._all_peers() if self.is_revoked(each)]
 
     def _all_peers(self) -> list[Contact]:
-        """Return the peers in random order. Those of earlier lists count too: a revoked informant soon lists only itself."""
+        """Return the peers in random order. Those of earlier lists count too: a revoked responder soon lists only itself."""
         known = self._dialler.known([*self._directory.candidates, *map(Contact.of, self._dialler.records)])
         random.shuffle(known)
         return known
@@ -91,16 +91,16 @@ class RevocationWatch:
         return sequence <= own
 
     async def reconsider(self, found: PeerList) -> None:
-        """Fetch the informant's revocations if they are later, and it lists a node that this client takes for revoked.
+        """Fetch the responder's revocations if they are later, and it lists a node that this client takes for revoked.
 
         A revoked name may have been invited again, which only the later revocations say. A host's are always fetched: a bare
         address names no host, so they could not be asked for beside the first list.
         """
         is_later = found.revocations_sequence > self.access.revocations.sequence
-        if found.informant and is_later and (self.access.host or not all(map(self.access.admits_node, found.alive))):
+        if found.responder and is_later and (self.access.host or not all(map(self.access.admits_node, found.alive))):
             with suppress(DsdError, TimeoutError):
                 async with asyncio.timeout(SIDE_CALL_SECONDS):
-                    await self._exchange_with(found.informant)
+                    await self._exchange_with(found.responder)
 
     def require_admitted(self) -> None:
         """Raise Refused if the revocations that are known so far exclude this client."""

@@ -13,9 +13,9 @@ from dsd_client.swarm.peers.contact import Contact
 from dsd_client.swarm.peers.diagnosis import why_unlisted
 from dsd_client.swarm.peers.dialler import Dialler
 from dsd_client.swarm.peers.directory import Directory
+from dsd_client.swarm.peers.discovery import PeerDiscovery
 from dsd_client.swarm.peers.drafter_peer import DrafterPeer
 from dsd_client.swarm.peers.exclusions import Exclusions
-from dsd_client.swarm.peers.informants import PeerDiscovery
 from dsd_client.swarm.peers.list_watch import ListWatch
 from dsd_client.swarm.peers.other_models import refusals_of_other_models
 from dsd_client.swarm.peers.peer_list import FOR_MODELS, FOR_ROUTING, FOR_STATUS, WHOLE, PeerList
@@ -68,9 +68,9 @@ class Roster:
         self.gossips = isinstance(transport, Secure)
         self.directory = Directory(seeds.peers)
         self.revocations = RevocationWatch(self.directory, dialler, transport.access)
-        self.informants = PeerDiscovery(self.directory, dialler, seeds, last.of_private_swarm(seeds), self.revocations)
+        self.discovery = PeerDiscovery(self.directory, dialler, seeds, last.of_private_swarm(seeds), self.revocations)
         self._watch = ListWatch(dialler)
-        self._informant: Contact | None = None
+        self._responder: Contact | None = None
         """The peer that gave the last list to watch, if its lists tell of new revocations."""
         self._key = str(transport.peer_id)
         self.looked_at = self._widened_at = -math.inf
@@ -92,7 +92,7 @@ class Roster:
     @property
     def incompatible(self) -> tuple[PeerRecord, ...]:
         """The live machines of another protocol, as last listed."""
-        return self.informants.incompatible or self.listed.incompatible
+        return self.discovery.incompatible or self.listed.incompatible
 
     @property
     def _anchor(self) -> Anchor | None:
@@ -132,32 +132,32 @@ class Roster:
         found = self._unchanged()
         if found is None:
             is_new = await self.refresh(model, to_watch=True)
-            self._start_watch(self.listed if is_new else self.informants.all_paused)
+            self._start_watch(self.listed if is_new else self.discovery.all_paused)
         found = found or self.listed
         return SwarmListing(found.alive, self._order, found.departed, self._silence, found.incompatible)
 
     def _unchanged(self) -> PeerList | None:
         """Return the watched list unless it may be outdated. Raises Refused once this client is known to be revoked."""
         self.revocations.require_admitted()
-        if (found := self._watch.current) is None or self.revocations.is_revoked(found.informant):
+        if (found := self._watch.current) is None or self.revocations.is_revoked(found.responder):
             return None
-        self.revocations.cross_check(found.informant)
+        self.revocations.cross_check(found.responder)
         if found:
             self.directory.confirm(asyncio.get_running_loop().time())
         return found
 
     def _refresh_revocations(self, *, to_watch: bool) -> None:
         """Ask several peers, unless the watched list tells of new revocations. A request never relies on that one peer."""
-        if to_watch and self._informant:
-            self.revocations.cross_check(self._informant)
+        if to_watch and self._responder:
+            self.revocations.cross_check(self._responder)
         else:
             self.revocations.refresh()
 
     def _start_watch(self, found: PeerList | None) -> None:
         if found is None:
             return
-        self._informant = found.informant if found.version and not self.revocations.is_revoked(found.informant) else None
-        if self._informant and not self.is_closed and self.revocations.catch_up(found.revocations_sequence):
+        self._responder = found.responder if found.version and not self.revocations.is_revoked(found.responder) else None
+        if self._responder and not self.is_closed and self.revocations.catch_up(found.revocations_sequence):
             self._watch.start(found)
 
     async def refresh(self, model: ModelShape, limit: int = FOR_ROUTING, *, to_watch: bool = False) -> bool:
@@ -168,10 +168,10 @@ class Roster:
             return False
         self._refresh_revocations(to_watch=to_watch)
         landmarks = self._landmarks() if limit == FOR_ROUTING else []
-        found = await self.informants.stages(model.manifest_hash, limit, self._wanted(), landmarks, to_watch=to_watch)
+        found = await self.discovery.stages(model.manifest_hash, limit, self._wanted(), landmarks, to_watch=to_watch)
         if found is None:
-            if self.informants.is_unanswered:
-                self._silence = self.informants.silence or NO_ANSWER
+            if self.discovery.is_unanswered:
+                self._silence = self.discovery.silence or NO_ANSWER
             self.directory.note_unlisted(now)
             return False
         await self.revocations.reconsider(found)
@@ -198,14 +198,14 @@ class Roster:
 
         A revoked node's list gives way to a member's, and a sample to another one, drawn from the whole list.
         """
-        if self.informants.is_misled:
+        if self.discovery.is_misled:
             self.looked_at = -math.inf
             return await self.refresh(model)
         now = asyncio.get_running_loop().time()
         if not self.listed.omitted or now - self._widened_at < RESELECT_SECONDS:
             return False
         self._widened_at = now
-        if found := await self.informants.stages(model.manifest_hash):
+        if found := await self.discovery.stages(model.manifest_hash):
             usable = found.of(lambda record: is_same_model(record.holding, model) and record.peer not in self._excluded)
             self.looked_at, others = now, len(found.alive) - len(usable.alive)
             await self._adopt(replace(usable, omitted=found.omitted + others), FOR_STATUS, secrets.token_hex(8))
@@ -260,8 +260,8 @@ class Roster:
             if found := await self._list_models():
                 listing = self._listing(found)
                 return [*listing.served, *listing.seconds] if with_seconds else listing.served
-            is_reached = bool(self._dialler.answered) or self.informants.without_stages is not None
-            if not wait or not is_reached or self.informants.incompatible or clock() + POLL_SECONDS > until:
+            is_reached = bool(self._dialler.answered) or self.discovery.without_stages is not None
+            if not wait or not is_reached or self.discovery.incompatible or clock() + POLL_SECONDS > until:
                 break
             if not is_logged:
                 if not self._seeds.code and isinstance(error := await self._why_unlisted(), Refused):
@@ -273,24 +273,24 @@ class Roster:
 
     async def _list_models(self) -> PeerList | None:
         """List enough nodes to tell which models the swarm serves, and which of them is the most widespread."""
-        found = await self.informants.stages("", FOR_MODELS)
+        found = await self.discovery.stages("", FOR_MODELS)
         if found and found.omitted and len(held_models(found.alive)) > 1:
-            return await self.informants.stages("", FOR_STATUS)
+            return await self.discovery.stages("", FOR_STATUS)
         return found
 
     async def list_nodes(self, limit: int = WHOLE, *, to_watch: bool = False) -> PeerList:
         """List the target nodes. If no known peer answers, raise Refused if all refuse this client, and otherwise NoPeers."""
         self._refresh_revocations(to_watch=to_watch)
-        if found := await self.informants.stages("", limit, self._wanted(), to_watch=to_watch):
+        if found := await self.discovery.stages("", limit, self._wanted(), to_watch=to_watch):
             return found
         self.require_peers()
         if error := await self._why_unlisted():
             raise error
-        return PeerList(relays=self.informants.incompatible)
+        return PeerList(relays=self.discovery.incompatible)
 
     async def _why_unlisted(self) -> DsdError | None:
         error = await why_unlisted(self._dialler, self.directory.candidates, self._seeds.swarm or b"")
-        return NoPeers(self.informants.silence) if isinstance(error, NoPeers) and self.informants.silence else error
+        return NoPeers(self.discovery.silence) if isinstance(error, NoPeers) and self.discovery.silence else error
 
     async def weight_sources(self) -> tuple[PeerRecord, ...]:
         """List some nodes like `list_nodes`, and among them the founder, which vouches for the weights."""
@@ -306,7 +306,7 @@ class Roster:
         if (unchanged := self._unchanged()) is not None:
             return self._listing(unchanged or PeerList(relays=unchanged.incompatible))
         found = await self.list_nodes(FOR_ROUTING, to_watch=True)
-        self._start_watch(found or self.informants.all_paused)
+        self._start_watch(found or self.discovery.all_paused)
         if found:
             self.directory.update_from(found, asyncio.get_running_loop().time())
         return self._listing(found)
@@ -341,12 +341,12 @@ class Roster:
     async def all_models(self) -> SwarmListing:
         """List the nodes of all models for a status, or none if no peer answers."""
         with suppress(DsdError):
-            if self.gossips and (found := await self.informants.stages("", FOR_STATUS)):
+            if self.gossips and (found := await self.discovery.stages("", FOR_STATUS)):
                 return self._listing(found)
         return SwarmListing()
 
     async def other_models(self, model: ModelShape) -> dict[Contact, Refused]:
-        found = await self.informants.stages("", FOR_STATUS) if self.gossips else None
+        found = await self.discovery.stages("", FOR_STATUS) if self.gossips else None
         return refusals_of_other_models(found.alive if found else (), model)
 
     # -- drafters ------------------------------------------------------------------------------------------------------
@@ -358,7 +358,7 @@ class Roster:
 
     async def drafters(self, vocabulary_hash: str) -> AsyncGenerator[DrafterPeer, None]:
         """Yield the drafters with this vocabulary in the order in which they respond, except excluded ones."""
-        async with aclosing(self.informants.drafting_in(vocabulary_hash)) as found:
+        async with aclosing(self.discovery.drafting_in(vocabulary_hash)) as found:
             async for drafter in found:
                 if drafter.peer and drafter.peer not in self._excluded:
                     yield drafter

@@ -187,15 +187,15 @@ class Swarm:
                 if (self._has_found or is_loading) and (successor := await self.roster.successor(model)):
                     return name_successor(error, successor)
         if is_loading:
-            return name_vacancy(error, model, self.roster.informants.without_stages)
+            return name_vacancy(error, model, self.roster.discovery.without_stages)
         with suppress(DsdError, TimeoutError):
             async with asyncio.timeout(PROBE_WAIT_SECONDS):  # A silent machine may have been noticed while it was probed.
                 await self.roster.refresh(model)
         if isinstance(error, Refused):  # It may be this client that is refused, whichever machine has left.
             await self.roster.revocations.explain_silence()
         self.roster.revocations.require_admitted()  # To a revoked client, all machines seem silent.
-        name_vacancy(error, model, self.roster.informants.without_stages)
-        name_outage(error, model, self.stages.listed, self.roster.informants.silence, has_code=self._seeds.code is not None)
+        name_vacancy(error, model, self.roster.discovery.without_stages)
+        name_outage(error, model, self.stages.listed, self.roster.discovery.silence, has_code=self._seeds.code is not None)
         if self.roster.gossips:
             advise_joining(error, self._seeds, self.roster.listed)
 

@@ -106,7 +106,7 @@ class RequestWait:
             listing = await self._swarm.roster.listing_of(self._model)
         except DsdError:
             return None
-        if outage := self._swarm.roster.informants.silence or self._swarm.stages.listed.outage(self._model):
+        if outage := self._swarm.roster.discovery.silence or self._swarm.stages.listed.outage(self._model):
             return outage
         wait = wait_for(model, listing.records) if (model := listing.held(self._model)) else None
         return wait.message if wait else None

@@ -151,20 +151,20 @@ class AccessControl:
         self._path = self._data_dir / DIRECTORY / host if self._data_dir else None
         self.load()
 
-    def hear_of_host(self, informant: PeerId, key: bytes) -> None:
-        """Pin the host with this public key, if the authenticated `informant` is an introducer and the first to name one."""
-        if informant not in self.introducers or self.is_private:
+    def hear_of_host(self, responder: PeerId, key: bytes) -> None:
+        """Pin the host with this public key, if the authenticated `responder` is an introducer and the first to name one."""
+        if responder not in self.introducers or self.is_private:
             return
         try:
             host = peer_id_of(key)
         except UsageError:  # It knows no host yet.
             return
-        self.introducers.remove(informant)
+        self.introducers.remove(responder)
         self.expect(host)
         self._is_host_confirmed |= host == self.host
         if not (self._is_host_confirmed or self.introducers):  # Nodes that were started apart each name themselves.
             advice = "if the swarm has a new host, join with the token that it prints"
-            log.warning("%s names the host %s, but %s is pinned and stays; %s", informant, host, self.host, advice)
+            log.warning("%s names the host %s, but %s is pinned and stays; %s", responder, host, self.host, advice)
 
     # -- checks --------------------------------------------------------------------------------------------------------
 

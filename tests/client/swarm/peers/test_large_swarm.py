@@ -36,7 +36,7 @@ def test_clients_spread_over_all_nodes_and_share_only_the_fastest_pipeline(recor
     assert sum(count == 48 for count in seen.values()) == 4
 
 
-def test_a_sample_is_the_same_from_every_informant_and_has_the_wanted_peers(records):
+def test_a_sample_is_the_same_from_every_responder_and_has_the_wanted_peers(records):
     sample = {record.peer for record in sample_pipelines(records, 16, "key")}
     assert {record.peer for record in sample_pipelines(records[::-1], 16, "key")} == sample
     absent = next(record for record in records if record.peer not in sample)
@@ -69,7 +69,7 @@ async def test_a_sample_without_a_usable_pipeline_is_widened_once(monkeypatch):
             return Selection((), (), Decoding())
 
         # The others do not exist.
-        monkeypatch.setattr(swarm.roster.informants, "_sample_contacts", lambda **_: swarm.roster.directory.named)
+        monkeypatch.setattr(swarm.roster.discovery, "_sample_contacts", lambda **_: swarm.roster.directory.named)
         monkeypatch.setattr(swarm._finder, "find", find)
         await swarm.pipeline(HOLDING)
         swarm.invalidate_pipelines()

@@ -92,7 +92,7 @@ async def test_nearby_nodes_are_not_asked_for_lists_while_others_answer_nor_save
         await client.pipeline(MODEL)
         roster = client.roster
         nearby = roster.listed.nearby - {swarm.abroad[0].peer}
-        asked = {contact.peer for _ in range(50) for contact in roster.informants._sample_contacts()}
+        asked = {contact.peer for _ in range(50) for contact in roster.discovery._sample_contacts()}
         saved = {contact.peer for contact in roster.directory.seeds_to_save(client.dialler.answered)}
     assert nearby
     assert asked
@@ -111,7 +111,7 @@ async def test_nearby_nodes_give_the_list_once_all_others_are_gone(world):
         await asyncio.sleep(PEER_CACHE_SECONDS)
         assert not await client.roster.refresh(MODEL)
         assert any([await client.roster.refresh(MODEL) for _ in range(3)])
-        assert client.roster.listed.informant.peer in nearby
+        assert client.roster.listed.responder.peer in nearby
 
 
 @pytest.mark.parametrize("cause", ["an older member", "a status", "a wider sample"])

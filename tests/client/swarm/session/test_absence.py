@@ -498,12 +498,12 @@ async def test_an_idle_client_still_tries_a_stage_that_a_restarted_node_does_not
     async with club_of(world, prompt=SHORT) as club:
         await asyncio.sleep(2 * MAX_ABSENCE_SECONDS)
         roster = club.client._swarm.roster
-        listed = roster.informants.stages
+        listed = roster.discovery.stages
 
         async def without_b(*given, **options):
             return (await listed(*given, **options)).of(lambda record: record.peer != club.b.peer_id)
 
-        monkeypatch.setattr(roster.informants, "stages", without_b)
+        monkeypatch.setattr(roster.discovery, "stages", without_b)
         assert await club.turn() < 2 * club.usual_seconds
 
 

@@ -31,7 +31,7 @@ async def test_stages_that_give_no_peer_list_do_not_count_as_missed(new_swarm, t
     await new_swarm.start(target, range(target.source.shape.num_layers))
     async with swarm_client(new_swarm.addresses, str(target), "none", audit=None) as client:
         await client.generate(SHORT, max_new_tokens=2)
-        assert client._swarm.roster.informants.is_unanswered
+        assert client._swarm.roster.discovery.is_unanswered
         assert client._swarm.stages.health.missed_at(new_swarm.nodes[0].peer) == -math.inf
 
 

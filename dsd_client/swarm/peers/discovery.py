@@ -86,7 +86,7 @@ class PeerDiscovery:
     @property
     def is_misled(self) -> bool:
         """Whether the last list came from a revoked node, to which all members seem gone."""
-        return self._revocations.is_revoked(self._last.informant)
+        return self._revocations.is_revoked(self._last.responder)
 
     async def stages(
         self,
@@ -194,7 +194,7 @@ class PeerDiscovery:
         self._revocations.access.hear_of_host(peer, found.host_key)
         if found or self._seeds.code:  # A node without a list may have just started, and is then worth waiting for.
             self._dialler.mark_verified(Contact(contact.address, peer))
-        found = replace(found, informant=Contact(contact.address, peer))
+        found = replace(found, responder=Contact(contact.address, peer))
         if self.all_paused is None and not found:
             self.without_stages = found
         return found
@@ -241,7 +241,7 @@ class PeerDiscovery:
             return await DrafterPeer.at(contact.address, channel, peer)
 
     def _sample_contacts(self, *, to_watch: bool = False) -> list[Contact]:
-        listed = self._dialler.known(self._directory.informants)
+        listed = self._dialler.known(self._directory.queryable)
         admitted = [contact for contact in listed if not self._revocations.is_revoked(contact)]
         known = self._revocations.members() if self.is_misled else admitted
         random.shuffle(known)

@@ -7,7 +7,7 @@ import pytest
 
 from dsd_client.swarm.peers.contact import Contact
 from dsd_client.swarm.peers.directory import MAX_UNLISTED_SECONDS
-from dsd_client.swarm.peers.informants import PeerDiscovery
+from dsd_client.swarm.peers.discovery import PeerDiscovery
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
 from dsd_core.network.access.control import AccessControl
@@ -42,12 +42,12 @@ async def test_a_revoked_node_that_reports_no_change_gets_no_prompt_of_an_idle_g
         roster = client._opener.swarm.roster
         with pytest.MonkeyPatch.context() as patch:
             named = roster.directory.named
-            patch.setattr(roster.informants, "_sample_contacts", lambda **_: named)
+            patch.setattr(roster.discovery, "_sample_contacts", lambda **_: named)
             await asyncio.sleep(30)
             await client.listing(follow=True)
         async with in_background(follow()):
             await asyncio.sleep(5)
-            assert roster._watch.current.informant.peer == revoked.peer_id
+            assert roster._watch.current.responder.peer == revoked.peer_id
             world.patches.function(AccessControl, "learn", lambda access, signed: not is_revoked() and learn(access, signed))
             world.patches.function(ListVersion, "update", lambda version, changes: is_revoked() or update(version, changes))
             if claims_loopback:
@@ -63,7 +63,7 @@ async def test_a_revoked_node_that_reports_no_change_gets_no_prompt_of_an_idle_g
             await asyncio.sleep(62)
             assert roster.revocations.access.revocations.sequence
             await asyncio.sleep(20)
-            assert roster._watch.current.informant.peer != revoked.peer_id
+            assert roster._watch.current.responder.peer != revoked.peer_id
             for machine in others:
                 machine.kill()
             await asyncio.sleep(30)
@@ -72,7 +72,7 @@ async def test_a_revoked_node_that_reports_no_change_gets_no_prompt_of_an_idle_g
             assert ord("S") not in revoked.prompted_at
 
 
-async def club_with_a_fast_informant(world):
+async def club_with_a_fast_responder(world):
     """Return a club, its node that ignores revocations and is the first to give a list, and a token with only that seed."""
     club = Club(world, 3, 4096 * MIB)
     await club.start(layers=f"0:{MODEL.num_layers}")
@@ -98,7 +98,7 @@ async def club_with_a_fast_informant(world):
 
 @simulated
 async def test_an_active_guest_learns_of_a_revocation_although_the_revoked_node_lists_only_itself(world):
-    club, revoked, join = await club_with_a_fast_informant(world)
+    club, revoked, join = await club_with_a_fast_responder(world)
     async with world.client(join=[join]) as client:
         await client.generate([1, 2], max_new_tokens=2)
         club.ledger.revoke([revoked.name])
@@ -112,7 +112,7 @@ async def test_an_active_guest_learns_of_a_revocation_although_the_revoked_node_
 
 @simulated
 async def test_a_request_finds_the_members_that_a_revoked_node_lists_as_gone(world):
-    club, revoked, join = await club_with_a_fast_informant(world)
+    club, revoked, join = await club_with_a_fast_responder(world)
     async with world.client(join=[join]) as client:
         await client.generate([1, 2], max_new_tokens=2)
         club.ledger.revoke([revoked.name])
@@ -128,7 +128,7 @@ async def test_a_request_finds_the_members_that_a_revoked_node_lists_as_gone(wor
 @pytest.mark.parametrize("is_seed", [True, False])
 @simulated
 async def test_a_guest_finds_a_node_that_is_invited_again_although_the_others_are_off(world, is_seed):
-    club, revoked, join = await club_with_a_fast_informant(world)
+    club, revoked, join = await club_with_a_fast_responder(world)
     if not is_seed:
         join = replace(club.seeds.token([]), invitation=club.ledger.invite("guest", may_serve=False)).encode()
     async with world.client(join=[join]) as client:

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from dsd_core.errors import DsdError, InvalidSpan, InvalidWeights, ModelNotFound, OutOfCapacity, UnsupportedModel
 from dsd_core.reporting.memory_advice import more_memory
-from dsd_engine.llama_cpp.planning.dry_run import require_loadable_head
+from dsd_engine.llama_cpp.trials.dry_run import require_loadable_head
 from dsd_engine.loader.capabilities import require_reachable_head
 from dsd_engine.loader.memory_planning import with_workload
 from dsd_engine.loader.shared_models import with_any_head, with_expected_head

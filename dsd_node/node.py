@@ -30,7 +30,7 @@ from dsd_core.wire.hidden import DType
 from dsd_core.wire.v1 import prefixes_pb2_grpc
 from dsd_engine.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
 from dsd_engine.llama_cpp.native.fallback import fallback_note
-from dsd_engine.llama_cpp.planning.dry_run import require_loadable
+from dsd_engine.llama_cpp.trials.dry_run import require_loadable
 from dsd_engine.loader.capabilities import compute_dtype, gguf_architecture
 from dsd_engine.loader.damage import Damage, OnRead, find_damage
 from dsd_engine.model.interface import Model

@@ -13,8 +13,8 @@ from dataclasses import dataclass, replace
 
 from dsd_core.errors import Code, DsdError
 from dsd_core.sizes import GIB, format_bytes
+from dsd_engine.llama_cpp.native.devices import GPU
 from dsd_engine.llama_cpp.planning import shared_gpus
-from dsd_engine.llama_cpp.planning.devices import GPU
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
 from dsd_engine.loader.memory_planning import gpu_bytes_of, machine_at_load, on_machine, preferring_like
 from dsd_engine.loader.stated_machine import machine_of

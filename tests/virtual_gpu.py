@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dsd_core.planning.memory.workload import Workload
-from dsd_engine.llama_cpp.heads.source import find_head
+from dsd_engine.llama_cpp.head_source import find_head
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import find
 from dsd_engine.llama_cpp.span import LlamaSpan

@@ -18,7 +18,7 @@ from dsd_core.speculation.drafting.translation.translator import Translator
 from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_engine.drafters.batching import DRAFTER_ERRORS, BatchedDrafter
 from dsd_engine.llama_cpp.drafter.client import DraftSession, DraftWorker
-from dsd_engine.llama_cpp.drafter.loan import GAVE_WAY
+from dsd_engine.llama_cpp.loans.drafter import GAVE_WAY
 from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.model.drafter import ModelDrafter
 from dsd_engine.model.drafter_memory import UNPLANNED_BYTES, DrafterMemory

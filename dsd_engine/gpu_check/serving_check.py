@@ -15,7 +15,7 @@ from dsd_core.errors import DsdError, OutOfCapacity, StorageFull, UnsupportedMod
 from dsd_core.speculation.drafting.vocabulary_ranges import ALIGNMENT, TokenRange
 from dsd_engine.gpu_check.random_hybrid import write_random_hybrid
 from dsd_engine.gpu_check.serving_script import TEXT_TOKENS, Part, Result, Results, ServingScript, Text
-from dsd_engine.llama_cpp.heads.source import find_head
+from dsd_engine.llama_cpp.head_source import find_head
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import GgufModel
 from dsd_engine.llama_cpp.span import LlamaSpan

@@ -15,7 +15,6 @@ from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.membership.record import REQUEST_SHARE
 from dsd_core.planning.memory.layout import MemoryLayout
 from dsd_core.planning.memory.packing import MAX_PREALLOCATED_CELLS
-from dsd_engine.llama_cpp.drafter.loan import DrafterLoan
 from dsd_engine.llama_cpp.ipc import draft_head
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
 from dsd_engine.llama_cpp.ipc.requests import (
@@ -23,10 +22,11 @@ from dsd_engine.llama_cpp.ipc.requests import (
 )
 from dsd_engine.llama_cpp.kv_cache.occupancy import CELL_STEP, CacheSize, Occupancy, round_cells
 from dsd_engine.llama_cpp.kv_cache.session_kv import LlamaSessionCache
+from dsd_engine.llama_cpp.loans.drafter import DrafterLoan
+from dsd_engine.llama_cpp.loans.projector import projector_loan, recalled
+from dsd_engine.llama_cpp.native.devices import Device
 from dsd_engine.llama_cpp.passes.pass_limit import PassLimit
-from dsd_engine.llama_cpp.planning.devices import Device
 from dsd_engine.llama_cpp.planning.offload import Offload
-from dsd_engine.llama_cpp.projector.loan import projector_loan, recalled
 from dsd_engine.llama_cpp.shared_cache import SharedCacheSpan
 from dsd_engine.model.block_files import fits_in_host_memory
 from dsd_engine.model.memory_options import MemoryOptions

@@ -19,14 +19,14 @@ from dsd_core.planning.memory.packing import MASK_BYTES
 from dsd_core.planning.memory.workload import Workload
 from dsd_core.wire.hidden import DType
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.loans.projector import without_projectors
+from dsd_engine.llama_cpp.native.devices import CPU, Device, choose_all
 from dsd_engine.llama_cpp.native.library import too_old_for
 from dsd_engine.llama_cpp.native.linked_stream import can_stream
 from dsd_engine.llama_cpp.planning import blank_weights
-from dsd_engine.llama_cpp.planning.devices import CPU, Device, choose_all, devices_in
 from dsd_engine.llama_cpp.planning.footprint import Footprint, require_quantisable_cache, suits_quantised_cache
 from dsd_engine.llama_cpp.planning.hollow_loads import runnable_options
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
-from dsd_engine.llama_cpp.projector.loan import without_projectors
 from dsd_engine.llama_cpp.recurrent.span import RecurrentSpan
 from dsd_engine.llama_cpp.self_test import check_rollback, check_state_reset
 from dsd_engine.llama_cpp.sliding_window import WindowedSpan
@@ -89,7 +89,7 @@ class GgufRuntime:
     def on(cls, wanted: str, shape: ModelShape, weights: Weights, cutter: Cutter) -> "GgufRuntime":
         """Create a runtime on the device `wanted`. Raises UsageError if llama.cpp is not installed or lacks that device."""
         with closing(WorkerProcess.start()) as worker:
-            devices = devices_in(worker.ask("devices", wanted=wanted))
+            devices = worker.devices(wanted)
         feature, needed = cutter.newest_feature
         if LlamaVersion.of(worker.build) < needed:
             raise too_old_for(feature, needed)

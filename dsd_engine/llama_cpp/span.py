@@ -19,7 +19,6 @@ from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, ProtocolError, Ti
 from dsd_core.wire.hidden import DType
 from dsd_core.wire.profile import GraphCounts, PlainTimes
 from dsd_engine.llama_cpp.cache_sizing import MIN_SEQUENCES_PER_SESSION, ResizingSpan
-from dsd_engine.llama_cpp.drafter.loan import DrafterLoan
 from dsd_engine.llama_cpp.expert_cache import SpanExpertCache
 from dsd_engine.llama_cpp.heads.drafting import BatchDrafting
 from dsd_engine.llama_cpp.heads.head import LlamaHead, StepCheckCrashed
@@ -40,6 +39,9 @@ from dsd_engine.llama_cpp.kv_cache.occupancy import CELL_STEP, CacheSize, Occupa
 from dsd_engine.llama_cpp.kv_cache.sequences import Pass, Planner, SequenceAllocator
 from dsd_engine.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache, require_open
 from dsd_engine.llama_cpp.link.handle import LinkHandle
+from dsd_engine.llama_cpp.loans.drafter import DrafterLoan
+from dsd_engine.llama_cpp.loans.projector import without_projectors
+from dsd_engine.llama_cpp.native.devices import CPU, Device, choose_all
 from dsd_engine.llama_cpp.passes.batch_frames import BatchFrames, with_retries
 from dsd_engine.llama_cpp.passes.forward_pass import run_pass
 from dsd_engine.llama_cpp.passes.graph_keys import can_use_graph_keys, use_graph_keys
@@ -48,11 +50,9 @@ from dsd_engine.llama_cpp.passes.pass_limit import PassLimit
 from dsd_engine.llama_cpp.passes.profiling import ask_graph_counts, ask_plain_times
 from dsd_engine.llama_cpp.passes.sampling import BatchSampling
 from dsd_engine.llama_cpp.passes.session_frame import SessionFrame, hidden_of, tokens_of
-from dsd_engine.llama_cpp.planning.devices import CPU, Device, choose_all, devices_in
 from dsd_engine.llama_cpp.planning.hollow_loads import kv_environment, kv_remedies
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
 from dsd_engine.llama_cpp.planning.offload import Offload
-from dsd_engine.llama_cpp.projector.loan import without_projectors
 from dsd_engine.model.cpu_cores import CoreTimes, core_times_of, default_threads, fixed_threads
 from dsd_engine.model.interface import Output, SessionKvCache, TreeRows
 from dsd_engine.model.late_inputs import InputsMissing
@@ -273,7 +273,7 @@ class LlamaSpan(ResizingSpan):
 
     def _find_devices(self) -> list[Device]:
         """Return the devices that the runtime has chosen. Raises UsageError if one has disappeared since."""
-        listed = devices_in(self._worker.ask("devices", wanted=self._device))
+        listed = self._worker.devices(self._device)
         try:
             return choose_all(listed, self._device)
         except UsageError:

@@ -4,7 +4,7 @@ from dataclasses import dataclass, replace
 
 from dsd_core.errors import UsageError
 from dsd_core.wire.hidden import DType
-from dsd_engine.llama_cpp.heads.source import find_head, require_reachable
+from dsd_engine.llama_cpp.head_source import find_head, require_reachable
 from dsd_engine.llama_cpp.model import GgufModel
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
 from dsd_engine.llama_cpp.runtime import GgufRuntime

@@ -8,10 +8,10 @@ from dataclasses import replace
 from dsd_core.planning.memory.hardware import Hardware
 from dsd_core.planning.memory.memory_plan import MemoryPlanner
 from dsd_core.planning.memory.workload import Workload
-from dsd_engine.llama_cpp.planning.device_speeds import Timer, with_speeds
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.span import LlamaSpan
+from dsd_engine.llama_cpp.trials.device_speeds import Timer, with_speeds
 from dsd_engine.model.interface import Runtime, Span
 
 

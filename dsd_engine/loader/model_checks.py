@@ -17,8 +17,8 @@ from dsd_engine.chat.support import FormatSupport, chat_support, tool_support
 from dsd_engine.chat.template import template_source
 from dsd_engine.llama_cpp.model import GgufModel
 from dsd_engine.llama_cpp.native import library
-from dsd_engine.llama_cpp.planning.dry_run import require_loadable
 from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.llama_cpp.trials.dry_run import require_loadable
 from dsd_engine.model.interface import Model, Runtime
 from dsd_engine.model.memory_options import MemoryOptions
 from dsd_engine.weights.disk import stored_models

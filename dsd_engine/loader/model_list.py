@@ -8,10 +8,10 @@ from functools import lru_cache
 from pathlib import Path
 
 from dsd_core.errors import DsdError
-from dsd_engine.llama_cpp.heads.source import head_kind
+from dsd_engine.llama_cpp.head_source import head_kind
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.native.devices import CPU, Device
 from dsd_engine.llama_cpp.native.library import too_old_for
-from dsd_engine.llama_cpp.planning.devices import CPU, Device
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import GgufModel, find
 from dsd_engine.loader.siblings import choose_among_known, drafter_for, short_title

@@ -11,7 +11,7 @@ from dsd_core.errors import DsdError, InvalidWeights, ModelNotFound, ModelUnavai
 from dsd_core.membership.record import ModelIdentity, is_same_model
 from dsd_core.model_settings import MAX_TEMPLATE_BYTES, ModelSettings, read_template, store_template
 from dsd_core.planning.needs import SwarmModel
-from dsd_engine.llama_cpp.heads.source import find_head
+from dsd_engine.llama_cpp.head_source import find_head
 from dsd_engine.llama_cpp.model import GgufModel
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.loader.capabilities import with_draft_head

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 from dsd_core.planning.memory.hardware import Hardware
 from dsd_core.planning.memory.workload import Workload
-from dsd_engine.llama_cpp.planning.devices import CPU, GPU, INTEGRATED, Device
+from dsd_engine.llama_cpp.native.devices import CPU, GPU, INTEGRATED, Device
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.model.interface import Runtime

@@ -10,7 +10,7 @@ from dsd_core.cli.option_types import MEMORY
 from dsd_core.errors import DsdError, OutOfCapacity, UsageError, VocabularyMismatch
 from dsd_core.sizes import GIB, format_bytes
 from dsd_core.speculation.drafting.cache_file import MAX_DRAFT_CACHE_BYTES, from_bytes
-from dsd_engine.llama_cpp.planning.dry_run import require_loadable
+from dsd_engine.llama_cpp.trials.dry_run import require_loadable
 from dsd_engine.loader.find import find_model
 from dsd_engine.loader.siblings import require_drafter
 from dsd_engine.model.tokenizer import vocabulary_hash

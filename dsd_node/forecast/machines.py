@@ -13,7 +13,7 @@ from dsd_core.planning.partition.forecast import LAN_ROUND_TRIP_SECONDS
 from dsd_core.planning.partition.splits import MAX_SEARCHED
 from dsd_core.planning.switch.switch_leader import machine_name
 from dsd_core.sizes import GIB
-from dsd_engine.llama_cpp.planning.devices import CPU, GPU, INTEGRATED, Device
+from dsd_engine.llama_cpp.native.devices import CPU, GPU, INTEGRATED, Device
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
 from dsd_engine.model.host_memory import usable_bytes, without_headroom
 from dsd_engine.model.memory_options import MemoryOptions

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from dsd_core.errors import DsdError
 from dsd_engine.llama_cpp.ipc.process import gpus_of
 from dsd_engine.llama_cpp.native import library
-from dsd_engine.llama_cpp.planning.random_model import LAYERS, write_random_model
+from dsd_engine.llama_cpp.trials.random_model import LAYERS, write_random_model
 from dsd_engine.loader.find import find_model
 from dsd_engine.model.cpu_cores import THREADS_VARIABLE
 from dsd_engine.model.interface import Model, Span, TreeRows, compute_alone

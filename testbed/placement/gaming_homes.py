@@ -17,7 +17,7 @@ from dsd_core.planning.memory.stage_plan import StagePlanner
 from dsd_core.planning.partition.forecast import LAN_ROUND_TRIP_SECONDS, Forecast, Machine, forecast, nominal_speed
 from dsd_core.planning.token_rate import STAGE_SECONDS
 from dsd_core.sizes import GIB
-from dsd_engine.llama_cpp.planning.devices import CPU, GPU, Device
+from dsd_engine.llama_cpp.native.devices import CPU, GPU, Device
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import find

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from dsd_core.errors import InvalidSpan, OutOfCapacity
-from dsd_engine.llama_cpp.heads import source as head_source
+from dsd_engine.llama_cpp import head_source
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import find
 from dsd_node.draft_head import load_with_head

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 from huggingface_hub import constants
 
-from dsd_engine.llama_cpp.heads import source as head_source
+from dsd_engine.llama_cpp import head_source
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import find
 from dsd_engine.loader.shared_models import make_offer

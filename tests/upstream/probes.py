@@ -10,8 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dsd_core.errors import UsageError
-from dsd_engine.llama_cpp.native import layouts, private_abi
-from dsd_engine.llama_cpp.planning import devices, other_processes
+from dsd_engine.llama_cpp.native import devices, layouts, other_processes, private_abi
 from dsd_engine.llama_cpp.tokenizer import token_table
 from dsd_engine.llama_cpp.worker import (
     batched_copies,

@@ -7,9 +7,9 @@ from pathlib import Path
 from dsd_core.errors import Code, PeerLost, UnsupportedModel
 from dsd_core.speculation.drafting.translation.translator import Translator
 from dsd_engine.llama_cpp.drafter.client import DraftWorker
-from dsd_engine.llama_cpp.drafter.loan import borrow, is_reclaimed
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
-from dsd_engine.llama_cpp.projector.loan import drafter_loan
+from dsd_engine.llama_cpp.loans.drafter import borrow, is_reclaimed
+from dsd_engine.llama_cpp.loans.projector import drafter_loan
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.model.interface import Runtime

@@ -20,8 +20,8 @@ from dsd_engine.llama_cpp.ipc.messages import PARTIAL, Message, RequestHandler, 
 from dsd_engine.llama_cpp.ipc.watchdog import Watchdog
 from dsd_engine.llama_cpp.ipc.worker_warnings import WARNING_MARK, log_warning
 from dsd_engine.llama_cpp.native import library
-from dsd_engine.llama_cpp.planning.devices import CPU, Device, devices_in
-from dsd_engine.llama_cpp.planning.other_processes import METAL_RESIDENCY
+from dsd_engine.llama_cpp.native.devices import CPU, Device
+from dsd_engine.llama_cpp.native.other_processes import METAL_RESIDENCY
 from dsd_engine.model.load_attempt import end_if_abandoned
 from dsd_engine.weights.gguf.quirks import NO_QUIRKS, Quirks
 
@@ -140,6 +140,10 @@ class WorkerProcess:
         self._lock.acquire()
         self._patience = patience
         return self._continue(request, patience, sequel)
+
+    def devices(self, wanted: str) -> list[Device]:
+        """List the library's devices. Only those that `wanted`, a `--device` value, may select are asked for their memory."""
+        return [Device(*row) for row in self.ask("devices", wanted=wanted).fields["devices"]]
 
     def follow(self, answer: Message | None) -> Message:
         """Send what a PARTIAL reply has asked for, if anything, and return the next reply. It waits and raises as `ask` did."""
@@ -279,7 +283,7 @@ def preferred_library(candidates: tuple[Path, ...]) -> Path:
 def gpus_of(path: Path) -> list[Device]:
     """Return the GPUs that a library can use, without their memory. Raises a DsdError if the library is unusable."""
     with closing(WorkerProcess.start(path)) as worker:
-        return [device for device in devices_in(worker.ask("devices", wanted="cpu")) if device.kind != CPU]
+        return [device for device in worker.devices("cpu") if device.kind != CPU]
 
 
 def _cause(code: int) -> str:

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from dsd_core.errors import PeerLost
 from dsd_core.speculation.images import PlacedImages
 from dsd_engine.llama_cpp.kv_cache.branches import SessionTree
-from dsd_engine.llama_cpp.passes.image_inputs import ImageInputs
+from dsd_engine.llama_cpp.kv_cache.image_inputs import ImageInputs
 from dsd_engine.model.interface import SessionKvCache
 
 MAX_SAVED_INPUTS = 1024

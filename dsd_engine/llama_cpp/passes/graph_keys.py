@@ -7,7 +7,7 @@ from dsd_core.errors import PeerLost, TimedOut
 from dsd_engine.llama_cpp.ipc.messages import Message
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
 from dsd_engine.llama_cpp.ipc.requests import Request, UseGraphKeys
-from dsd_engine.llama_cpp.planning.devices import Device
+from dsd_engine.llama_cpp.native.devices import Device
 from dsd_engine.model.load_attempt import raise_if_abandoned
 from dsd_engine.model.output_error import TOLERANCE
 from dsd_engine.weights.gguf.llama_version import V1_0, LlamaVersion

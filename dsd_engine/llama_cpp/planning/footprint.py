@@ -13,8 +13,8 @@ from dsd_core.planning.memory.layout import PASS_ROWS
 from dsd_core.planning.memory.model_parts import Ends, LayerParts, ModelParts
 from dsd_core.planning.memory.packing import Demand
 from dsd_engine.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS
+from dsd_engine.llama_cpp.native.devices import CPU, Device
 from dsd_engine.llama_cpp.native.tensor_names import EXPERTS, FEED_FORWARD
-from dsd_engine.llama_cpp.planning.devices import CPU, Device
 from dsd_engine.llama_cpp.sliding_window import max_window_tokens
 from dsd_engine.llama_cpp.span import INITIAL_SEQUENCES
 from dsd_engine.model.memory_options import KV_CACHE_BITS, MemoryOptions

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from dsd_core.planning.memory.hardware import CPU_BYTES_PER_SECOND, GPU_BYTES_PER_SECOND, Gpu, Hardware
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
-from dsd_engine.llama_cpp.planning.devices import CPU, INTEGRATED, Device, choose_all, devices_in, lists_cpu
+from dsd_engine.llama_cpp.native.devices import CPU, INTEGRATED, Device, choose_all, lists_cpu
 from dsd_engine.model import host_memory
 from dsd_engine.model.host_memory import without_headroom
 
@@ -47,7 +47,7 @@ class MachineMemory:
     def probe(cls, wanted: str) -> "MachineMemory":
         """Ask llama.cpp for its devices. Raises UsageError if it is not installed."""
         with closing(WorkerProcess.start()) as worker:
-            return cls.of(wanted, devices_in(worker.ask("devices", wanted=wanted)))
+            return cls.of(wanted, worker.devices(wanted))
 
     @property
     def cpu(self) -> Device:

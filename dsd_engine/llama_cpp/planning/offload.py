@@ -7,7 +7,7 @@ from typing import Any
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.planning.memory.layout import PASS_ROWS
-from dsd_engine.llama_cpp.planning.devices import CPU, Device
+from dsd_engine.llama_cpp.native.devices import CPU, Device
 from dsd_engine.llama_cpp.planning.machine import dedicated_bytes, pages_out
 from dsd_engine.model.host_memory import available_bytes, total_bytes, without_headroom
 from dsd_engine.model.memory_options import MemoryOptions

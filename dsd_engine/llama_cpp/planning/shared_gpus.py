@@ -4,12 +4,12 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 
-from dsd_engine.llama_cpp.drafter.loan import borrow
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
-from dsd_engine.llama_cpp.planning.devices import GPU, Device, devices_in
+from dsd_engine.llama_cpp.loans.drafter import borrow
+from dsd_engine.llama_cpp.loans.projector import drafter_loan, projector_loan, recalled
+from dsd_engine.llama_cpp.native.devices import GPU, Device
+from dsd_engine.llama_cpp.native.other_processes import nvml_memory
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
-from dsd_engine.llama_cpp.planning.other_processes import nvml_memory
-from dsd_engine.llama_cpp.projector.loan import drafter_loan, projector_loan, recalled
 
 MAX_DESKTOP_BYTES = 5 << 29
 """The most that a desktop and the driver take of a GPU, 2.5 GiB. Windows was reported to leave 10 GiB of an RTX 3060's 12."""
@@ -59,7 +59,7 @@ def probe_beside(planned: MachineMemory, own_bytes: Mapping[str, int]) -> Machin
     with closing(WorkerProcess.start()) as worker:
         with suppress(OSError):
             borrow(projector_loan(), worker, "a KV cache needs the GPU")
-        devices = devices_in(worker.ask("devices", wanted=planned.wanted))
+        devices = worker.devices(planned.wanted)
     return _with_more(replace(planned, devices=tuple(devices)), own_bytes)
 
 

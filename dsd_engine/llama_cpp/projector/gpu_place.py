@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from functools import partial
 
 from dsd_core.sizes import format_bytes
-from dsd_engine.llama_cpp.drafter.loan import borrow, is_borrowed
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
-from dsd_engine.llama_cpp.planning.devices import CPU, Device, choose, devices_in
-from dsd_engine.llama_cpp.projector.loan import drafter_loan, projector_loan, recalled, wait_until_lent
+from dsd_engine.llama_cpp.loans.drafter import borrow, is_borrowed
+from dsd_engine.llama_cpp.loans.projector import drafter_loan, projector_loan, recalled, wait_until_lent
+from dsd_engine.llama_cpp.native.devices import CPU, Device, choose
 
 HEADROOM_BYTES = 512 << 20
 """The free GPU memory that a projector needs beyond its weights, for its compute buffer and the passes of a node beside it."""
@@ -56,7 +56,7 @@ class GpuPlace:
         self._drafter_recall.close()
 
     def _on_emptiest_gpu(self, worker: WorkerProcess, weight_bytes: int) -> Place | None:
-        gpu = choose(devices_in(worker.ask("devices", wanted="auto")), "auto")
+        gpu = choose(worker.devices("auto"), "auto")
         free_bytes = 0 if gpu.kind == CPU else gpu.free_bytes - gpu.kept_free_bytes
         for_weights = free_bytes - HEADROOM_BYTES
         least_weights = weight_bytes if gpu.shares_host_memory else 0
@@ -67,4 +67,4 @@ class GpuPlace:
 
 
 def _free_bytes(worker: WorkerProcess) -> int:
-    return sum(device.free_bytes for device in devices_in(worker.ask("devices", wanted="auto")) if device.kind != CPU)
+    return sum(device.free_bytes for device in worker.devices("auto") if device.kind != CPU)

@@ -187,7 +187,7 @@ class GgufProjector:
     def _start_with(self, path: Path, *, may_use_gpu: bool) -> WorkerProcess:
         try:
             worker = self._spawn(path)
-            has_gpu = len(worker.ask("devices", wanted="cpu").fields["devices"]) > 1
+            has_gpu = len(worker.devices("cpu")) > 1
             self._is_on_gpu = may_use_gpu and has_gpu
             place = self._place.find(worker, os.path.getsize(self._request["path"])) if self._is_on_gpu else None
             if self._is_on_gpu and place is None:

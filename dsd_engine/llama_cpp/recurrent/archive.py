@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from dsd_core.speculation.images import Embedding, Image
 from dsd_engine.llama_cpp.ipc.requests import CELLS, STATE, WHOLE
 from dsd_engine.llama_cpp.kv_cache.archive import PARENT_BLOCKS, Archived, estimated_bytes
-from dsd_engine.llama_cpp.passes.image_inputs import ImageInputs
+from dsd_engine.llama_cpp.kv_cache.image_inputs import ImageInputs
 from dsd_engine.llama_cpp.recurrent.checkpoints import Checkpoint
 from dsd_engine.llama_cpp.recurrent.pool import SequencePool
 from dsd_engine.llama_cpp.recurrent.states import StateTree

@@ -14,9 +14,9 @@ from dsd_engine.llama_cpp.ipc.messages import RollbackRefused
 from dsd_engine.llama_cpp.ipc.requests import Free, RestoreStates, SaveStates
 from dsd_engine.llama_cpp.kv_cache.archive import Archived, LlamaArchive
 from dsd_engine.llama_cpp.kv_cache.branches import SessionTree
+from dsd_engine.llama_cpp.kv_cache.image_inputs import ImageInputs
 from dsd_engine.llama_cpp.kv_cache.occupancy import CacheSize
 from dsd_engine.llama_cpp.kv_cache.session_kv import LlamaSessionCache, require_open
-from dsd_engine.llama_cpp.passes.image_inputs import ImageInputs
 from dsd_engine.llama_cpp.passes.session_frame import SessionFrame
 from dsd_engine.llama_cpp.recurrent.archive import archived_tree, restored_tree
 from dsd_engine.llama_cpp.recurrent.checkpoints import Checkpoint

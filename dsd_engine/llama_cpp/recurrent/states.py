@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from dsd_engine.llama_cpp.kv_cache.branches import BranchToken, NewTokens, SessionTree, common_ancestor, is_on_path
-from dsd_engine.llama_cpp.passes.image_inputs import ImageInputs
+from dsd_engine.llama_cpp.kv_cache.image_inputs import ImageInputs
 from dsd_engine.llama_cpp.recurrent.checkpoints import Checkpoints
 from dsd_engine.llama_cpp.recurrent.pool import SequencePool, State
 from dsd_engine.llama_cpp.recurrent.saved_inputs import SavedInputs

@@ -37,11 +37,11 @@ from dsd_engine.llama_cpp.ipc.requests import (
     UseGraphKeys,
     UseThreads,
 )
+from dsd_engine.llama_cpp.native.devices import CPU, choose_all
 from dsd_engine.llama_cpp.native.layouts import set_yarn
 from dsd_engine.llama_cpp.native.library import Library, metadata_of
 from dsd_engine.llama_cpp.native.linked_stream import load_model
 from dsd_engine.llama_cpp.passes.pass_limit import halved_rows
-from dsd_engine.llama_cpp.planning.devices import CPU, choose_all
 from dsd_engine.llama_cpp.worker.batch import PassPlan, memory_at
 from dsd_engine.llama_cpp.worker.batch_invariance import AppendOnlyCache, use_reference_kernels
 from dsd_engine.llama_cpp.worker.batched_copies import CopyBatcher

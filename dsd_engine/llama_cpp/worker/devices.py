@@ -7,9 +7,9 @@ from dataclasses import astuple, replace
 from dsd_engine.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_engine.llama_cpp.native import backend_libraries
 from dsd_engine.llama_cpp.native.cpu_kernels import describe_kernels
+from dsd_engine.llama_cpp.native.devices import ACCELERATOR, CPU, GPU, INTEGRATED, Device, names_in
 from dsd_engine.llama_cpp.native.library import Library
-from dsd_engine.llama_cpp.planning.devices import ACCELERATOR, CPU, GPU, INTEGRATED, Device, names_in
-from dsd_engine.llama_cpp.planning.other_processes import (
+from dsd_engine.llama_cpp.native.other_processes import (
     KEPT_FREE_BYTES,
     MetalMemory,
     bus_id_of,

@@ -1,7 +1,7 @@
 """The free memory of a span's GPUs, as its worker sees it."""
 
+from dsd_engine.llama_cpp.native.devices import CPU, Device, choose_all
 from dsd_engine.llama_cpp.native.library import Library
-from dsd_engine.llama_cpp.planning.devices import CPU, Device, choose_all
 from dsd_engine.llama_cpp.worker.devices import devices_of
 from dsd_engine.llama_cpp.worker.error_log import log_error
 from dsd_engine.model.host_memory import MAX_HEADROOM_BYTES

@@ -10,10 +10,10 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from dsd_engine.llama_cpp.native.devices import CPU, Device
 from dsd_engine.llama_cpp.native.library import OnProgress
 from dsd_engine.llama_cpp.native.private_abi import ALLOC_BUFFER, BUFFER_TYPE_POINTERS, GET_NAME
 from dsd_engine.llama_cpp.native.tensor_names import EXPERTS, FEED_FORWARD
-from dsd_engine.llama_cpp.planning.devices import CPU, Device
 from dsd_engine.model.host_memory import private_block, release_pages
 
 LAZY_MODE_ON = 2

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from dsd_engine.llama_cpp.native.devices import ACCELERATOR
 from dsd_engine.llama_cpp.native.layouts import RELEASES
 from dsd_engine.llama_cpp.native.library import Library
 from dsd_engine.llama_cpp.native.private_abi import DEVICE_REGISTRY, SUPPORTS_OP
-from dsd_engine.llama_cpp.planning.devices import ACCELERATOR
 from dsd_engine.llama_cpp.worker.blas import SupportsOp, restrict_blas
 
 REGISTRY = 0xB1A5

@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 
 from dsd_core.sizes import GIB, MIB
-from dsd_engine.llama_cpp.drafter import loan
-from dsd_engine.llama_cpp.drafter.loan import BORROWED, DrafterLoan, borrow, is_reclaimed
-from dsd_engine.llama_cpp.projector.loan import recalled
+from dsd_engine.llama_cpp.loans import drafter as loan
+from dsd_engine.llama_cpp.loans.drafter import BORROWED, DrafterLoan, borrow, is_reclaimed
+from dsd_engine.llama_cpp.loans.projector import recalled
 from dsd_engine.weights.retention.lease import Lease
 
 

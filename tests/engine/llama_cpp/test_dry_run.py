@@ -3,8 +3,8 @@
 import pytest
 
 from dsd_core.errors import InvalidWeights, UnsupportedModel
-from dsd_engine.llama_cpp.planning.dry_run import require_loadable, require_loadable_head
 from dsd_engine.llama_cpp.source import find
+from dsd_engine.llama_cpp.trials.dry_run import require_loadable, require_loadable_head
 from dsd_engine.loader.capabilities import with_draft_head
 from testbed.emulation.random_gguf import byte_tokenizer
 from tests.engine.llama_cpp.heads.tiny_heads import block_head_for, tiny_target

@@ -11,7 +11,7 @@ from dsd_core.planning.memory.hardware import Gpu, Hardware
 from dsd_core.planning.memory.memory_plan import MemoryPlanner
 from dsd_core.planning.memory.workload import Workload
 from dsd_core.planning.partition.placement import Resources, choose_span
-from dsd_engine.llama_cpp.planning.devices import GPU, Device
+from dsd_engine.llama_cpp.native.devices import GPU, Device
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import find
 from dsd_engine.model.memory_options import MemoryOptions

@@ -14,8 +14,8 @@ import pytest
 from dsd_core.errors import UsageError
 from dsd_engine.llama_cpp.native import library
 from dsd_engine.llama_cpp.native.cpu_kernels import disable_amx
+from dsd_engine.llama_cpp.native.devices import ACCELERATOR, CPU, GPU, INTEGRATED, Device, choose
 from dsd_engine.llama_cpp.native.layouts import RELEASES
-from dsd_engine.llama_cpp.planning.devices import ACCELERATOR, CPU, GPU, INTEGRATED, Device, choose
 from dsd_engine.llama_cpp.worker.devices import _plain_name, devices_of
 from dsd_engine.llama_cpp.worker.gpu_memory import GpuMemory
 

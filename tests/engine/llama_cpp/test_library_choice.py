@@ -11,7 +11,7 @@ from dsd_core.errors import UsageError
 from dsd_engine.llama_cpp.ipc import process
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess, preferred_library
 from dsd_engine.llama_cpp.native import library
-from dsd_engine.llama_cpp.planning.devices import GPU, Device
+from dsd_engine.llama_cpp.native.devices import GPU, Device
 
 
 def compiled(path: Path, source: str, *linked: object) -> Path:

@@ -11,8 +11,8 @@ import pytest
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.planning.memory.layout import GpuShare, MemoryLayout
+from dsd_engine.llama_cpp.native.devices import CPU, GPU, INTEGRATED, Device, choose_all
 from dsd_engine.llama_cpp.planning import offload
-from dsd_engine.llama_cpp.planning.devices import CPU, GPU, INTEGRATED, Device, choose_all
 from dsd_engine.llama_cpp.planning.offload import Offload, split_layers
 from dsd_engine.llama_cpp.worker.tensor_placement import BUFFER_TYPE_POINTERS, TensorPlacement
 from dsd_engine.model import host_memory

@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 from dsd_core.errors import DsdError
 from dsd_core.wire.hidden import HiddenStates
 from dsd_engine.llama_cpp import source
+from dsd_engine.llama_cpp.native.devices import CPU, Device
 from dsd_engine.llama_cpp.native.library import find
-from dsd_engine.llama_cpp.planning.devices import CPU, Device
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.span import LlamaSpan
 from dsd_engine.model.interface import Output, SessionKvCache, TreeRows

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from dsd_engine.llama_cpp import span as span_module
-from dsd_engine.llama_cpp.heads.source import find_head
+from dsd_engine.llama_cpp.head_source import find_head
 from dsd_engine.llama_cpp.source import find
 from dsd_engine.model.interface import TreeRows, compute_alone
 from dsd_engine.weights.gguf import span_files

@@ -9,7 +9,7 @@ import pytest
 
 from dsd_core.planning.memory.layout import GpuShare, MemoryLayout
 from dsd_core.speculation.drafting import vocabulary_ranges
-from dsd_engine.llama_cpp.heads.source import find_head
+from dsd_engine.llama_cpp.head_source import find_head
 from dsd_engine.model.memory_options import MemoryOptions
 from dsd_node.uplink import links
 from testbed.emulation.cuda.miniature import LIKELY_TOKENS, MODEL

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from dsd_core.errors import PeerLost, UsageError
-from dsd_engine.llama_cpp.heads.source import find_head
+from dsd_engine.llama_cpp.head_source import find_head
 from dsd_engine.loader.find import find_model
 from dsd_engine.model.interface import TreeRows, compute_alone
 from dsd_engine.weights import toy_model

@@ -8,7 +8,8 @@ import httpx
 import pytest
 
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
-from dsd_engine.llama_cpp.planning import other_processes, shared_gpus
+from dsd_engine.llama_cpp.native import other_processes
+from dsd_engine.llama_cpp.planning import shared_gpus
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
 from dsd_engine.loader.find import find_model
 from dsd_node import shortage

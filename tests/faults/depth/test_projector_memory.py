@@ -11,9 +11,9 @@ import pytest
 
 from dsd_core.errors import DsdError
 from dsd_engine.llama_cpp.drafter.loading import has_given_way, start_worker
-from dsd_engine.llama_cpp.drafter.loan import borrow
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
-from dsd_engine.llama_cpp.projector.loan import projector_loan
+from dsd_engine.llama_cpp.loans.drafter import borrow
+from dsd_engine.llama_cpp.loans.projector import projector_loan
 from dsd_engine.llama_cpp.projector.source import find_projector
 from dsd_engine.loader.find import find_model
 from dsd_engine.model.compute_thread import ComputeThread

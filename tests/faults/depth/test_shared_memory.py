@@ -9,9 +9,9 @@ import pytest
 from dsd_core.errors import OutOfCapacity
 from dsd_core.membership.record import REQUEST_SHARE
 from dsd_engine.llama_cpp.kv_cache.occupancy import CELL_STEP
-from dsd_engine.llama_cpp.planning.devices import GPU, INTEGRATED, Device
+from dsd_engine.llama_cpp.native.devices import GPU, INTEGRATED, Device
+from dsd_engine.llama_cpp.native.other_processes import FULL_CARD_BYTES
 from dsd_engine.llama_cpp.planning.offload import Offload
-from dsd_engine.llama_cpp.planning.other_processes import FULL_CARD_BYTES
 from dsd_engine.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
 from dsd_engine.llama_cpp.span import INITIAL_CELLS
 from dsd_engine.llama_cpp.worker import gpu_memory

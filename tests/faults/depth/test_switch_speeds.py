@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from dsd_core.system.tasks import in_background
-from dsd_engine.llama_cpp.planning import device_speeds
+from dsd_engine.llama_cpp.trials import device_speeds
 from dsd_node.placement.serving_plan import plan_serving
 from dsd_node.placement.speed_test import measure_speed_beside
 from testbed.emulation.virtual_gpu.card import GIB

@@ -5,7 +5,7 @@ from contextlib import closing
 import numpy as np
 import pytest
 
-from dsd_engine.llama_cpp.heads.source import find_head
+from dsd_engine.llama_cpp.head_source import find_head
 from dsd_engine.llama_cpp.ipc.bfloat16 import from_bfloat16
 from tests.engine.llama_cpp.heads.tiny_heads import (
     BLOCK,

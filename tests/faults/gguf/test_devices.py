@@ -18,7 +18,7 @@ from dsd_client.cli.emulation.local_swarm import LocalSwarm, spans
 from dsd_client.swarm.client import SwarmClient
 from dsd_core.errors import PeerLost, UsageError
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
-from dsd_engine.llama_cpp.planning.devices import CPU, devices_in
+from dsd_engine.llama_cpp.native.devices import CPU
 from dsd_engine.llama_cpp.span import LlamaSpan
 from tests.conftest import Reference
 from tests.faults.gguf.test_smollm2 import LAYERS, MODEL, MODES, SAMPLINGS, reference_of
@@ -32,7 +32,7 @@ NEW = 16
 def device(smollm2: str) -> str:
     try:
         with closing(WorkerProcess.start()) as worker:
-            found = [device.name for device in devices_in(worker.ask("devices")) if device.kind != CPU]
+            found = [device.name for device in worker.devices("all") if device.kind != CPU]
     except UsageError as error:
         pytest.skip(str(error))
     if not found:

@@ -14,9 +14,9 @@ from dsd_core.errors import UsageError
 from dsd_core.planning.memory.memory_plan import LARGE_PASS_ROWS
 from dsd_core.planning.memory.packing import Demand, Packer
 from dsd_engine.llama_cpp.native import library
-from dsd_engine.llama_cpp.planning.dry_run import require_loadable
 from dsd_engine.llama_cpp.planning.footprint import Footprint
 from dsd_engine.llama_cpp.source import find
+from dsd_engine.llama_cpp.trials.dry_run import require_loadable
 from dsd_engine.model.memory_options import MemoryOptions
 from dsd_engine.weights.gguf.recurrent import STATES_PER_SESSION, reserved_states
 from dsd_engine.weights.gguf.weights import Weights

@@ -5,7 +5,7 @@ from functools import cache
 import pytest
 
 from dsd_engine.llama_cpp.native import library
-from dsd_engine.llama_cpp.planning import device_speeds
+from dsd_engine.llama_cpp.trials import device_speeds
 from dsd_engine.loader.find import find_model
 from dsd_engine.model.memory_options import MemoryOptions
 from dsd_engine.model.output_error import TOLERANCE, relative_error

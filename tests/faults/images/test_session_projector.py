@@ -13,7 +13,7 @@ from dsd_client.processing.images.encoder import ImageEncoder
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, UsageError
 from dsd_core.system.tasks import cancel_all
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
-from dsd_engine.llama_cpp.planning.devices import GPU
+from dsd_engine.llama_cpp.native.devices import GPU
 from dsd_engine.llama_cpp.projector.source import find_projector, image_support, local_projector
 from dsd_engine.loader.find import find_model
 from dsd_engine.weights.gguf import span_files

@@ -22,7 +22,7 @@ from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.transport import Secure
 from dsd_core.system.install_command import install_command
 from dsd_core.wire.v1 import peer_pb2
-from dsd_engine.llama_cpp.planning.devices import GPU, Device
+from dsd_engine.llama_cpp.native.devices import GPU, Device
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.pytorch import cuda_graphs, graph_plan
 from dsd_engine.pytorch.kv_cache import SlotWriter

@@ -10,12 +10,12 @@ import pytest
 from dsd_core.errors import OutOfCapacity
 from dsd_core.planning.memory.layout import MemoryLayout
 from dsd_core.planning.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT
-from dsd_engine.llama_cpp.planning import device_speeds
-from dsd_engine.llama_cpp.planning.devices import CPU, GPU, INTEGRATED, Device
+from dsd_engine.llama_cpp.native.devices import CPU, GPU, INTEGRATED, Device
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
 from dsd_engine.llama_cpp.planning.offload import Offload
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import find
+from dsd_engine.llama_cpp.trials import device_speeds
 from dsd_engine.loader import memory_planning
 from dsd_engine.loader.siblings import DrafterSize
 from dsd_engine.model.memory_options import MemoryOptions

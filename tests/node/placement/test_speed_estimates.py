@@ -7,7 +7,7 @@ import pytest
 
 from dsd_core.membership.record import PlacementInfo
 from dsd_core.planning.partition.members import Speed
-from dsd_engine.llama_cpp.planning import device_speeds
+from dsd_engine.llama_cpp.trials import device_speeds
 from dsd_node.placement.speed_test import scaled_speed
 from dsd_node.switching import follower
 from tests.engine.weights.gguf.real_sizes import qwen3_30b_a3b

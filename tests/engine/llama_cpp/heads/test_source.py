@@ -5,8 +5,8 @@ from unittest.mock import Mock
 import pytest
 
 from dsd_core.errors import InvalidWeights, ModelNotFound, UnsupportedModel
-from dsd_engine.llama_cpp.heads import source
-from dsd_engine.llama_cpp.heads.source import find_head, head_file_for
+from dsd_engine.llama_cpp import head_source as source
+from dsd_engine.llama_cpp.head_source import find_head, head_file_for
 from dsd_engine.llama_cpp.source import find
 from tests.engine.llama_cpp.heads.tiny_heads import eagle3_for, header_only_target
 from tests.engine.weights.gguf.hub import REPOSITORY, serving

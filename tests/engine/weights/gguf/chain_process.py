@@ -17,12 +17,12 @@ from numpy.typing import NDArray
 from dsd_core.errors import DsdError
 from dsd_engine.llama_cpp.ipc.messages import Message
 from dsd_engine.llama_cpp.ipc.pass_plan import pack_plan
+from dsd_engine.llama_cpp.native.devices import CPU, Device
 from dsd_engine.llama_cpp.native.library import Library, OnLog, open_library
 from dsd_engine.llama_cpp.native.library import find as find_library
-from dsd_engine.llama_cpp.planning.devices import CPU, Device
-from dsd_engine.llama_cpp.planning.dry_run import require_loadable
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import GgufModel, find
+from dsd_engine.llama_cpp.trials.dry_run import require_loadable
 from dsd_engine.llama_cpp.worker import context
 from dsd_engine.weights.gguf import span_files
 from dsd_engine.weights.gguf.span_file import SpanFile

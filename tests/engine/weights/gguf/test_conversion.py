@@ -362,7 +362,7 @@ def test_concurrent_conversions_share_one_span_file_and_import_no_torch(tiny: Ti
         import sys
         from dsd_engine.llama_cpp.runtime import GgufRuntime
         from dsd_engine.llama_cpp.source import find
-        from dsd_engine.llama_cpp.planning.devices import CPU, Device
+        from dsd_engine.llama_cpp.native.devices import CPU, Device
         model = find({f"{tiny.directory}:Q8_0"!r})
         file, lease = GgufRuntime(Device("cpu", "", CPU, 0, 0, 0), model.shape, model.weights, model.cutter).span_file(range(4))
         print(file.path, {{"torch", "transformers"}} & set(sys.modules))

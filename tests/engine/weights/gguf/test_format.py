@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from dsd_core.errors import DsdError, InvalidWeights, UnsupportedModel
-from dsd_engine.llama_cpp.planning.devices import CPU, Device
+from dsd_engine.llama_cpp.native.devices import CPU, Device
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import find
 from dsd_engine.weights.gguf import format as gguf_format

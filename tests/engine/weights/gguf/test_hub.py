@@ -7,7 +7,7 @@ import pytest
 from huggingface_hub import close_session, constants
 
 from dsd_core.errors import DsdError, InvalidWeights, ModelNotFound
-from dsd_engine.llama_cpp.planning.devices import CPU, Device
+from dsd_engine.llama_cpp.native.devices import CPU, Device
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import GgufModel, find
 from dsd_engine.weights.gguf.format import read_header

@@ -15,7 +15,7 @@ from huggingface_hub import constants
 
 from dsd_core.errors import InvalidWeights, StorageFull
 from dsd_core.system.storage_errors import DiskShortage
-from dsd_engine.llama_cpp.planning.devices import CPU, Device
+from dsd_engine.llama_cpp.native.devices import CPU, Device
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import find
 from dsd_engine.weights.gguf import span_files

@@ -12,7 +12,7 @@ from huggingface_hub import constants
 
 from dsd_core.errors import InvalidWeights, StorageFull, UsageError
 from dsd_engine.llama_cpp.native import linked_stream
-from dsd_engine.llama_cpp.planning.devices import CPU, Device
+from dsd_engine.llama_cpp.native.devices import CPU, Device
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import find
 from dsd_engine.weights.disk.stored_models import remove_model, stored_models

@@ -20,7 +20,7 @@ from dsd_core.network.tls.known_peers import KnownPeers
 from dsd_core.network.transport import Secure
 from dsd_core.planning.needs import SwarmModel
 from dsd_core.release import PROTOCOL_VERSION
-from dsd_engine.llama_cpp.planning.devices import CPU, Device
+from dsd_engine.llama_cpp.native.devices import CPU, Device
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.loader.find import find_model
 from dsd_node.limits.quotas import Limits, Quotas

@@ -8,7 +8,7 @@ from statistics import fmean
 from typing import NamedTuple, TypeAlias
 
 from dsd_core.planning.memory.layout import TILE_ROWS
-from dsd_engine.llama_cpp.planning.devices import CPU, INTEGRATED, Device
+from dsd_engine.llama_cpp.native.devices import CPU, INTEGRATED, Device
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.model.host_memory import without_headroom

@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from dsd_core.errors import UsageError
-from dsd_engine.llama_cpp.ipc.messages import Message
 from dsd_engine.llama_cpp.native.installed_build import SETUP
 
 CPU, GPU, INTEGRATED, ACCELERATOR = 0, 1, 2, 3
@@ -83,8 +82,3 @@ def _preferred(devices: Sequence[Device]) -> list[Device]:
 
 def names_in(wanted: str) -> list[str]:
     return [name.strip().removesuffix(":0") for name in wanted.lower().split(",")]
-
-
-def devices_in(reply: Message) -> list[Device]:
-    """Parse a worker's reply to the `devices` request."""
-    return [Device(*row) for row in reply.fields["devices"]]

@@ -2,7 +2,7 @@
 
     KV cache  --recalls-->  projector  --recalls-->  draft model
 
-Each arrow is a pair of file locks, as in `drafter/loan.py`. They lie in the user's data directory, so they also work between a
+Each arrow is a pair of file locks, as in `loans/drafter.py`. They lie in the user's data directory, so they also work between a
 node and a client that know nothing of each other.
 """
 
@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from pathlib import Path
 
 from dsd_core.system import data_dirs
-from dsd_engine.llama_cpp.drafter.loan import POLL_SECONDS, RECLAIMED, RETURN_SECONDS, FreeBytes, Recall, is_reclaimed
+from dsd_engine.llama_cpp.loans.drafter import POLL_SECONDS, RECLAIMED, RETURN_SECONDS, FreeBytes, Recall, is_reclaimed
 from dsd_engine.weights.retention.lease import Lease
 
 DIRECTORY = "gpu-loans"

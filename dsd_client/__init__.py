@@ -42,10 +42,6 @@ from dsd_core.release import RELEASE
 __version__ = RELEASE
 
 if TYPE_CHECKING:
-    from dsd_client.chat.chat_answer import Call as Call
-    from dsd_client.chat.chat_answer import CallDelta as CallDelta
-    from dsd_client.chat.chat_answer import ChatAnswer as ChatAnswer
-    from dsd_client.chat.chat_answer import ChatChunk as ChatChunk
     from dsd_client.embeddings.results import RankedDocument as RankedDocument
     from dsd_client.processing.images.files import image_part as image_part
     from dsd_client.processing.message_types import ContentPart as ContentPart
@@ -61,6 +57,10 @@ if TYPE_CHECKING:
     from dsd_client.processing.results import Stats as Stats
     from dsd_client.processing.results import Token as Token
     from dsd_client.processing.results import Usage as Usage
+    from dsd_client.sdk.chat_answer import Call as Call
+    from dsd_client.sdk.chat_answer import CallDelta as CallDelta
+    from dsd_client.sdk.chat_answer import ChatAnswer as ChatAnswer
+    from dsd_client.sdk.chat_answer import ChatChunk as ChatChunk
     from dsd_client.sdk.chat_turn import ReasoningEffort as ReasoningEffort
     from dsd_client.sdk.client import Client as Client
     from dsd_client.sdk.history import History as History
@@ -86,10 +86,10 @@ if TYPE_CHECKING:
     from dsd_core.speculation.sampling.sampling import SamplingParams as SamplingParams
 
 _HOMES = {
-    "Call": "dsd_client.chat.chat_answer",
-    "CallDelta": "dsd_client.chat.chat_answer",
-    "ChatAnswer": "dsd_client.chat.chat_answer",
-    "ChatChunk": "dsd_client.chat.chat_answer",
+    "Call": "dsd_client.sdk.chat_answer",
+    "CallDelta": "dsd_client.sdk.chat_answer",
+    "ChatAnswer": "dsd_client.sdk.chat_answer",
+    "ChatChunk": "dsd_client.sdk.chat_answer",
     "RankedDocument": "dsd_client.embeddings.results",
     "image_part": "dsd_client.processing.images.files",
     "ContentPart": "dsd_client.processing.message_types",

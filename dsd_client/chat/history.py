@@ -13,8 +13,8 @@ from dsd_client.chat.image_marks import ImageMarks, encode_marked, images_in
 from dsd_client.chat.prompt_encoder import PromptEncoder
 from dsd_client.chat.prompt_settings import prompt_settings
 from dsd_client.chat.rendering import Ending, MessageOffsets, render_with_offsets
+from dsd_client.chat.saved_chat import SavedChat
 from dsd_client.chat.turns import SUSPECT_CHARACTERS_PER_TOKEN, Turns
-from dsd_client.chat_store.saved_chats import SavedChat
 from dsd_client.processing.control_tokens import ControlTokens
 from dsd_client.processing.detokenizer import Detokenizer
 from dsd_client.processing.images.encoder import ImageEncoder

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from dsd_client.chat.generator import TextGenerator
 from dsd_client.chat.history import REASONING, ChatHistory
 from dsd_client.chat.messages import FunctionTool, InvalidRequest, Message, has_image, to_template_messages
 from dsd_client.chat.old_reasoning import TokenLimits, shorten, without_old_reasoning
@@ -24,6 +23,7 @@ from dsd_client.processing.output.output_structure import OutputStructure
 from dsd_client.processing.reasoning_effort import BUDGET
 from dsd_client.processing.surrogates import replace_surrogates
 from dsd_client.processing.token_cache import TokenCache
+from dsd_client.swarm.client import SwarmClient
 from dsd_core.errors import ErrorText, UsageError
 from dsd_engine.chat.reasoning_formats import REASONING_TAGS, ReasoningTags
 from dsd_engine.chat.tool_formats import TAGGED, detect_tool_format
@@ -113,7 +113,7 @@ class ToolChoice:
 
 
 async def prepare_chat(
-    client: TextGenerator,
+    client: SwarmClient,
     messages: Sequence[Message],
     choice: ToolChoice,
     answer: Schema | None = None,
@@ -199,7 +199,7 @@ def _require_continuable(last: Message, *, is_constrained: bool) -> None:
         raise InvalidRequest("a message cannot be continued under a schema or a required call", param, "leave out one of them")
 
 
-async def _grammar_of_answer(client: TextGenerator, form: OutputFormat, answer: Schema) -> str:
+async def _grammar_of_answer(client: SwarmClient, form: OutputFormat, answer: Schema) -> str:
     try:
         if form.is_plain or (form.is_closed and not form.text):
             grammar = await asyncio.to_thread(schema_grammar, answer)
@@ -212,7 +212,7 @@ async def _grammar_of_answer(client: TextGenerator, form: OutputFormat, answer: 
 
 
 async def _grammar_of_calls(
-    client: TextGenerator, form: OutputFormat, choice: ToolChoice, answer: Schema | None
+    client: SwarmClient, form: OutputFormat, choice: ToolChoice, answer: Schema | None
 ) -> tuple[str, Mapping[str, Schema]]:
     """Return the grammar, and the schema that it enforces for each tool."""
     vocabulary = tag_ids(client.target.tokenizer)

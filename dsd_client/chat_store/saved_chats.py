@@ -6,9 +6,10 @@ So it can be steered and exported also with `--no-history`, and what a full disk
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
+from dsd_client.chat.saved_chat import SavedChat
 from dsd_client.chat_store.errors import ChatNotFound
 from dsd_client.chat_store.messages import messages_of, turn_of
 from dsd_client.chat_store.records import Answer, Chat, ChatHeader, Cut, Output, TokenState, Turn, new_id, title_of
@@ -20,25 +21,6 @@ from dsd_core.errors import DsdError
 SAVE_SECONDS = 1.0
 """How often a running answer is saved, and so how much of it a closed terminal can lose."""
 MESSAGES_PER_TURN = 2
-
-
-@dataclass(frozen=True, slots=True)
-class SavedChat:
-    """The state of a `ChatHistory`, from which it resumes token for token."""
-
-    manifest: str
-    """The manifest hash of the model that `tokens` belong to."""
-    system: str | None
-    messages: Sequence[Mapping[str, Any]]
-    """The messages, as `chat_store.messages` describes them."""
-    tokens: Sequence[int]
-    """The token ids of all prompts and completions so far."""
-    text: str
-    """The text of `tokens`, including the chat template's markup between turns."""
-    dropped: int = 0
-    """The number of oldest messages that prompts leave out."""
-    reasoning_from: int = 0
-    """The index of the first message whose reasoning prompts keep."""
 
 
 class OpenChat:

@@ -7,12 +7,12 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Literal, Unpack, cast, get_args
 
-from dsd_client.chat.chat_answer import Call, ChatAnswer, ChatChunk
 from dsd_client.chat.chat_arguments import message_dicts, read_tools
 from dsd_client.chat.schema_descriptions import outline
 from dsd_client.processing.message_types import Message, Messages, Tool
 from dsd_client.processing.reasoning_effort import reasoning_variables
 from dsd_client.processing.results import Usage
+from dsd_client.sdk.chat_answer import Call, ChatAnswer, ChatChunk
 from dsd_client.sdk.history import drop_old_turns, set_system
 from dsd_client.sdk.tool_runner import run_tool
 from dsd_client.swarm.arguments import FUNCTION, MAPPING, TEXT, WHOLE, CompletionOptions, check_request, require, require_known

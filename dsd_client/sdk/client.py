@@ -21,13 +21,15 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, ove
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_client.chat.chat_answer import ChatAnswer, ChatChunk
+from dsd_client.chat.documents.extractor import Extractor
 from dsd_client.chat.messages import InvalidRequest
 from dsd_client.embeddings.results import RankedDocument
 from dsd_client.processing.message_types import Message, Messages
 from dsd_client.processing.results import Chunk, PromptScores, Result
 from dsd_client.processing.target_model import TargetModel
 from dsd_client.sdk.batch import END, map_in_order
+from dsd_client.sdk.chat_answer import ChatAnswer, ChatChunk
+from dsd_client.sdk.chat_completion import stream_chat
 from dsd_client.sdk.chat_turn import BatchOptions, ChatOptions, ChatSettings, ChatTurn
 from dsd_client.sdk.concurrency_limit import ConcurrencyLimit, Slot
 from dsd_client.sdk.error_wording import naming_arguments
@@ -153,6 +155,7 @@ class Client:
         self._keeps_model = model is not None
         """Also set once the program may hold token ids, which would mean something else to another model."""
         self._watch: tuple[SwarmClient, ModelWatch] | None = None
+        self._documents = Extractor()
         self._retries = retries
         self._is_closed = False
 
@@ -302,7 +305,7 @@ class Client:
 
         def complete(messages: list[Message], options: dict[str, Any]) -> AsyncGenerator[ChatChunk, None]:
             def attempt(swarm: SwarmClient) -> AsyncGenerator[ChatChunk, None]:
-                return swarm.stream_chat(messages, deadline=deadline, **options)
+                return stream_chat(swarm, messages, documents=self._documents, deadline=deadline, **options)
 
             return self._request(attempt, deadline, is_streamed=is_streamed, slot=slot)
 

@@ -5,8 +5,8 @@ from typing import Any, Self
 
 from typing_extensions import TypeVar
 
-from dsd_client.chat.chat_answer import ChatAnswer, ChatChunk
 from dsd_client.processing.results import Chunk, Result
+from dsd_client.sdk.chat_answer import ChatAnswer, ChatChunk
 from dsd_core.errors import UsageError
 
 Item = TypeVar("Item")

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Generic, ParamSpec
 
 from typing_extensions import TypeVar
 
-from dsd_client.chat.chat_answer import ChatAnswer, ChatChunk
 from dsd_client.processing.message_types import Messages
 from dsd_client.processing.output.output_structure import OutputStructure
 from dsd_client.processing.results import Chunk, Result
 from dsd_client.processing.target_model import TargetModel
 from dsd_client.sdk.batch import END, require_inputs
 from dsd_client.sdk.blocking_calls import CLEANUP_SECONDS, BlockingCalls, read_by_caller
+from dsd_client.sdk.chat_answer import ChatAnswer, ChatChunk
 from dsd_client.sdk.chat_turn import BatchOptions, ChatOptions
 from dsd_client.sdk.client import Client
 from dsd_client.sdk.event_loop_thread import Errands, EventLoopThread

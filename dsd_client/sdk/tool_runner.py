@@ -10,9 +10,9 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future
 from typing import Any
 
-from dsd_client.chat.chat_answer import Call
 from dsd_client.chat.tools.results import MAX_ITEMS, UnfitResult, error_text, result_text
 from dsd_client.processing.message_types import Message
+from dsd_client.sdk.chat_answer import Call
 from dsd_client.sdk.event_loop_thread import ERRANDS
 from dsd_core.system.tasks import TaskSet
 

@@ -8,9 +8,8 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, Unpack, cast
+from typing import Self, Unpack
 
-from dsd_client.chat.documents.extractor import Extractor
 from dsd_client.processing.images.encoder import ImageEncoder
 from dsd_client.processing.images.prompt import ImagePrompt
 from dsd_client.processing.output.output_structure import OutputStructure
@@ -19,7 +18,6 @@ from dsd_client.processing.target_model import TargetModel
 from dsd_client.processing.token_cache import TokenCache
 from dsd_client.swarm.arguments import (
     FUNCTION,
-    MAPPING,
     TEXT,
     WHOLE,
     Request,
@@ -44,6 +42,7 @@ from dsd_client.swarm.drafters.choice import choose_drafter, draft_model_in, nam
 from dsd_client.swarm.drafters.draft_cache import DraftCacheSource
 from dsd_client.swarm.drafters.sizing import DrafterSizing
 from dsd_client.swarm.forks import closed, opened, require_own
+from dsd_client.swarm.open_request import OpenRequest
 from dsd_client.swarm.peers.draft_head import usable_head
 from dsd_client.swarm.peers.forgetting import forget_chats
 from dsd_client.swarm.peers.peer_view import PeerView, Survey, survey
@@ -75,10 +74,6 @@ from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.model.interface import Model
 from dsd_engine.weights.disk.sweeping import sweep_if_due
 
-if TYPE_CHECKING:
-    from dsd_client.chat.chat_answer import ChatAnswer, ChatChunk
-    from dsd_client.chat.chat_arguments import ChatMessage, Tool
-
 UNWINDING_SECONDS = 0.05
 """Seconds allowed for in-flight calls to release their closed connections."""
 CONTEXT_PROBE_SECONDS = 3.0
@@ -102,7 +97,6 @@ class SwarmClient:
 
     def __init__(self, config: ClientConfig) -> None:
         self.config = config
-        self.documents = Extractor()
         join = config.join.split() if isinstance(config.join, str) else texts_of("join", config.join)
         with as_usage_error("data_dir or trust cannot be used"):
             self._choice = SwarmChoice(join, config.model, config.data_dir, config.insecure_loopback, config.trust)
@@ -387,19 +381,19 @@ class SwarmClient:
         """Yield the chunks of a raw completion, and then its result. A running `deadline` replaces the option `timeout`."""
         request = Request.of(max_new_tokens, stop, options, self.target.sampling)
         limit, deadline = request.max_new_tokens or MAX_NEW_TOKENS, deadline or Deadline(request.timeout)
-        question = self.question(raw_prompt(prompt), max_new_tokens=limit, stop=request.stop, **request.options)
+        opening = self.open_request(raw_prompt(prompt), max_new_tokens=limit, stop=request.stop, **request.options)
         async with AsyncExitStack() as session:
-            chunks, answers = await deadline.wait(partial(session.enter_async_context, question))
+            running = await deadline.wait(partial(session.enter_async_context, opening))
             tokens: list[Token] = []
             try:
-                while chunk := await deadline.wait(lambda: anext(chunks, None)):
+                while chunk := await deadline.wait(lambda: anext(running, None)):
                     tokens += chunk.tokens
                     yield chunk
             except TimedOut as error:
                 error.text = error.text or "".join(token.text for token in tokens)
                 error.token_ids = error.token_ids or tuple(token.id for token in tokens)
                 raise
-            yield answers.result
+            yield running.result
 
     async def score(
         self,
@@ -426,48 +420,8 @@ class SwarmClient:
         wait = RequestWait(swarm, shape, self._timeout, self._absence_seconds, on_wait, caller)
         return await scorer.run(swarm, shape, wait, self._opener.prefixes_of(caller))
 
-    async def chat(self, messages: Sequence["ChatMessage"], **options: Any) -> "ChatAnswer[Any, Result]":
-        """Return the last answer of `stream_chat`."""
-        async for chunk in self.stream_chat(messages, **options):
-            answer = chunk.answer
-        return cast("ChatAnswer[Any, Result]", answer)
-
-    async def stream_chat(
-        self,
-        messages: Sequence["ChatMessage"],
-        *,
-        tools: Sequence["Tool"] = (),
-        tool_choice: "str | Tool | None" = None,
-        template: Mapping[str, Any] | None = None,
-        max_new_tokens: int | None = None,
-        stop: Sequence[str] = (),
-        truncates: bool = False,
-        deadline: Deadline | None = None,
-        **options: Unpack[RequestOptions],
-    ) -> AsyncGenerator["ChatChunk", None]:
-        """Stream one chat completion, whose calls are not run. A running `deadline` replaces the option `timeout`."""
-        from dsd_client.chat.chat_answer import chat  # Imported late: raw completions do not need it.
-
-        require(MAPPING, template=template)
-        request = Request.of(max_new_tokens, stop, options, self.target.sampling)
-        deadline, text = deadline or Deadline(request.timeout), ""
-        chunks = chat(
-            self, messages, tools, tool_choice, template or {}, request.max_new_tokens, request.stop, request.options,
-            truncates=truncates,
-        )  # fmt: skip
-        async with aclosing(chunks):
-            try:
-                while chunk := await deadline.wait(lambda: anext(chunks, None)):
-                    yield chunk
-                    if chunk.answer.result is not None:
-                        return
-                    text = chunk.answer.text
-            except TimedOut as error:
-                error.text = error.text or text
-                raise
-
     @asynccontextmanager
-    async def question(
+    async def open_request(
         self,
         prompt: str | Sequence[int],
         *,
@@ -478,12 +432,8 @@ class SwarmClient:
         settings: Mapping[str, int] | None = None,
         at_once: bool = True,
         **options: Unpack[ConversationOptions],
-    ) -> AsyncIterator[tuple[AsyncGenerator[Chunk, None], AnswerStream]]:
-        """Run one raw prompt (text or token ids) in its own session.
-
-        Yield the iterator of chunks, and the stream whose `result` is set when the iterator ends. For the other arguments, see
-        `AnswerStream.ask` and `conversation`.
-        """
+    ) -> AsyncIterator[OpenRequest]:
+        """Run one prompt (text or token ids) in its own session. `AnswerStream.ask` and `conversation` describe the rest."""
         tokens = prompt if isinstance(prompt, ImagePrompt) else await self._opener.tokens(prompt)
         positions, answer_at = len(tokens) + max_new_tokens, len(tokens)
         async with (
@@ -496,7 +446,7 @@ class SwarmClient:
                 )
             ) as chunks,
         ):
-            yield chunks, answers
+            yield OpenRequest(chunks, answers)
 
     @asynccontextmanager
     async def conversation(

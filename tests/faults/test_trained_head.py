@@ -108,13 +108,13 @@ async def test_failover_to_a_stage_without_a_head_keeps_the_output(swarm):
             return await pipeline(model, replace(wishes, failed=frozenset([stages[-1].name])), **options)
 
         client._swarm.pipeline = through_the_head_first
-        async with client.question(PROMPT, max_new_tokens=48, **FIXED) as (chunks, answers):
+        async with client.open_request(PROMPT, max_new_tokens=48, **FIXED) as request:
             for _ in range(3):
-                assert (await anext(chunks)).route[-1] == headed.address
+                assert (await anext(request)).route[-1] == headed.address
             headed.process.kill()
-            routes = [chunk.route[-1] async for chunk in chunks]
-    assert answers.result.token_ids == plain.token_ids
-    assert (routes[-1], answers.result.stats.reroutes, list(answers.result.stats.drafts)) == (lasts.addresses[1], 1, ["head"])
+            routes = [chunk.route[-1] async for chunk in request]
+    assert request.result.token_ids == plain.token_ids
+    assert (routes[-1], request.result.stats.reroutes, list(request.result.stats.drafts)) == (lasts.addresses[1], 1, ["head"])
 
 
 async def test_bench_reports_the_head(swarm, capsys):

@@ -8,6 +8,7 @@ import pytest
 import pytest_asyncio
 
 from dsd_client.swarm.client import SwarmClient
+from tests.client.chats import chat_answer
 from tests.conftest import InProcessSwarm, eventually
 from tests.engine.llama_cpp.recurrent.tiny_hybrid import TinyHybrid, tiny_hybrid
 from tests.node.conftest import open_raw
@@ -115,7 +116,7 @@ async def test_a_second_chat_resumes_from_the_end_of_the_system_prompt(client: S
     for question in ("High tide?", "When does the ferry leave?"):
         computed.clear()
         messages = [{"role": "system", "content": "You sail. " * 20}, {"role": "user", "content": question}]
-        answer = await client.chat(messages, max_tokens=1, speculation="off")
+        answer = await chat_answer(client, messages, max_tokens=1, speculation="off")
     assert 200 < answer.result.stats.cached_tokens == min(computed)
 
 

@@ -146,9 +146,9 @@ class User:
             prompt = [self.mark, *TIMED_TEXT]
             if len(prompt) + TIMED_TOKENS > context:
                 return None
-            async with client.question(prompt, max_new_tokens=TIMED_TOKENS) as (chunks, answers):
-                await self._read(request, prompt, TIMED_TOKENS, chunks)
-                stats = answers.result.stats
+            async with client.open_request(prompt, max_new_tokens=TIMED_TOKENS) as running:
+                await self._read(request, prompt, TIMED_TOKENS, running.chunks)
+                stats = running.result.stats
             if self._route and not stats.reroutes:
                 stages = tuple((each.name, load.model.name, load.layers, each.slowdown) for each, load in self._route.items())
                 return Timed(stages, stats.seconds - stats.seconds_to_first_token)

@@ -228,7 +228,7 @@ def _with_lookahead(mode: Mode, lookahead: int) -> Mode:
 async def _answer(client: SwarmClient, prompt: str | Sequence[int], mode: Mode, plan: Plan) -> Answer:
     options = ConversationOptions(sampling=plan.sampling, **mode.options)
     chat = prompt.chat if isinstance(prompt, Prompt) else None
-    request = client.question(
+    request = client.open_request(
         prompt,
         max_new_tokens=plan.tokens(mode),
         stop=(*plan.stop, *chat.stop) if chat else plan.stop,
@@ -238,10 +238,10 @@ async def _answer(client: SwarmClient, prompt: str | Sequence[int], mode: Mode, 
         **options,
     )
     commits: list[tuple[float, int]] = []
-    async with request as (chunks, answers):
-        async for chunk in chunks:
+    async with request as running:
+        async for chunk in running:
             commits.append((time.perf_counter(), len(chunk.tokens)))
-        result = answers.result
+        result = running.result
     started, first_tokens = commits[0]
     seconds = commits[-1][0] - started
     is_correct = _grade(prompt, result) if isinstance(prompt, Prompt) else None

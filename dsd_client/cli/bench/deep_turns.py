@@ -85,12 +85,12 @@ class _Conversation:
         with suppress(TimeoutError):
             async with (
                 asyncio.timeout(None) as limit,
-                self._client.question(chat.prompt, max_new_tokens=tokens, **options) as (chunks, answers),
+                self._client.open_request(chat.prompt, max_new_tokens=tokens, **options) as request,
             ):
-                async for _ in chunks:
+                async for _ in request:
                     if limit.when() is None:
                         limit.reschedule(asyncio.get_running_loop().time() + MAX_DECODE_SECONDS)
-        return answers.result.stats
+        return request.result.stats
 
 
 def _own_code() -> str:

@@ -215,9 +215,9 @@ class TimedRun:
         with suppress(TimeoutError):
             async with (
                 asyncio.timeout_at(deadline) as limit,
-                client.question(prompt, max_new_tokens=tokens, **options) as (chunks, answers),
+                client.open_request(prompt, max_new_tokens=tokens, **options) as request,
             ):
-                async for chunk in chunks:
+                async for chunk in request:
                     now, count = clock(), count + len(chunk.tokens)
                     if not commits:
                         limit.reschedule(now + decode_seconds(deadline - now, now - started, waiting))
@@ -225,7 +225,7 @@ class TimedRun:
                     self.has_changed_route |= bool(self.route) and client.peers_at(chunk.route) != client.peers_at(self.route)
         if not count:
             return None
-        return Timing(commits, answers.result, is_cut=limit.expired() and count < tokens)
+        return Timing(commits, request.result, is_cut=limit.expired() and count < tokens)
 
 
 def _between(before: GraphCounts, after: GraphCounts) -> GraphCounts:

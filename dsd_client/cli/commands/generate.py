@@ -14,8 +14,8 @@ from dsd_client.cli.terminal.prefill_line import PrefillLine
 from dsd_client.processing.results import Chunk, Stats
 from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.config import ClientConfig
+from dsd_client.swarm.open_request import OpenRequest
 from dsd_client.swarm.own_node import is_served_for, wake_own_node
-from dsd_client.swarm.session.output_stream import AnswerStream
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.speculation.events import FinishReason
 from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, read_text
@@ -30,7 +30,7 @@ async def generate(
     client = SwarmClient(ClientConfig(**options.client))
     if client.is_public:
         await wake_own_node(lambda: is_served_for(SwarmClient(ClientConfig(**{**options.client, "drafter": "none"}))))
-    async with client, client.question(
+    async with client, client.open_request(
         prompt,
         max_new_tokens=options.max_new_tokens,
         stop=options.stop,
@@ -41,19 +41,19 @@ async def generate(
         on_queue=progress.show_position,
         on_wait=progress.show_wait,
         **options.conversation,
-    ) as (chunks, answers):
+    ) as request:
         try:
             with showing_logs(progress.show_log):
-                async for chunk in chunks:
+                async for chunk in request:
                     progress.clear()
                     _show_chunk(chunk, form)
                     progress.follows_text = True
         except DsdError as error:
-            _show_interrupted(answers, error, form)
+            _show_interrupted(request, error, form)
             raise
         finally:
             progress.clear()
-        _show_result(answers, form, options.limit)
+        _show_result(request, form, options.limit)
 
 
 def read_schema(file: Path) -> Mapping[str, Any]:
@@ -86,24 +86,24 @@ def _show_chunk(chunk: Chunk, form: str | None) -> None:
         print(json.dumps(chunk.as_json()), flush=True)
 
 
-def _show_result(answers: AnswerStream, form: str | None, given_limit: int | None) -> None:
+def _show_result(request: OpenRequest, form: str | None, given_limit: int | None) -> None:
     if form is None:
         print(flush=True)
-        if answers.result.finish_reason is FinishReason.LENGTH and given_limit is None:
+        if request.result.finish_reason is FinishReason.LENGTH and given_limit is None:
             print("[The default token limit has cut the completion; raise --max-new-tokens.]", file=sys.stderr)
-        print(summary(answers.result.stats), file=sys.stderr)
+        print(summary(request.result.stats), file=sys.stderr)
     else:
-        print(json.dumps(answers.result.as_json()), flush=True)
+        print(json.dumps(request.result.as_json()), flush=True)
 
 
-def _show_interrupted(answers: AnswerStream, error: DsdError, form: str | None) -> None:
+def _show_interrupted(request: OpenRequest, error: DsdError, form: str | None) -> None:
     """Finish printing a completion that an error interrupted, so that the partial output is not lost."""
     if not error.token_ids:
         return
     if form is None:
         print(flush=True)
     else:
-        print(json.dumps(answers.result.as_json() | {"finish_reason": "error", "error": str(error)}), flush=True)
+        print(json.dumps(request.result.as_json() | {"finish_reason": "error", "error": str(error)}), flush=True)
 
 
 def summary(stats: Stats) -> str:

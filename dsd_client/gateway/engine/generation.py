@@ -317,7 +317,7 @@ class CompletionGroup:
         options["on_prefill"], options["on_encode"] = self._report_prefill, self._report_encoding
         options["on_wait"], options["on_queue"] = partial(self._report_wait, index), self._turns[index].on_queue
         route: Sequence[str] = ()
-        async with self._client.question(
+        async with self._client.open_request(
             request.prompts[index // request.choices],
             max_new_tokens=max_new_tokens or 1,  # A prefill always yields a token.
             stop=request.stop,
@@ -325,11 +325,11 @@ class CompletionGroup:
             structure=request.structure,
             settings=request.settings,
             **options,
-        ) as (chunks, answers):
-            async for chunk in chunks:
+        ) as running:
+            async for chunk in running:
                 route = chunk.route
                 await self._emit(index, chunk if max_new_tokens else Chunk((), chunk.route))
-            return Finished(index, answers.result if max_new_tokens else _without_tokens(answers.result), route)
+            return Finished(index, running.result if max_new_tokens else _without_tokens(running.result), route)
 
     async def _emit(self, index: int, chunk: Chunk) -> None:
         """Queue a chunk. A completion's first one carries the prompt's scores, and releases the prompt's other choices."""

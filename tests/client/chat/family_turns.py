@@ -6,12 +6,12 @@ from functools import cache
 
 import numpy as np
 
-from dsd_client.chat.chat_answer import ChatAnswer
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.processing.detokenizer import Detokenizer
 from dsd_client.processing.output.output_format import TAG, tag_ids
 from dsd_client.processing.output.output_parser import OutputParser
+from dsd_client.sdk.chat_answer import ChatAnswer
 from dsd_core.speculation.sampling.target import Grammar
 from dsd_engine.chat import tool_formats as forms
 from dsd_engine.chat.template_fallback import with_template_fallback

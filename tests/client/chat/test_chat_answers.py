@@ -13,6 +13,7 @@ from dsd_client import Call, FinishReason, SamplingParams, image_part
 from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.conversation_options import MAX_NEW_TOKENS
 from dsd_core.errors import UsageError
+from tests.client.chats import chat_answer, stream_chat
 from tests.conftest import build_model, build_tokenizer, save, swarm_of
 from tests.swarm_client import swarm_client
 
@@ -38,11 +39,11 @@ async def client(quiet: None, tmp_path_factory: pytest.TempPathFactory) -> Async
 
 
 async def test_a_schema_yields_a_parsed_value_unless_the_output_is_truncated(client: SwarmClient) -> None:
-    answer = await client.chat(HELLO, schema=Shells)
+    answer = await chat_answer(client, HELLO, schema=Shells)
     assert isinstance(answer.value, Shells)
     assert Shells.model_validate_json(answer.text) == answer.value
-    assert (await client.chat(HELLO, schema=Shells.model_json_schema())).value == answer.value.model_dump()
-    cut_off = await client.chat(HELLO, schema=Shells, max_new_tokens=2)
+    assert (await chat_answer(client, HELLO, schema=Shells.model_json_schema())).value == answer.value.model_dump()
+    cut_off = await chat_answer(client, HELLO, schema=Shells, max_new_tokens=2)
     assert cut_off.value is None
     assert cut_off.result is not None
     assert cut_off.result.finish_reason is FinishReason.LENGTH
@@ -57,7 +58,7 @@ async def test_a_failed_validator_raises_a_usage_error_with_the_text_and_its_own
             raise raised("too few")
 
     with pytest.raises(caught, match=r"^the answer does not validate \(.*too few.*\); ask again[^\n]*$") as failure:
-        await client.chat(HELLO, schema=Checked)
+        await chat_answer(client, HELLO, schema=Checked)
     error = failure.value
     assert (isinstance(error, UsageError), error.code) == (True, "usage_error")
     assert Shells.model_validate_json(error.text)
@@ -77,10 +78,10 @@ async def ask(client, prompt):
 SET_TOOL = {"type": "function", "function": {"name": "count", "parameters": {"a": {1}}}}
 ESCAPES = {
     "truncated call": (json.JSONDecodeError, lambda _: Call("1", "count", "{").values),
-    "model of a chat": (PydanticUserError, lambda client: client.chat(HELLO, schema=Unwritable)),
+    "model of a chat": (PydanticUserError, lambda client: chat_answer(client, HELLO, schema=Unwritable)),
     "model of a raw prompt": (PydanticUserError, lambda client: client.generate("mia", schema=Unwritable)),
-    "tool": (TypeError, lambda client: client.chat(HELLO, tools=[SET_TOOL])),
-    "template": (TypeError, lambda client: client.chat(HELLO, template={1: 2})),
+    "tool": (TypeError, lambda client: chat_answer(client, HELLO, tools=[SET_TOOL])),
+    "template": (TypeError, lambda client: chat_answer(client, HELLO, template={1: 2})),
     "caller": (UnicodeEncodeError, lambda client: client.generate("mia", caller="\ud800")),
     "top_k": (ValueError, lambda client: client.generate("mia", top_k=2**32)),
     "score": (TypeError, lambda client: client.score("mia has", start=None)),
@@ -107,27 +108,27 @@ def test_a_tools_result_that_json_cannot_hold_is_sent_as_python_writes_it():
 @pytest.mark.faults("core")
 async def test_chat_output_may_exceed_the_default_max_new_tokens(client: SwarmClient) -> None:
     long = "shell " * 300
-    answer = await client.chat(HELLO, schema={"const": long})
+    answer = await chat_answer(client, HELLO, schema={"const": long})
     assert answer.value == long
     assert answer.result is not None
     assert len(answer.result.tokens) > MAX_NEW_TOKENS
 
 
 async def test_streamed_chunks_add_up_to_the_non_streamed_text(client: SwarmClient) -> None:
-    whole = await client.chat(HELLO, max_new_tokens=12)
-    chunks = [chunk async for chunk in client.stream_chat(HELLO, max_new_tokens=12)]
+    whole = await chat_answer(client, HELLO, max_new_tokens=12)
+    chunks = [chunk async for chunk in stream_chat(client, HELLO, max_new_tokens=12)]
     assert len(chunks) > 2
     assert "".join(chunk.text for chunk in chunks) == chunks[-1].answer.text == whole.text != ""
     assert [chunk.answer.result is None for chunk in chunks] == [True] * (len(chunks) - 1) + [False]
 
 
 async def test_a_required_tool_call_is_valid_and_its_result_can_be_sent_back(client: SwarmClient) -> None:
-    answer = await client.chat(HELLO, tools=[COUNT], tool_choice="required")
+    answer = await chat_answer(client, HELLO, tools=[COUNT], tool_choice="required")
     [call] = answer.calls
     assert call.name == "count"
     assert Shells.model_validate(call.values)
     result = {"role": "tool", "tool_call_id": call.id, "content": json.dumps(call.values)}
-    assert (await client.chat([*HELLO, answer.message, result], tools=[COUNT], max_new_tokens=4)).result
+    assert (await chat_answer(client, [*HELLO, answer.message, result], tools=[COUNT], max_new_tokens=4)).result
 
 
 @pytest.mark.parametrize(
@@ -142,4 +143,4 @@ async def test_a_required_tool_call_is_valid_and_its_result_can_be_sent_back(cli
 )
 async def test_invalid_chat_arguments_are_refused_with_the_reason(client: SwarmClient, asked: Any, why: str) -> None:
     with pytest.raises(UsageError, match=why):
-        await client.chat(**{"messages": HELLO, **asked})
+        await chat_answer(client, **{"messages": HELLO, **asked})

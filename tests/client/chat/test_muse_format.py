@@ -5,11 +5,11 @@ import random
 
 import pytest
 
-from dsd_client.chat.chat_answer import ChatAnswer
 from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
 from dsd_client.processing.detokenizer import Detokenizer
 from dsd_client.processing.output.output_format import OutputFormat, detect_reasoning_format, tag_ids
 from dsd_client.processing.output.output_parser import OutputParser
+from dsd_client.sdk.chat_answer import ChatAnswer
 from dsd_engine.chat.reasoning_formats import MUSE_REASONING
 from dsd_engine.chat.tool_formats import MUSE
 from tests.client.chat.test_call_formats import TOOLS, admits, tokenizer_of, tokens_of

@@ -6,9 +6,10 @@ import pytest
 
 from dsd_client.chat.documents.files import Document
 from dsd_client.chat.history import ChatHistory
+from dsd_client.chat.saved_chat import SavedChat
 from dsd_client.chat_store.messages import answer_of
 from dsd_client.chat_store.records import Answer, Cut, Turn
-from dsd_client.chat_store.saved_chats import OpenChat, SavedChat
+from dsd_client.chat_store.saved_chats import OpenChat
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.cli.commands.chat_files import ChatList
 from dsd_client.processing.target_model import TargetModel

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from dsd_client.chat.chat_answer import ChatAnswer
 from dsd_client.processing.output.output_format import OutputFormat
 from dsd_client.processing.output.output_parser import OutputParser
 from dsd_client.processing.output.output_structure import OutputStructure
+from dsd_client.sdk.chat_answer import ChatAnswer
 from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING, REASONING_TAGS
 from dsd_engine.chat.tool_formats import GPT_OSS, TAGGED, TEMPLATES
 

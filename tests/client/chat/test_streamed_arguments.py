@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from dsd_client.chat.chat_answer import ChatAnswer
 from dsd_client.processing.output.output_format import OutputFormat
 from dsd_client.processing.output.output_parser import OutputParser
 from dsd_client.processing.output.tool_calls.parser import partial_arguments
+from dsd_client.sdk.chat_answer import ChatAnswer
 from dsd_engine.chat import tool_formats
 from dsd_engine.chat.reasoning_formats import GPT_OSS_REASONING, REASONING_TAGS
 

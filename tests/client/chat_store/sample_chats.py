@@ -2,8 +2,9 @@
 
 from pathlib import Path
 
+from dsd_client.chat.saved_chat import SavedChat
 from dsd_client.chat_store.records import Answer, Attachment, Chat, ChatHeader, Output, Turn, title_of
-from dsd_client.chat_store.saved_chats import OpenChat, SavedChat
+from dsd_client.chat_store.saved_chats import OpenChat
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.chat_store.talks import migrate_talks
 

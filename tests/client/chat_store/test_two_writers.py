@@ -10,10 +10,11 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from dsd_client.chat.saved_chat import SavedChat
 from dsd_client.chat_store import database, writers
 from dsd_client.chat_store.errors import ChatConflict, ChatNotFound
 from dsd_client.chat_store.records import Turn, fingerprint, new_id
-from dsd_client.chat_store.saved_chats import OpenChat, SavedChat
+from dsd_client.chat_store.saved_chats import OpenChat
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.chat_store.writers import Writer
 from dsd_client.cli.commands.chat_files import ChatList, show_last_turn

@@ -34,14 +34,14 @@ class ScriptedClient(SwarmClient):
         super().__init__(ClientConfig(*arguments))
         self.script, self.prompts = [], []
 
-    def question(self, prompt, **options):
+    def open_request(self, prompt, **options):
         self.prompts.append(self.target.tokenizer.decode(prompt))
         self.last_ids = list(prompt)
         if self.script:
             parts = [self.script.pop(0)] if isinstance(self.script[0], str) else self.script.pop(0)
             rule = " ".join(json.dumps(part) if isinstance(part, str) else f"<[{part}]>" for part in parts)
             options["grammar"] = json.dumps({"grammars": [{"lark_grammar": f"start: {rule}"}]})
-        return super().question(prompt, **options)
+        return super().open_request(prompt, **options)
 
 
 class Scripted:

@@ -10,6 +10,7 @@ import pytest_asyncio
 
 from dsd_client import SamplingParams
 from dsd_client.processing.output.answer_reserve import CLOSED_REASONING, LIMIT_BEFORE_ANSWER, answer_reserve
+from tests.client.chats import chat_answer, stream_chat
 from tests.client.gateway.conftest import served
 from tests.client.gateway.scripted import events_in
 from tests.gguf_swarm.test_hybrid import computed, halves, hybrid  # noqa: F401 (fixtures)
@@ -86,7 +87,7 @@ async def test_every_api_gets_an_answer_and_is_told_why(client, low_limits, path
 async def test_a_hybrid_prefills_nothing_again_in_this_turn_or_the_next(client, hybrid, computed, speculation):  # noqa: F811
     chat = [{"role": "user", "content": f"{speculation}: " + "Which ferry? " * 20}]
     reply = None
-    async for chunk in client.stream_chat(chat, max_new_tokens=1024, speculation=speculation):
+    async for chunk in stream_chat(client, chat, max_new_tokens=1024, speculation=speculation):
         if reply is None:
             computed.clear()
         reply = chunk.answer
@@ -97,7 +98,7 @@ async def test_a_hybrid_prefills_nothing_again_in_this_turn_or_the_next(client, 
     assert min(after_closing) > stats.prompt_tokens + 700
 
     chat += [{"role": "assistant", "content": reply.text, "reasoning_content": reply.thoughts}, *HI]
-    later = await client.chat(chat, max_new_tokens=1, speculation=speculation)
+    later = await chat_answer(client, chat, max_new_tokens=1, speculation=speculation)
     assert later.result.stats.cached_tokens >= stats.prompt_tokens + 1020
 
 
@@ -120,7 +121,7 @@ async def test_the_answer_to_a_small_limit_continues_an_empty_block_of_reasoning
     prompt = client.target.encode(f"Effort: high.[user]{chat[0]['content']}[assistant]<think>")
     options = {"speculation": speculation, "sampling": SamplingParams(temperature=1.0, seed=5)}
     expected = await client.generate([*prompt, *closing], max_new_tokens=60 - len(closing), **options)
-    answer = await client.chat(chat, max_new_tokens=60, **options)
+    answer = await chat_answer(client, chat, max_new_tokens=60, **options)
     assert (list(answer.result.token_ids), answer.thoughts) == ([*closing, *expected.token_ids], "")
     assert [token.id for token in answer.result.tokens if token.is_forced] == closing
     assert answer.result.stats.cached_tokens <= answer.result.stats.prompt_tokens == len(prompt)
@@ -128,7 +129,7 @@ async def test_the_answer_to_a_small_limit_continues_an_empty_block_of_reasoning
 
 @slow
 async def test_a_limit_without_room_for_the_closing_tag_says_why_the_answer_is_empty(client):
-    answer = await client.chat(HI, max_new_tokens=2)
+    answer = await chat_answer(client, HI, max_new_tokens=2)
     assert (answer.text, answer.warnings, answer.result.stats.new_tokens) == ("", (LIMIT_BEFORE_ANSWER,), 2)
     async with asking(client) as ask:
         assert (await ask({"messages": HI, "max_tokens": 2})).json()["dsd"]["warnings"] == [LIMIT_BEFORE_ANSWER]
@@ -187,19 +188,19 @@ async def test_only_minus_one_and_ignore_eos_lift_the_reserve(client, low_limits
 @slow
 async def test_an_answer_that_has_begun_keeps_its_tokens_and_statistics(client, hybrid, monkeypatch):  # noqa: F811
     monkeypatch.setattr(client.target.tokenizer, "chat_template", TEMPLATE.replace("[assistant]<think>", "[assistant]"))
-    today = (await client.chat(HI, max_new_tokens=LIMIT, speculation="off", template={"reasoning_budget": -1})).result
-    crossing = (await client.chat(HI, max_new_tokens=LIMIT, speculation="off")).result
+    today = (await chat_answer(client, HI, max_new_tokens=LIMIT, speculation="off", template={"reasoning_budget": -1})).result
+    crossing = (await chat_answer(client, HI, max_new_tokens=LIMIT, speculation="off")).result
     assert (crossing.token_ids, crossing.finish_reason) == (today.token_ids, today.finish_reason)
     assert (crossing.stats.prompt_tokens, crossing.stats.reasoning_closed) == (today.stats.prompt_tokens, False)
 
 
 @slow
 async def test_leaving_the_stream_after_the_closing_tag_ends_the_request(client, halves, low_limits):  # noqa: F811
-    stream = client.stream_chat(HI, max_new_tokens=4 * LIMIT)
+    stream = stream_chat(client, HI, max_new_tokens=4 * LIMIT)
     while not (await anext(stream)).text:
         pass
     await stream.aclose()
-    assert (await asyncio.wait_for(client.chat(HI, max_new_tokens=LIMIT), 60)).text
+    assert (await asyncio.wait_for(chat_answer(client, HI, max_new_tokens=LIMIT), 60)).text
 
 
 @slow

@@ -13,6 +13,7 @@ from dsd_client.gateway.openai_responses import store as response_store
 from dsd_client.gateway.openai_responses.items import MessageItem, OutputItem
 from dsd_client.gateway.openai_responses.store import ResponseStore
 from testbed.pdfs import data_url, text_pdf
+from tests.client.chats import chat_answer
 from tests.client.documents.test_pdfs import GOOD, GOOD_TEXT, PARTLY_SCANNED, SCAN_WARNING, SCANNED
 from tests.client.gateway.test_histories import (
     CALL_ITEM,
@@ -71,7 +72,7 @@ async def test_a_pdf_becomes_the_same_text_in_a_message_and_in_a_tool_result(scr
 @pytest.mark.faults("sessions")
 async def test_the_sdk_the_page_s_route_and_token_counts_agree_and_the_prefix_cache_hits(scripted):
     messages = [user(file(CHAT, GOOD), text("Why?"))]
-    await scripted.client.chat(messages, max_new_tokens=1)
+    await chat_answer(scripted.client, messages, max_new_tokens=1)
     assert scripted.prompt == f"[user]{SHOWN}\nWhy?[assistant]"
     extracted = await scripted.post(DOCUMENTS, filename="a.pdf", file_data=data_url(GOOD))
     assert extracted == {"name": "a.pdf", "text": SHOWN, "pages": 3}
@@ -110,7 +111,7 @@ async def test_every_api_and_the_sdk_say_what_was_not_read(scripted):
     events = await scripted.events(CHAT, messages=[user(file(CHAT, PARTLY_SCANNED))], max_tokens=1)
     assert [event["dsd"]["warnings"] for event in events if "warnings" in event.get("dsd", {})] == [warnings]
     assert (await scripted.post(DOCUMENTS, file_data=data_url(PARTLY_SCANNED)))["warnings"] == [SCAN_WARNING]
-    assert list((await scripted.client.chat([user(file(CHAT, PARTLY_SCANNED))], max_new_tokens=1)).warnings) == warnings
+    assert list((await chat_answer(scripted.client, [user(file(CHAT, PARTLY_SCANNED))], max_new_tokens=1)).warnings) == warnings
     [refused] = (await chat(scripted, CHAT, HELLO, *tool_turn(CHAT, file(CHAT, b"\0", "a.bin", ""))))["dsd"]["warnings"]
     assert refused.startswith("cannot read a.bin")
     assert "warnings" not in (await chat(scripted, CHAT, HELLO))["dsd"]

@@ -150,18 +150,18 @@ async def test_a_batch_larger_than_the_admission_queue_completes(client, target)
 @pytest.mark.faults("sessions")
 @pytest.mark.parametrize(("sessions", "status"), [(2, 200), (0, 429)])
 async def test_a_batch_waits_while_its_own_completions_fill_the_stages(client, monkeypatch, sessions, status):
-    question, running = client.question, []
+    open_request, running = client.open_request, []
 
     @asynccontextmanager
     async def limited(prompt, **options):
         if len(running) == sessions:
             raise OutOfCapacity("the node is full", retry_after=60.0)
         running.append(prompt)
-        async with question(prompt, **options) as opened:
+        async with open_request(prompt, **options) as opened:
             yield opened
         running.remove(prompt)
 
-    monkeypatch.setattr(client, "question", limited)
+    monkeypatch.setattr(client, "open_request", limited)
     async with served(client) as gateway, httpx.AsyncClient(base_url=gateway.url, timeout=60) as http:
         response = await http.post("/v1/completions", json={"prompt": [[5] * 16, [6]], "n": 3, "max_tokens": 1})
     assert response.status_code == status

@@ -7,6 +7,7 @@ import pytest
 
 from dsd_client.gateway.http.edge import MAX_BODY_BYTES
 from dsd_client.processing.surrogates import replace_surrogates
+from tests.client.chats import chat_answer
 from tests.client.gateway.scripted import call
 
 CHAT, RESPONSES, MESSAGES = "/v1/chat/completions", "/v1/responses", "/v1/messages"
@@ -101,7 +102,7 @@ async def test_irregular_histories_are_rendered_on_every_chat_api(scripted, path
 
 async def test_the_sdk_renders_irregular_histories_as_the_gateway_does(scripted):
     for history, expected in HISTORIES[CHAT]:
-        await scripted.client.chat([HELLO, *history], max_new_tokens=1)
+        await chat_answer(scripted.client, [HELLO, *history], max_new_tokens=1)
         assert scripted.prompt == f"[user]hello{expected}[assistant]"
 
 
@@ -156,7 +157,7 @@ async def test_the_sdk_replaces_lone_surrogates_in_a_chat(scripted):
     for odd in (f"a{HALF}", "a\ufffd"):
         fields = requests_with(odd)[CHAT]
         options = {"tools": fields["tools"], "template": fields["chat_template_kwargs"], "schema": {"const": odd}}
-        await scripted.client.chat(fields["messages"], stop=[odd], max_new_tokens=1, **options)
+        await chat_answer(scripted.client, fields["messages"], stop=[odd], max_new_tokens=1, **options)
     first, second = scripted.client.prompts
     assert first == second
 

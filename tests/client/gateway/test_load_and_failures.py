@@ -96,7 +96,7 @@ class Impatient:
         self.is_asked = False
 
     @asynccontextmanager
-    async def question(self, *_: Any, **__: Any) -> AsyncIterator[None]:
+    async def open_request(self, *_: Any, **__: Any) -> AsyncIterator[None]:
         self.is_asked = True
         with suppress(TimeoutError):
             async with asyncio.timeout_at(self.until):

@@ -157,12 +157,12 @@ async def test_an_end_token_within_the_reasoning_becomes_the_closing_tag_in_ever
     options = {"marks": closing, "structure": OutputStructure(form, reserves_answer=False), "sampling": sampling}
     with ending_at(reasoner, end):
         expected = await completed(reasoner, prompt + thought + closing, 5, sampling=sampling)
-        asked = reasoner.question(prompt, max_new_tokens=len(thought + closing) + 5, **options)
-        async with asked as (chunks, answers):
-            streamed = [token async for chunk in chunks for token in chunk.tokens]
-    assert [token.id for token in streamed] == list(answers.result.token_ids) == thought + closing + expected
+        asked = reasoner.open_request(prompt, max_new_tokens=len(thought + closing) + 5, **options)
+        async with asked as request:
+            streamed = [token async for chunk in request for token in chunk.tokens]
+    assert [token.id for token in streamed] == list(request.result.token_ids) == thought + closing + expected
     assert text_in(OutputParser(form).read_whole(streamed))
-    assert (answers.result.stats.prompt_tokens, answers.result.stats.new_tokens) == (len(prompt), len(streamed))
+    assert (request.result.stats.prompt_tokens, request.result.stats.new_tokens) == (len(prompt), len(streamed))
 
 
 @pytest.mark.faults("sessions")
@@ -173,12 +173,12 @@ async def test_the_reasoning_and_its_replaced_end_token_are_audited_even_if_no_v
     monkeypatch.setattr(Auditor, "submit_claim", lambda _, claim: claims.append(claim))
     structure = OutputStructure(OutputFormat(tags, is_thinking=True), reserves_answer=False)
     with ending_at(reasoner, end):
-        async with reasoner.question(prompt, max_new_tokens=9, structure=structure, sampling=sampling) as (chunks, _):
-            while [token.id for token in (await anext(chunks)).tokens] != closing:
+        async with reasoner.open_request(prompt, max_new_tokens=9, structure=structure, sampling=sampling) as request:
+            while [token.id for token in (await anext(request)).tokens] != closing:
                 pass
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0):
-                    await anext(chunks)
+                    await anext(request)
     assert [claim.choices for claim in claims] == [dict(enumerate([*thought, end]))]
 
 

@@ -10,6 +10,7 @@ from pydantic import BaseModel
 from dsd_client import UsageError
 from dsd_client.chat.chat_arguments import read_tools
 from dsd_client.chat.tools.functions import PythonTool
+from tests.client.chats import chat_answer, stream_chat
 from tests.client.gateway.scripted import call
 
 QUESTION = [{"role": "user", "content": "where?"}]
@@ -39,7 +40,7 @@ def test_a_functions_signature_and_docstring_become_its_definition():
 @pytest.mark.faults("sessions")
 async def test_streamed_calls_add_up_and_run_their_functions(scripted):
     scripted.will_write(call("weather", place={"sea": "the north sea"}, days=2) + "\n" + call("tide", sea="x"), "calm")
-    chunks = [chunk async for chunk in scripted.client.stream_chat(QUESTION, tools=[weather, tide])]
+    chunks = [chunk async for chunk in stream_chat(scripted.client, QUESTION, tools=[weather, tide])]
     deltas, answer = [delta for chunk in chunks for delta in chunk.calls], chunks[-1].answer
     first, second = answer.calls
     for index, made in enumerate(answer.calls):
@@ -50,7 +51,7 @@ async def test_streamed_calls_add_up_and_run_their_functions(scripted):
     assert (first.run(), await second.run()) == ({"sea": "the north sea", "calm days": 2}, "low in x")
     said = ChatCompletionMessage.model_validate(answer.message)
     replies = [first.reply(first.run()), second.reply("low")]
-    assert (await scripted.client.chat([*QUESTION, said, *replies], tools=[weather, tide])).text == "calm"
+    assert (await chat_answer(scripted.client, [*QUESTION, said, *replies], tools=[weather, tide])).text == "calm"
     assert '[tool]{"sea":"the north sea","calm days":2}' in scripted.prompt
     assert call("tide", sea="x") in scripted.prompt
 
@@ -68,7 +69,7 @@ async def test_streamed_calls_add_up_and_run_their_functions(scripted):
 )
 async def test_every_form_of_tool_choice_forces_the_chosen_tool(scripted, choice):
     scripted.will_write()
-    chunks = scripted.client.stream_chat(QUESTION, tools=[weather, tide], tool_choice=choice, template={"at_once": True})
+    chunks = stream_chat(scripted.client, QUESTION, tools=[weather, tide], tool_choice=choice, template={"at_once": True})
     async with aclosing(chunks):
         chunk = await anext(chunk async for chunk in chunks if chunk.calls)
     assert chunk.calls[0].name == "tide"

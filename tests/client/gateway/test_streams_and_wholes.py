@@ -6,6 +6,7 @@ import random
 import httpx
 import pytest
 
+from tests.client.chats import stream_chat
 from tests.client.gateway.conftest import served
 from tests.client.gateway.reasoner import reasoner, reasoning_swarm
 
@@ -61,7 +62,7 @@ async def answers_to(client, script):
                 response = (await http.post(path, json=body | {"stream": stream})).raise_for_status()
                 lines = (line.removeprefix("data: ") for line in response.text.split("\n"))
                 answers.add(read([json.loads(line) for line in lines if line.startswith("{")]))
-    chunks = [chunk async for chunk in client.stream_chat(HI, template={"reasoning_budget": 2}, max_new_tokens=LIMIT)]
+    chunks = [chunk async for chunk in stream_chat(client, HI, template={"reasoning_budget": 2}, max_new_tokens=LIMIT)]
     answers.add(("".join(chunk.thoughts for chunk in chunks), "".join(chunk.text for chunk in chunks)))
     return answers | {(chunks[-1].answer.thoughts, chunks[-1].answer.text)}
 

@@ -5,6 +5,7 @@ import pytest
 import pytest_asyncio
 
 from tests.client.chat.test_prompt_encoder import tokenized, turns_in  # noqa: F401
+from tests.client.chats import chat_answer
 from tests.client.gateway.conftest import served
 from tests.conftest import swarm_of
 from tests.swarm_client import swarm_client
@@ -62,6 +63,6 @@ async def test_the_sdk_tokenizes_a_message_once_per_caller_unless_it_keeps_nothi
     async with swarm_client(*arguments, keep=keep) as client:
         for caller, length, expected in (("a", 1, {0}), ("a", 3, {1, 2} if keep else {0, 1, 2}), ("b", 3, {0, 1, 2})):
             tokenized.clear()
-            await client.chat(chat("sdk", length), max_new_tokens=1, caller=caller)
+            await chat_answer(client, chat("sdk", length), max_new_tokens=1, caller=caller)
             assert turns_in(tokenized) == expected
         assert bool(client.token_cache("a").nbytes) == keep

@@ -7,6 +7,7 @@ import pytest
 from dsd_client.processing.prompt_length import PIECE_CHARACTERS, refuse_oversized
 from dsd_client.processing.target_model import TargetModel
 from dsd_core.errors import PromptTooLong
+from tests.client.chats import chat_answer
 from tests.conftest import swarm_of
 from tests.swarm_client import swarm_client
 from tests.tokenizer_families import build_family, family_model  # noqa: F401
@@ -58,7 +59,7 @@ async def test_the_sdk_refuses_early_and_a_closed_client_leaves_no_tokenizer_pro
         with pytest.raises(PromptTooLong, match="has at least"):
             await client.generate("word " * 800_000)
         with pytest.raises(PromptTooLong, match="has at least"):
-            await client.chat([{"role": "user", "content": "word " * 800_000}])
+            await chat_answer(client, [{"role": "user", "content": "word " * 800_000}])
         tokens, workers = client.target.tokens("the fox"), list(client.target.tokenizer._process._running)
     assert [worker.ended for worker in workers] == [True]
     assert client.target.tokens("the fox") == tokens

@@ -16,6 +16,7 @@ from tests.client.sdk.stand_in import StandIn
 def swarm(monkeypatch):
     stand_in = type("Swarm", (StandIn,), {"script": [], "requests": [], "outages": [], "events": []})
     monkeypatch.setattr(public, "SwarmClient", stand_in)
+    monkeypatch.setattr(public, "stream_chat", stand_in.stream_chat)
     monkeypatch.setattr(retries, "FIRST_PAUSE_SECONDS", 0.001)
     monkeypatch.delenv("DSD_JOIN", raising=False)
     return stand_in

@@ -5,9 +5,9 @@ import json
 from dataclasses import replace
 from typing import ClassVar
 
-from dsd_client.chat.chat_answer import Call, ChatAnswer, ChatChunk
 from dsd_client.chat.chat_arguments import read_tools
 from dsd_client.processing.results import Chunk, PromptScores
+from dsd_client.sdk.chat_answer import Call, ChatAnswer, ChatChunk
 
 RESULT = PromptScores((), 0, 0, (), 0.0).as_result()
 
@@ -51,7 +51,7 @@ class StandIn:
 
     def resume(self): ...
 
-    async def stream_chat(self, messages, *, deadline, **options):
+    async def stream_chat(self, messages, *, deadline, documents=None, **options):
         self.requests.append((messages, options))
         type(self).deadline = deadline
         _, functions = read_tools(options["tools"], options["tool_choice"])

@@ -22,10 +22,10 @@ import pytest
 from pydantic import BaseModel
 
 from dsd_client import Client, History, SyncClient, TimedOut, UsageError
-from dsd_client.chat.chat_answer import Call
 from dsd_client.chat.tools import results
 from dsd_client.chat.tools.functions import PythonTool
 from dsd_client.sdk import tool_runner
+from dsd_client.sdk.chat_answer import Call
 from dsd_client.sdk.chat_turn import INTERRUPTED
 from tests.client.sdk.stand_in import forever
 

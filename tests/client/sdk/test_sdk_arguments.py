@@ -13,6 +13,7 @@ from dsd_client import Client, SamplingParams, TimedOut, UsageError
 from dsd_client.swarm.arguments import conversation_options
 from dsd_core import errors
 from testbed.simulation.world import simulated
+from tests.client.chats import chat_answer
 
 QUESTION = [{"role": "user", "content": "hi"}]
 
@@ -55,7 +56,7 @@ async def test_a_timeout_ends_a_stalled_request_and_frees_its_session(clients, o
     client = await clients(1, "none")
     async with one_stage.nodes[0].engine.held_up():
         with pytest.raises(TimedOut, match=r"within 0\.05 seconds"):
-            await (client.chat(QUESTION, timeout=0.05) if is_chat else client.generate(prompt, timeout=0.05))
+            await (chat_answer(client, QUESTION, timeout=0.05) if is_chat else client.generate(prompt, timeout=0.05))
     await one_stage.is_free()
     assert len((await client.generate(prompt, max_tokens=2, timeout=60)).token_ids) == 2
 

@@ -20,6 +20,7 @@ from dsd_engine.grammar.schema import joined_grammar
 from dsd_engine.grammar.vocabulary import read_vocabulary
 from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.model.sampler import SampleRequest
+from tests.client.chats import chat_answer
 from tests.client.gateway.scripted import scripted_model
 from tests.conftest import swarm_of
 from tests.engine.grammar.masks import allowed_ids
@@ -125,10 +126,10 @@ async def test_an_answer_is_the_same_with_and_without_hostile_drafts(hostile, re
     for seed in range(count(1, 8, 200)):
         chance = drafts.chance = random.Random(seed)
         request = {"max_tokens": 60, "sampling": random_sampling(chance, client.target.tokenizer), **request_of(chance)}
-        plain = await client.chat("Go.", speculation="off", **request)
+        plain = await chat_answer(client, "Go.", speculation="off", **request)
         drafts.answer = [token.id for token in plain.result.tokens]
         for mode in MODES:
-            drafted = await client.chat("Go.", **mode, **request)
+            drafted = await chat_answer(client, "Go.", **mode, **request)
             assert content_of(drafted) == content_of(plain), (seed, mode)
             accepted += drafted.stats.accepted
             rejected += drafted.stats.drafted - drafted.stats.accepted

@@ -6,12 +6,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dsd_client.chat.chat_answer import ChatAnswer
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.processing.detokenizer import Detokenizer
 from dsd_client.processing.output.output_format import detect_reasoning_format, tag_ids
 from dsd_client.processing.output.output_parser import OutputParser
 from dsd_client.processing.reasoning_effort import reasoning_variables, with_accepted_effort
+from dsd_client.sdk.chat_answer import ChatAnswer
 from dsd_core.speculation.sampling.target import Grammar
 from dsd_engine.chat.generation_settings import sampling_defaults
 from dsd_engine.chat.support import chat_support, tool_support

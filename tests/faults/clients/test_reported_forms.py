@@ -143,7 +143,7 @@ class CheckedClient(SwarmClient):
         self.script, self.prompts, self.masked = [], [], None
 
     @asynccontextmanager
-    async def question(self, prompt, **options):
+    async def open_request(self, prompt, **options):
         tokenizer = self.target.tokenizer
         self.prompts.append(tokenizer.decode(prompt))
         if self.script:
@@ -152,7 +152,7 @@ class CheckedClient(SwarmClient):
             self.masked = await self._masked(options["grammar"], [*tokens, tokenizer.eos_token_id])
             rule = " ".join(f"<[{token}]>" for token in tokens)
             options["grammar"] = json.dumps({"grammars": [{"lark_grammar": f"start: {rule}"}]})
-        async with super().question(prompt, **options) as asked:
+        async with super().open_request(prompt, **options) as asked:
             yield asked
 
     async def _masked(self, grammar, tokens):

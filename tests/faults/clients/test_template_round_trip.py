@@ -7,11 +7,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dsd_client.chat.chat_answer import ChatAnswer
 from dsd_client.chat.tools.grammar import completion_grammar
 from dsd_client.processing.detokenizer import Detokenizer
 from dsd_client.processing.output.output_format import detect_reasoning_format, tag_ids
 from dsd_client.processing.output.output_parser import OutputParser
+from dsd_client.sdk.chat_answer import ChatAnswer
 from dsd_core.speculation.sampling.target import Grammar
 from dsd_engine.chat.template import apply_template
 from dsd_engine.chat.tool_formats import detect_tool_format

@@ -80,9 +80,9 @@ async def test_reasoning_is_closed_at_the_same_token(rig, mode, monkeypatch):
     texts = []
     for each in (STEP_BY_STEP, mode):
         structure = OutputStructure(OutputFormat(REASONING_TAGS["<think>"], is_thinking=True))
-        async with rig.client.question(PROMPT, max_new_tokens=64, structure=structure, **each, **SAMPLED) as (chunks, answers):
-            texts.append([token.id async for chunk in chunks for token in chunk.tokens])
-        assert answers.result.stats.reasoning_closed
+        async with rig.client.open_request(PROMPT, max_new_tokens=64, structure=structure, **each, **SAMPLED) as request:
+            texts.append([token.id async for chunk in request for token in chunk.tokens])
+        assert request.result.stats.reasoning_closed
     assert texts[0] == texts[1]
 
 

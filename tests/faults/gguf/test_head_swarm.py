@@ -57,15 +57,15 @@ async def test_failover_between_stages_with_and_without_a_head_keeps_the_output(
     first, spare = [await new_swarm.start(headed, SPANS[-1], head=head) for head in (has_head, not has_head)]
     async with swarm_client([*stages.addresses[:2], *new_swarm.addresses], str(headed), audit=None) as failing:
         hide(monkeypatch, failing, spare)
-        async with failing.question(PROMPT, max_new_tokens=64, **mode, **REQUESTS[kind]) as (chunks, answers):
-            assert (await anext(chunks)).route[-1] == first.address
+        async with failing.open_request(PROMPT, max_new_tokens=64, **mode, **REQUESTS[kind]) as running:
+            assert (await anext(running)).route[-1] == first.address
             while has_head and not drafted:
-                await anext(chunks)
+                await anext(running)
             await first.kill()
             before = len(drafted)
-            routes = [chunk.route[-1] async for chunk in chunks]
-    assert answers.result.token_ids == plain.token_ids
-    assert (routes[-1], answers.result.stats.reroutes) == (spare.address, 1)
+            routes = [chunk.route[-1] async for chunk in running]
+    assert running.result.token_ids == plain.token_ids
+    assert (routes[-1], running.result.stats.reroutes) == (spare.address, 1)
     assert (before > 0, len(drafted) > before) == (has_head, not has_head)
 
 

@@ -11,6 +11,7 @@ from dsd_client.swarm.peers.pipeline_costs import pipeline_costs
 from dsd_core.errors import OutOfCapacity
 from dsd_core.speculation.audit import AUDIT_TOLERANCE_NATS
 from dsd_node.limits.quotas import Limits
+from tests.client.chats import chat_answer
 from tests.client.swarm.session import test_auditing as audits
 from tests.client.swarm.session import test_failover as failover
 from tests.conftest import InProcessSwarm
@@ -38,7 +39,7 @@ async def test_output_follows_a_schema(client: SwarmClient) -> None:
     schema = {"type": "object", "properties": {"is_ripe": {"type": "boolean"}}, "required": ["is_ripe"]}
     for mode in MODES:
         question = [{"role": "user", "content": "Is it ripe?"}]
-        reply = await client.chat(question, schema=schema | {"additionalProperties": False}, speculation=mode)
+        reply = await chat_answer(client, question, schema=schema | {"additionalProperties": False}, speculation=mode)
         assert reply.value in ({"is_ripe": True}, {"is_ripe": False})
 
 

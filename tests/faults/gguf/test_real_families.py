@@ -12,6 +12,7 @@ from dsd_client.cli.emulation.local_swarm import LocalSwarm
 from dsd_engine.llama_cpp.source import find
 from dsd_engine.weights.gguf import span_files
 from dsd_engine.weights.gguf.span_files import root as nodes_root
+from tests.client.chats import chat_answer
 from tests.faults.gguf.test_makers_model import PARTS, TEXTS
 from tests.swarm_client import swarm_client
 
@@ -53,17 +54,17 @@ def test_tokenization_matches_the_original_tokenizer(repository):
 async def test_granite_calls_tools_unforced_in_its_own_format_and_uses_their_results():
     question = {"role": "user", "content": "What is the weather in Paris and in Rome?"}
     async with served(GRANITE) as client:
-        asked = await client.chat([question], tools=[WEATHER], **GREEDY)
+        asked = await chat_answer(client, [question], tools=[WEATHER], **GREEDY)
         assert asked.text == ""
         assert [call.name for call in asked.calls] == ["get_weather"] * 2
         assert [call.values for call in asked.calls] == [{"city": "Paris"}, {"city": "Rome"}]
 
-        cut_off = await client.chat([question], tools=[WEATHER], **GREEDY | {"max_new_tokens": 12})
+        cut_off = await chat_answer(client, [question], tools=[WEATHER], **GREEDY | {"max_new_tokens": 12})
         assert (cut_off.text, cut_off.calls, cut_off.result.finish_reason.value) == ("", (), "length")
 
         skies = zip(asked.calls, ("rain, 7 degrees", "sun, 23 degrees"), strict=True)
         results = [{"role": "tool", "tool_call_id": call.id, "content": sky} for call, sky in skies]
-        answer = await client.chat([question, asked.message, *results], tools=[WEATHER], **GREEDY)
+        answer = await chat_answer(client, [question, asked.message, *results], tools=[WEATHER], **GREEDY)
         assert not answer.calls
         assert "7" in answer.text
         assert "23" in answer.text
@@ -71,8 +72,8 @@ async def test_granite_calls_tools_unforced_in_its_own_format_and_uses_their_res
 
 async def test_olmo_answers_and_calls_a_required_tool_in_the_generic_format():
     async with served(OLMO) as client:
-        answer = await client.chat([{"role": "user", "content": "What is the capital of France? One word."}], **GREEDY)
+        answer = await chat_answer(client, [{"role": "user", "content": "What is the capital of France? One word."}], **GREEDY)
         assert "Paris" in answer.text
         question = {"role": "user", "content": "What is the weather in Oslo?"}
-        [call] = (await client.chat([question], tools=[WEATHER], tool_choice="required", **GREEDY)).calls
+        [call] = (await chat_answer(client, [question], tools=[WEATHER], tool_choice="required", **GREEDY)).calls
         assert (call.name, call.values["city"]) == ("get_weather", "Oslo")

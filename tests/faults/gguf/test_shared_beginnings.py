@@ -12,6 +12,7 @@ from dsd_client.chat.history import ChatHistory
 from dsd_engine.llama_cpp.native import library
 from dsd_engine.model.interface import TreeRows, compute_alone
 from dsd_engine.weights.gguf.recurrent import MAX_CHECKPOINTS
+from tests.client.chats import chat_answer
 from tests.conftest import eventually
 from tests.engine.llama_cpp.recurrent.random_trees import prefill
 from tests.engine.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
@@ -58,7 +59,7 @@ def chat(system, *turns):
 
 
 async def ask(client, messages, **options):
-    return (await client.chat(messages, max_tokens=ANSWER, logprobs=1, temperature=0, **options)).result
+    return (await chat_answer(client, messages, max_tokens=ANSWER, logprobs=1, temperature=0, **options)).result
 
 
 @pytest.fixture

@@ -15,6 +15,7 @@ from dsd_client.swarm.client import SwarmClient
 from dsd_core.errors import ModelNotFound
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import find
+from tests.client.chats import chat_answer
 from tests.scale import count
 from tests.swarm_client import swarm_client
 
@@ -62,7 +63,7 @@ async def client() -> AsyncIterator[SwarmClient]:
 
 async def test_reasoning_is_returned_separately_from_the_answer(client: SwarmClient) -> None:
     for flag, template in (("", {}), ("/think", NO_THOUGHTS)):
-        answer = await client.chat([briefly(flag), SUM], template=template, max_new_tokens=1000, sampling=GREEDY)
+        answer = await chat_answer(client, [briefly(flag), SUM], template=template, max_new_tokens=1000, sampling=GREEDY)
         assert "5" in answer.thoughts
         assert "5" in answer.text
         assert "think>" not in answer.thoughts + answer.text
@@ -70,7 +71,7 @@ async def test_reasoning_is_returned_separately_from_the_answer(client: SwarmCli
 
 async def test_reasoning_can_be_switched_off(client: SwarmClient) -> None:
     for flag, template in (("", NO_THOUGHTS), ("/no_think", {})):
-        answer = await client.chat([briefly(flag), SUM], template=template, max_new_tokens=100, sampling=GREEDY)
+        answer = await chat_answer(client, [briefly(flag), SUM], template=template, max_new_tokens=100, sampling=GREEDY)
         assert answer.thoughts == ""
         assert "5" in answer.text
 
@@ -78,11 +79,11 @@ async def test_reasoning_can_be_switched_off(client: SwarmClient) -> None:
 async def test_the_model_calls_a_tool_unforced_and_uses_its_result(client: SwarmClient) -> None:
     options: dict[str, Any] = {"tools": [WEATHER], "max_new_tokens": 1000, "sampling": GREEDY}
     for template in ({}, NO_THOUGHTS):
-        asked = await client.chat([SKY], template=template, **options)
+        asked = await chat_answer(client, [SKY], template=template, **options)
         [call] = asked.calls
         assert (call.name, call.values) == ("get_weather", {"city": "Paris"})
         assert bool(asked.thoughts) != bool(template)
     result = {"role": "tool", "tool_call_id": call.id, "content": '{"sky": "rain", "celsius": 7}'}
-    answer = await client.chat([SKY, asked.message, result], template=NO_THOUGHTS, **options)
+    answer = await chat_answer(client, [SKY, asked.message, result], template=NO_THOUGHTS, **options)
     assert not answer.calls
     assert "7" in answer.text

@@ -27,11 +27,11 @@ async def test_the_answer_continues_the_closed_reasoning_and_is_cached(rig, mode
         options = {"max_new_tokens": len(reasoning) + ANSWER_TOKENS, "structure": structure, "caller": caller}
         with ending_at(rig.client, uncut[place]):
             expected = await rig.ordinary([*PROMPT, *reasoning], max_new_tokens=ANSWER_TOKENS, **PLAIN, **SAMPLED)
-            async with rig.client.question(PROMPT, **options, **mode, **SAMPLED) as (chunks, answers):
-                streamed = [token.id async for chunk in chunks for token in chunk.tokens]
+            async with rig.client.open_request(PROMPT, **options, **mode, **SAMPLED) as request:
+                streamed = [token.id async for chunk in request for token in chunk.tokens]
         assert streamed == [*reasoning, *expected.token_ids]
-        assert answers.result.stats.reroutes == 0
-        assert answers.result.stats.late_frames or not mode
+        assert request.result.stats.reroutes == 0
+        assert request.result.stats.late_frames or not mode
         next_turn = await rig.generate([*PROMPT, *streamed, *TEXT[:5]], max_new_tokens=1, caller=caller, **mode)
         assert next_turn.stats.cached_tokens >= len(PROMPT) + len(streamed) - 1
 
@@ -43,13 +43,13 @@ async def test_reasoning_that_is_closed_before_the_limit_has_the_usual_tokens_an
     closing, caller = rig.client.target.encode(TAGS.closes), f"{mode} at the limit"
     structure = OutputStructure(OutputFormat(TAGS, is_thinking=True))
     options = {"max_new_tokens": LIMIT, "structure": structure, "caller": caller}
-    async with rig.client.question(PROMPT, **options, **mode, **SAMPLED) as (chunks, answers):
-        streamed = [token.id async for chunk in chunks for token in chunk.tokens]
+    async with rig.client.open_request(PROMPT, **options, **mode, **SAMPLED) as request:
+        streamed = [token.id async for chunk in request for token in chunk.tokens]
     place = next(place for place in range(LIMIT) if streamed[place : place + len(closing)] == closing)
     reasoning = uncut[:place] + closing
     expected = await rig.ordinary([*PROMPT, *reasoning], max_new_tokens=LIMIT - len(reasoning), **PLAIN, **SAMPLED)
     assert streamed == [*reasoning, *expected.token_ids]
-    stats = answers.result.stats
+    stats = request.result.stats
     assert (stats.reasoning_closed, stats.reroutes, stats.prompt_tokens) == (True, 0, len(PROMPT))
     next_turn = await rig.generate([*PROMPT, *streamed, *TEXT[:5]], max_new_tokens=1, caller=caller, **mode)
     assert next_turn.stats.cached_tokens >= len(PROMPT) + len(streamed) - 1

@@ -25,6 +25,7 @@ from dsd_node.llama_setup.self_test import compare_with_cpu
 from testbed.emulation.virtual_gpu import real_head
 from testbed.emulation.virtual_gpu.hollow_model import Q4_K, Q6_K
 from testbed.processes import spawn
+from tests.client.chats import chat_answer
 from tests.engine.llama_cpp.heads import tiny_heads
 from tests.engine.llama_cpp.heads.tiny_heads import TEXT, headed_model
 from tests.engine.llama_cpp.recurrent.random_trees import chain_errors
@@ -167,7 +168,7 @@ async def test_two_healthy_nodes_answer_a_chat_like_the_cpu_and_print_no_warning
             addresses.append(json.loads(node.stdout.readline())["address"])
         async with swarm_client(addresses, str(model), "ngram", audit=None) as client:
             chat = [{"role": "user", "content": "Hello"}]
-            reply = await client.chat(chat, max_new_tokens=12, temperature=0)
+            reply = await chat_answer(client, chat, max_new_tokens=12, temperature=0)
             prompt = await _chat_prompt(client, "Hello")
         model.assert_greedy(prompt, reply.result.token_ids)
     assert not [line for log in tmp_path.glob("*.log") for line in log.read_text().splitlines() if "warn" in line.lower()]

@@ -67,9 +67,9 @@ async def test_the_next_turn_is_cached_after_a_stop_behind_a_node_that_decodes_a
 ) -> None:
     await new_swarm.start(gemma, gemma.layers, keep_seconds=600.0)
     async with swarm_client(new_swarm.addresses, str(gemma), "none", audit=None) as client:
-        async with client.question(TEXT, max_new_tokens=200) as (chunks, _):
-            begun = [token.id for _ in range(3) for token in (await anext(chunks)).tokens]
-            await anext(chunks)
+        async with client.open_request(TEXT, max_new_tokens=200) as request:
+            begun = [token.id for _ in range(3) for token in (await anext(request)).tokens]
+            await anext(request)
         prompt = [*TEXT, *begun, *TEXT[:5]]
         result = await client.generate(prompt, max_new_tokens=8)
     gemma.assert_greedy(prompt, result.token_ids)

@@ -24,6 +24,7 @@ from dsd_core.wire.activations import Activations
 from testbed.pictures import picture
 from testbed.processes import run_to_end
 from testbed.reference.mtmd_loop import MARKER, MtmdLoop
+from tests.client.chats import chat_answer
 from tests.client.conftest import far  # noqa: F401
 from tests.client.swarm.session import test_auditing as audits
 from tests.client.swarm.session import test_failover as failover
@@ -133,14 +134,14 @@ def family():
 @pytest.mark.parametrize("family", FAMILIES)
 async def test_two_images_give_the_answer_of_llama_cpp_and_a_follow_up_sends_neither_again(rig):
     parts = ("Compare ", SHAPES, " with ", SIGN, "in short.")
-    first = await rig.client.chat([user(*parts)], **GREEDY)
+    first = await chat_answer(rig.client, [user(*parts)], **GREEDY)
     await rig.assert_as_llama_cpp(parts, first.result)
     other_images = ("Compare ", picture(4, (96, 64)), " with ", picture(2, (64, 96)), "in short.")
     assert (await rig.errors(other_images, first.result))[0] > 2 * CLOSE_NATS, "the answer depends on the images"
 
     encoded, progress = rig.client.images.encoded_tiles, []
     messages = [user(*parts), first.message, user("And?")]
-    second = await rig.client.chat(messages, on_encode=lambda *given: progress.append(given), **GREEDY)
+    second = await chat_answer(rig.client, messages, on_encode=lambda *given: progress.append(given), **GREEDY)
     assert (rig.client.images.encoded_tiles, progress) == (encoded, [])
     assert second.result.stats.cached_tokens >= first.result.stats.prompt_tokens - 1
     assert second.result.stats.bytes_sent < first.result.stats.bytes_sent / 4
@@ -190,7 +191,7 @@ async def test_every_mode_is_exact_with_drafters_that_cannot_see_the_image(rig, 
     async with swarm_client(
         rig.swarm.addresses, str(rig.model), drafter.replace("model", str(rig.model)), audit=None
     ) as client:
-        results = [(await client.chat([user(*parts)], **GREEDY, **mode)).result for mode in MODES]
+        results = [(await chat_answer(client, [user(*parts)], **GREEDY, **mode)).result for mode in MODES]
         # A text that ends like the one before an image, so that prompt lookup finds the image's rows.
         prompt = ChatHistory(client.target, images=client.images).prompt("", [url(SHAPES)])
         await client.generate(prompt[: prompt.tiles[0].place.start - 1], max_new_tokens=4, speculation="blocking", lookahead=4)
@@ -204,14 +205,15 @@ async def test_every_mode_is_exact_with_drafters_that_cannot_see_the_image(rig, 
 async def test_output_follows_a_schema(rig):
     schema = {"type": "object", "properties": {"red": {"type": "boolean"}}, "required": ["red"], "additionalProperties": False}
     for mode in MODES:
-        answer = await rig.client.chat([user(SHAPES, "Red?")], schema=schema, max_new_tokens=60, **mode)
+        answer = await chat_answer(rig.client, [user(SHAPES, "Red?")], schema=schema, max_new_tokens=60, **mode)
         assert answer.value in ({"red": True}, {"red": False})
 
 
 @TWO_KINDS
 async def test_images_are_batched_beside_text_sessions(rig):
     asked = [("One", SHAPES), ("Only text, and a little more of it.",), (SIGN, "Two"), ("Other text.",)]
-    answers = await asyncio.gather(*(rig.client.chat([user(*parts)], **GREEDY | {"max_new_tokens": 40}) for parts in asked))
+    options = GREEDY | {"max_new_tokens": 40}
+    answers = await asyncio.gather(*(chat_answer(rig.client, [user(*parts)], **options) for parts in asked))
     for parts, answer in zip(asked, answers, strict=True):
         await rig.assert_as_llama_cpp(parts, answer.result)
 
@@ -219,8 +221,8 @@ async def test_images_are_batched_beside_text_sessions(rig):
 @TWO_KINDS
 async def test_prefix_cache_tells_two_images_apart(rig):
     first, second = ("Same words ", SHAPES, "around"), ("Same words ", picture(4, (96, 64)), "around")
-    await rig.client.chat([user(*first)], **GREEDY)
-    other, again = [(await rig.client.chat([user(*parts)], **GREEDY)).result for parts in (second, first)]
+    await chat_answer(rig.client, [user(*first)], **GREEDY)
+    other, again = [(await chat_answer(rig.client, [user(*parts)], **GREEDY)).result for parts in (second, first)]
     await rig.assert_as_llama_cpp(second, other)
     await rig.assert_as_llama_cpp(first, again)
     assert other.stats.cached_tokens < 40 < again.stats.cached_tokens
@@ -233,12 +235,12 @@ async def test_failover_sends_the_image_to_the_next_lane(rig, standby):
         prompt = ChatHistory(client.target, images=client.images).prompt("Go on", [url(SHAPES)])
         for node in swarm.nodes:
             failover.slow_down(node, 0.005)
-        async with client.question(prompt, standby=standby, **GREEDY | {"max_new_tokens": 60}) as (chunks, answers):
-            async for chunk in chunks:
-                if len(answers._tokens) > 20 and not any(node.stopped for node in swarm.nodes):
+        async with client.open_request(prompt, standby=standby, **GREEDY | {"max_new_tokens": 60}) as request:
+            async for chunk in request:
+                if len(request._answers._tokens) > 20 and not any(node.stopped for node in swarm.nodes):
                     await failover.serving(swarm, chunk.route)[standby].kill()
-        assert (answers.result.stats.reroutes, client.images.encoded_tiles) == (1, 1)
-    await rig.assert_as_llama_cpp(parts, answers.result)
+        assert (request.result.stats.reroutes, client.images.encoded_tiles) == (1, 1)
+    await rig.assert_as_llama_cpp(parts, request.result)
 
 
 @pytest.mark.parametrize("family", ["gemma3"])
@@ -246,7 +248,7 @@ async def test_audits_recompute_the_image_and_pass_honest_stages(rig, monkeypatc
     monkeypatch.setitem(AUDIT_TOLERANCE_NATS, QUANTISED, 0.1)  # Random logits are so flat that no lie would be gross.
     async with rig.other_swarm([rig.model.layers] * 3) as swarm, audits.auditing(swarm.nodes, rig.model, audit=1.0) as both:
         client, auditor = both
-        honest = (await client.chat([user(SHAPES, "What?")], **GREEDY)).result
+        honest = (await chat_answer(client, [user(SHAPES, "What?")], **GREEDY)).result
         await audits.heard(auditor, 30)
         assert auditor.blocks_passed == auditor.blocks_checked == auditor.blocks_heard > 0
         assert audits.strikes(auditor, swarm.nodes) == [0, 0, 0]
@@ -259,7 +261,7 @@ async def test_compressed_activations_keep_the_answer(rig, monkeypatch):
     for node in rig.swarm.nodes:
         monkeypatch.setattr(node.service, "_activations", lambda: activations)
     async with swarm_client(rig.swarm.addresses, str(rig.model), audit=None) as client:
-        compressed = (await client.chat([user(*parts)], **GREEDY)).result
+        compressed = (await chat_answer(client, [user(*parts)], **GREEDY)).result
     monkeypatch.undo()
     await rig.assert_as_llama_cpp(parts, compressed, nats=5 * CLOSE_NATS)
 
@@ -268,12 +270,12 @@ async def test_compressed_activations_keep_the_answer(rig, monkeypatch):
 async def test_image_rows_count_as_tokens_and_a_long_prompt_is_refused_before_encoding(rig):
     progress = []
     options = {"max_new_tokens": 1, "on_encode": lambda *given: progress.append(given)}
-    without = await rig.client.chat([user("Count")], **options)
-    with_image = await rig.client.chat([user(picture(3, (50, 50)), "Count")], **options)
+    without = await chat_answer(rig.client, [user("Count")], **options)
+    with_image = await chat_answer(rig.client, [user(picture(3, (50, 50)), "Count")], **options)
     tags = len("<start_of_image><end_of_image>")
     assert with_image.result.stats.prompt_tokens == without.result.stats.prompt_tokens + 256 + tags
     with pytest.raises(PromptTooLong, match=str(CONTEXT)):
-        await rig.client.chat([user(*(picture(3, (20 + number, 20)) for number in range(8)))], **options)
+        await chat_answer(rig.client, [user(*(picture(3, (20 + number, 20)) for number in range(8)))], **options)
     assert progress == [(0, 1), (1, 1)]
 
 
@@ -304,9 +306,9 @@ async def test_stages_that_cannot_see_images_are_never_asked(rig, monkeypatch):
 
     monkeypatch.setattr(Stage, "at", disguised)
     async with swarm_client(rig.swarm.addresses, str(rig.model), audit=None) as client:
-        await client.chat([user("Text works")], **GREEDY)
+        await chat_answer(client, [user("Text works")], **GREEDY)
         with pytest.raises(Refused, match="takes no images"):
-            await client.chat([user(SHAPES)], **GREEDY)
+            await chat_answer(client, [user(SHAPES)], **GREEDY)
         assert client.images.encoded_tiles == 0
     async with rig.other_swarm(two_spans(rig.model)[1:]) as spare:
         async with swarm_client(rig.swarm.addresses + spare.addresses, str(rig.model), audit=None) as client:
@@ -339,8 +341,8 @@ async def test_rows_of_the_wrong_width_or_with_nan_fail_one_request(rig, tmp_pat
     projector = write_projector(path=tmp_path / "wrong.gguf", **written)
     async with swarm_client(rig.swarm.addresses, str(rig.model), mmproj=projector, audit=None) as client:
         with pytest.raises(error, match=reason):
-            await client.chat([user(SHAPES)], **GREEDY)
-        await client.chat([user("Text works")], **GREEDY)
+            await chat_answer(client, [user(SHAPES)], **GREEDY)
+        await chat_answer(client, [user("Text works")], **GREEDY)
 
 
 @pytest.mark.parametrize("family", ["llama"])
@@ -352,7 +354,7 @@ async def test_the_encoder_is_restarted_after_it_dies_between_two_tiles(rig):
             killed.append(rig.client.images.projector()._worker.pid)
             os.kill(killed[0], signal.SIGKILL)
 
-    answer = await rig.client.chat([user(*parts)], on_encode=kill, **GREEDY)
+    answer = await chat_answer(rig.client, [user(*parts)], on_encode=kill, **GREEDY)
     assert rig.client.images.projector()._worker.pid != killed[0]
     await rig.assert_as_llama_cpp(parts, answer.result)
 
@@ -364,12 +366,12 @@ async def test_without_a_projector_a_note_takes_the_place_of_an_image(rig, tmp_p
     for options in ({"model": alone}, {"model": str(rig.model), "mmproj": "none"}):
         async with swarm_client(rig.swarm.addresses, **options, audit=None) as client:
             assert not await client.takes_images()
-            await rig.assert_as_llama_cpp([note], (await client.chat([user(SHAPES, "What?")], **GREEDY)).result)
+            await rig.assert_as_llama_cpp([note], (await chat_answer(client, [user(SHAPES, "What?")], **GREEDY)).result)
 
 
 TEXT_ONLY = """
 import sys
-from dsd_client.cli.sync_client import SyncClient
+from dsd_client import SyncClient
 with SyncClient(sys.argv[2:], sys.argv[1]) as client:
     client.chat([{"role": "user", "content": "Hi"}], max_new_tokens=2)
     print([name for name in sys.modules if name.startswith("PIL") or "cpp.projector" in name or "mtmd" in name])

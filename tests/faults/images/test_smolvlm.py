@@ -11,6 +11,7 @@ from dsd_engine.loader.find import find_model
 from dsd_engine.weights.hub.remote import download_checkpoint
 from testbed.pictures import picture
 from testbed.processes import run_to_end
+from tests.client.chats import chat_answer
 from tests.swarm_client import swarm_client
 
 MODEL, LAYERS = "HuggingFaceTB/SmolVLM-256M-Instruct", 30
@@ -39,9 +40,9 @@ async def test_both_sdks_get_a_description_of_a_picture_from_two_nodes(smolvlm, 
     async with LocalSwarm(MODEL, spans(LAYERS, 2), threads=1, options=[("--keep", "10")] * 2) as swarm:
         async with swarm_client(swarm.joins, image_max_tokens=TWO_TILES) as client:
             messages = [{"role": "user", "content": [image_part(picture(0)), {"type": "text", "text": "Read the text."}]}]
-            first = await client.chat(messages, sampling=SamplingParams(), max_new_tokens=12)
+            first = await chat_answer(client, messages, sampling=SamplingParams(), max_new_tokens=12)
             messages += [first.message, {"role": "user", "content": "What color is the circle?"}]
-            second = await client.chat(messages, sampling=SamplingParams(), max_new_tokens=12)
+            second = await chat_answer(client, messages, sampling=SamplingParams(), max_new_tokens=12)
             assert client.images.encoded_tiles == 2
         assert "hello" in first.text.lower()
         assert "red" in second.text.lower()

@@ -12,6 +12,7 @@ from dsd_client.__main__ import cli
 from dsd_client.cli.commands import bench
 from dsd_client.processing.results import Stats
 from dsd_client.processing.target_model import TargetModel
+from dsd_client.swarm.open_request import OpenRequest
 from dsd_core.cli.settings import settable
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.speculation.events import FinishReason
@@ -30,7 +31,7 @@ def swarm(monkeypatch, tmp_path):
     client.__aenter__.return_value = client
 
     @asynccontextmanager
-    async def question(prompt, **options):
+    async def open_request(prompt, **options):
         swarm.asked.append((target.tokenizer.decode(prompt), options))
         tokens = list(swarm.text) or [""]
         own = {"new_tokens": len(tokens), "seed": options["sampling"].seed, "schedule": options.get("schedule", "rounds")}
@@ -41,14 +42,14 @@ def swarm(monkeypatch, tmp_path):
             for token in tokens:
                 yield SimpleNamespace(tokens=[token])
 
-        yield chunks(), SimpleNamespace(result=result)
+        yield OpenRequest(chunks(), SimpleNamespace(result=result))
 
     def run(*arguments, lines=("Where?",), lookahead=("--lookahead", "2")):
         (path := tmp_path / "prompts.jsonl").write_text("\n".join(map(json.dumps, lines)))
         given = ["--data-dir", str(tmp_path), "--prompts", str(path), *lookahead, "--max-new-tokens", "16"]
         cli.main(["bench", *arguments, *given], standalone_mode=False)
 
-    client.question = question
+    client.open_request = open_request
     monkeypatch.setattr(bench, "SwarmClient", lambda _: client)
     swarm = SimpleNamespace(asked=[], text="In Paris.", run=run)
     return swarm

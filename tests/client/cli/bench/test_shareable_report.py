@@ -20,6 +20,7 @@ from dsd_client.cli.bench.timed_run import PROMPTS, Ending, TimedRun
 from dsd_client.cli.commands.bench_report import BUDGET_SECONDS, Countdown, _publish, write_new_file
 from dsd_client.cli.commands.home_swarm import with_home_swarm
 from dsd_client.processing.results import Stats
+from dsd_client.swarm.open_request import OpenRequest
 from dsd_client.swarm.peers.stage import Stage
 from dsd_core.address import Address
 from dsd_core.errors import PeerLost, UsageError
@@ -69,7 +70,7 @@ class ScriptedClient:
         return ROUTE if route == ("127.0.0.1:4100",) else route
 
     @asynccontextmanager
-    async def question(self, prompt, *, max_new_tokens, caller, **_):
+    async def open_request(self, prompt, *, max_new_tokens, caller, **_):
         self._callers.append(caller)
         ttft, tpot = self._script(caller, self._callers.count(caller))
         stats = replace(STATS, new_tokens=max_new_tokens, seconds_to_first_token=ttft)
@@ -83,7 +84,7 @@ class ScriptedClient:
                 yield SimpleNamespace(tokens=[0] * count, route=self._route)
 
         result = SimpleNamespace(token_ids=[0] * max_new_tokens, stats=stats, text=self._text, finish_reason=None)
-        yield chunks(), SimpleNamespace(result=result)
+        yield OpenRequest(chunks(), SimpleNamespace(result=result))
 
 
 @pytest.fixture
@@ -237,7 +238,7 @@ class CachingClient:
         return self._context
 
     @asynccontextmanager
-    async def question(self, prompt, *, max_new_tokens, grammar, **_):
+    async def open_request(self, prompt, *, max_new_tokens, grammar, **_):
         assert grammar == "read"
         assert len(prompt) + max_new_tokens <= self._context
         ttft = (len(prompt) - self._cached) / self._speed * (1 + len(prompt) / 32_000)
@@ -249,7 +250,7 @@ class CachingClient:
             await asyncio.sleep(stats.seconds)
             yield None
 
-        yield chunks(), SimpleNamespace(result=SimpleNamespace(stats=stats))
+        yield OpenRequest(chunks(), SimpleNamespace(result=SimpleNamespace(stats=stats)))
 
 
 @pytest.mark.parametrize(

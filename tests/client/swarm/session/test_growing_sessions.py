@@ -14,6 +14,7 @@ from dsd_core.system.tasks import in_background
 from dsd_node.rpc import stage
 from dsd_node.stage import kv_allocator, session
 from testbed.simulation.world import simulated
+from tests.client.chats import chat_answer
 from tests.client.gateway.conftest import served
 from tests.conftest import POSITIONS, InProcessSwarm, TinyModel, build_model, save, swarm_of
 from tests.swarm_client import swarm_client
@@ -99,7 +100,7 @@ async def test_a_request_without_a_token_limit_asks_for_the_capacity_that_fits(
             served(client) as gateway,
             gateway.openai() as openai,
         ):
-            assert (await client.chat(hello, schema={"const": "a"})).value == "a"
+            assert (await chat_answer(client, hello, schema={"const": "a"})).value == "a"
             form: Any = {"type": "json_schema", "json_schema": {"name": "a", "schema": {"const": "a"}}}
             await openai.chat.completions.create(model=gateway.model, messages=hello, response_format=form)
     assert [least <= positions <= most for positions in asked] == [True, True], asked

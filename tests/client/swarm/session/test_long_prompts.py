@@ -41,10 +41,10 @@ def slow_down(node, seconds):
 
 async def ask_after_lookup(client, max_new_tokens):
     """Answer PROMPT in a session that first looks it up in the stages' prefix caches."""
-    async with client.question(PROMPT, max_new_tokens=max_new_tokens, at_once=False) as (chunks, answers):
-        async for _ in chunks:
+    async with client.open_request(PROMPT, max_new_tokens=max_new_tokens, at_once=False) as request:
+        async for _ in request:
             pass
-    return answers.result
+    return request.result
 
 
 async def give_up_early(client):
@@ -92,8 +92,8 @@ async def test_the_prompt_of_an_open_session_is_shared_with_its_caller_only(cach
             async for _ in first.ask(prompt, max_new_tokens=6):
                 pass
         for caller, cached in (("other", 0), ("", len(PROMPT) - 1)):
-            async with client.question(PROMPT, max_new_tokens=6, caller=caller, at_once=False) as (chunks, second):
-                async for _ in chunks:
+            async with client.open_request(PROMPT, max_new_tokens=6, caller=caller, at_once=False) as second:
+                async for _ in second:
                     pass
             assert (second.result.stats.cached_tokens, second.result.token_ids) == (cached, first.result.token_ids)
 
@@ -139,8 +139,8 @@ async def test_a_planned_copy_never_gets_the_tokens_of_a_session_that_took_its_p
         await is_claimed.wait()
         monkeypatch.setattr(allocator, "_may_take", lambda *_: True)  # as when memory is scarce
         edit = [*PROMPT[:193], 5, 9, 11, 13, 17, 19, 23, 29]
-        async with client.question(edit, max_new_tokens=8, at_once=False) as (chunks, edited):
-            async for _ in chunks:
+        async with client.open_request(edit, max_new_tokens=8, at_once=False) as edited:
+            async for _ in edited:
                 pass
             is_overwritten.set()
             result = await again
@@ -167,8 +167,8 @@ async def test_a_copy_succeeds_if_it_runs_before_another_session_truncates_its_p
         again = asyncio.create_task(ask_after_lookup(client, 8))
         await eventually(lambda: claims)
         monkeypatch.setattr(allocator, "_may_take", lambda *_: True)  # as when memory is scarce
-        async with client.question([*PROMPT[:193], 5, 9, 11], max_new_tokens=1, at_once=False) as (chunks, _):
-            async for _ in chunks:
+        async with client.open_request([*PROMPT[:193], 5, 9, 11], max_new_tokens=1, at_once=False) as request:
+            async for _ in request:
                 pass
         result = await again
     assert [claim.takes_context for claim in claims] == [False, True]

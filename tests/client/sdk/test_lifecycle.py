@@ -20,11 +20,11 @@ from dsd_client import (
     SyncClient,
     TimedOut,
     UsageError,
-    forks,
 )
 from dsd_client.cli.sync_client import SyncClient as TerminalClient
 from dsd_client.sdk import model_watch, retries, sync_client
 from dsd_client.sdk.error_wording import naming_arguments
+from dsd_client.swarm import forks
 from dsd_client.swarm.capacity import KvCacheTooSmall
 from dsd_core.errors import Code, flags_in
 from tests.client.sdk.stand_in import forever

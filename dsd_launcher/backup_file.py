@@ -12,7 +12,7 @@ from dsd_core.errors import ModelNotFound, UsageError
 from dsd_core.model_settings import read_template, split_name, store_template
 from dsd_core.network import private_file
 from dsd_core.network.access.founder import PROOFS_FILE, RESTORED_FILE, founders_key, is_founder, join_code_of
-from dsd_core.network.access.ledger import MAX_FILE_BYTES, Entry, Ledger
+from dsd_core.network.access.ledger import MAX_FILE_BYTES, Ledger, LedgerEntry
 from dsd_core.network.identity import KEY_FILE, Identity
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.network.joining.join_token import JoinToken
@@ -36,7 +36,7 @@ class Backup:
     model: str
     order: bytes
     revocations: bytes
-    invitations: list[Entry]
+    invitations: list[LedgerEntry]
     options: Mapping[str, str]
     chat_template: bytes = b""
     """The template that the settings of `model` name, if any."""
@@ -114,7 +114,7 @@ class Backup:
             model=fields["model"],
             order=bytes.fromhex(fields["order"]),
             revocations=bytes.fromhex(fields["revocations"]),
-            invitations=[Entry.from_json(each) for each in fields["invitations"]],
+            invitations=[LedgerEntry.from_json(each) for each in fields["invitations"]],
             options=backed_up(fields["options"]),
             chat_template=bytes.fromhex(fields.get("chat_template", "")),
         )

@@ -8,7 +8,7 @@ from pathlib import Path
 from dsd_client.__main__ import COMPARISONS, NOT_IN_REPORT
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.errors import NoPeers, Refused
-from dsd_core.local_state.home_files import Phase, State
+from dsd_core.local_state.home_files import LauncherState, Phase
 from dsd_core.local_state.node_files import NodeState, are_of_one_swarm, join_token_of, running_nodes
 from dsd_core.local_state.resting_node import DIRECTORY_VARIABLE
 from dsd_core.local_state.totals import describe_saved_totals
@@ -121,11 +121,11 @@ def show_status(instance: Instance, arguments: Sequence[str]) -> None:
                 show(describe_node(instance.directory, node))
             else:
                 served = describe_saved_totals(home.node_dir) if home.require_setup().seeds.may_serve else ""
-                _show_machine(home.read_state() if home.is_running() else State("stopped; `dsd up` starts it"), served)
+                _show_machine(home.read_state() if home.is_running() else LauncherState("stopped; `dsd up` starts it"), served)
             show("more: `dsd status --details`, `dsd doctor`")
 
 
-def _show_machine(state: State, served: str = "") -> None:
+def _show_machine(state: LauncherState, served: str = "") -> None:
     drafts = "; ".join(filter(None, (state.drafts, state.drafter_detail)))
     lines = {"this machine": state.describe(), "problem": "" if state.problem in state.detail else state.problem}
     lines[LABEL] = state.second_phase and f"{state.second_phase}: {state.second_detail}"

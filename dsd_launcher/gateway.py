@@ -23,7 +23,7 @@ from dsd_launcher.pairing import forget_pairing, open_pairing, read_pairing
 from dsd_launcher.programs import client_drafter
 from dsd_launcher.switching import request_switch, why_no_switch
 from dsd_node.sharing.drafter_cancellation import cancel_drafter_download
-from dsd_node.switching.requests import CANCELLED_EXIT_CODE, Report, Step, cancel, read_report
+from dsd_node.switching.requests import CANCELLED_EXIT_CODE, Step, SwitchReport, cancel, read_report
 
 if TYPE_CHECKING:
     from dsd_client.gateway.web.controls import Choice, Choices, Invitation, Machine, Pairing, PairingLink, Plan, Switch
@@ -133,7 +133,7 @@ def _as_choice(choice: "ModelChoice") -> "Choice":
     }
 
 
-def _as_switch(report: Report) -> "Switch":
+def _as_switch(report: SwitchReport) -> "Switch":
     step = Step.CHECKING if report.step == Step.WAITING else report.step
     return {
         "id": report.id,

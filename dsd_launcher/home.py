@@ -10,7 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from dsd_core.errors import StorageFull, UsageError
-from dsd_core.local_state.home_files import SETUP_VERSION, HomeFiles, Setup, State
+from dsd_core.local_state.home_files import SETUP_VERSION, HomeFiles, LauncherState, Setup
 from dsd_core.network import private_file
 from dsd_core.network.access.founder import RESTORED_FILE, create_swarm
 from dsd_core.network.identity import Identity
@@ -45,7 +45,7 @@ class Home(HomeFiles, Instance):
     def create_swarm(self) -> JoinCode:
         """Return the code of a new swarm, whose founder is this machine's node. Raises StorageFull or UsageError."""
         if not self.directory.exists():
-            self.publish(State())  # creates the directory, for its owner only
+            self.publish(LauncherState())  # creates the directory, for its owner only
         return create_swarm(Identity.load_or_create(self.node_dir).peer_id, self.node_dir)[0]
 
     def wait_for_launch(self) -> None:
@@ -100,5 +100,5 @@ class Home(HomeFiles, Instance):
         if not is_kept:
             private_file.create(folder / f"{hashlib.sha256(content).hexdigest()[:12]}.json", content)
 
-    def publish(self, state: State) -> None:
+    def publish(self, state: LauncherState) -> None:
         write_json(self.state_file, asdict(state))

@@ -9,7 +9,7 @@ from enum import StrEnum
 from pathlib import Path
 
 from dsd_core.cli import log_file
-from dsd_core.local_state.home_files import State
+from dsd_core.local_state.home_files import LauncherState
 from dsd_core.local_state.resting_node import OwnNode
 from dsd_core.network import private_file
 from dsd_core.system.data_dirs import SERVICE_ENVIRONMENT_FILE
@@ -39,7 +39,7 @@ class Instance(ABC):
     def is_running(self) -> bool: ...
 
     @abstractmethod
-    def read_state(self) -> State:
+    def read_state(self) -> LauncherState:
         """Return the last published state, which is stale unless `is_running`."""
 
     def require_obedient(self) -> None:  # noqa: B027 - every `dsd up` is

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from dsd_core.address import DEFAULT_PORT
 from dsd_core.errors import UsageError
-from dsd_core.local_state.home_files import HomeFiles, Phase, State
+from dsd_core.local_state.home_files import HomeFiles, LauncherState, Phase
 from dsd_core.local_state.node_files import running_nodes
 from dsd_core.system import data_dirs
 from dsd_core.system.shell import command_line
@@ -35,11 +35,11 @@ class PlainNode(Instance):
             cause = f"what runs in {self.directory} is a relay, a node of an earlier release, or one that has yet to listen"
             raise UsageError(cause, "stop it with Ctrl-C or its service manager")
 
-    def read_state(self) -> State:
+    def read_state(self) -> LauncherState:
         node = running_nodes(self.directory).get(self.directory)
         if node is None:
-            return State()
+            return LauncherState()
         detail = node.activity.removeprefix("paused; ") if node.pause else ""
         if node.phase == Phase.DRAINING:
             detail = "" if node.is_needed else HANDING_OVER
-        return State(node.phase, detail, is_needed=node.is_needed, is_sole_relay=node.is_sole_relay, pause=node.pause)
+        return LauncherState(node.phase, detail, is_needed=node.is_needed, is_sole_relay=node.is_sole_relay, pause=node.pause)

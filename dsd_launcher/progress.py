@@ -5,7 +5,7 @@ from collections.abc import Callable
 from functools import partial
 
 from dsd_core.address import Address
-from dsd_core.local_state.home_files import Phase, State
+from dsd_core.local_state.home_files import LauncherState, Phase
 from dsd_core.membership.record import PAUSE_REASONS
 from dsd_core.network.links.interfaces import hosts_for_devices
 from dsd_core.reporting.swarm_news import SwarmNews
@@ -30,7 +30,7 @@ HANDING_OVER = "it serves until the other machines have taken over its layers"
 class Progress:
     """Holds the `state` that the supervisor publishes. `on_page` is called once, when the page can be opened."""
 
-    def __init__(self, state: State, output: Output, on_page: Callable[[str], None]) -> None:
+    def __init__(self, state: LauncherState, output: Output, on_page: Callable[[str], None]) -> None:
         self.state = state
         self.has_worked: set[str] = set()
         """The children that got as far as serving, or for the gateway listening, in this run of `dsd up`."""

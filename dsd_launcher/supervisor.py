@@ -10,7 +10,7 @@ from functools import partial
 from dsd_core import errors
 from dsd_core.cli.stop_signals import stop_signal
 from dsd_core.errors import ProcessFailed, StorageFull, UsageError
-from dsd_core.local_state.home_files import Phase, State
+from dsd_core.local_state.home_files import LauncherState, Phase
 from dsd_core.system.tasks import first_of, in_background
 from dsd_launcher.child import Exit, Message, Program, run_child
 from dsd_launcher.home import Home, Wish
@@ -49,7 +49,7 @@ class Supervisor:
         self._stop = asyncio.Event()
         self._stop_node = asyncio.Event()
         """Set while the node is told to restart, and at the end."""
-        self._published: State | None = None
+        self._published: LauncherState | None = None
 
     async def run(self) -> None:
         """Run until Ctrl-C, SIGTERM or `dsd down`, and then drain. Raises ProcessFailed if a child has never worked."""

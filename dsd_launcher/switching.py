@@ -19,7 +19,7 @@ from dsd_launcher.plain_node import PlainNode
 from dsd_launcher.progress import PERCENT_STEP
 from dsd_launcher.transfer import Transfer, percent
 from dsd_node.switching.hosting import hosts_key
-from dsd_node.switching.requests import Report, Step, allow_auto_switch, read_report, submit
+from dsd_node.switching.requests import Step, SwitchReport, allow_auto_switch, read_report, submit
 
 POLL_SECONDS = 0.1
 QUIET_SECONDS = 2.0
@@ -36,12 +36,12 @@ class StepLines:
         self._download = Transfer()
         self._has_shown_plan = False
 
-    def show_plan(self, report: Report) -> None:
+    def show_plan(self, report: SwitchReport) -> None:
         if report.plan and not self._has_shown_plan:
             self._has_shown_plan = True
             show("\n".join(["plan:", *(f"  {printable(line)}" for line in report.plan)]))
 
-    def show(self, report: Report) -> None:
+    def show(self, report: SwitchReport) -> None:
         self.show_plan(report)
         loaded, total = report.loaded_bytes, report.total_bytes
         text = f"{self._download.describe(loaded, total)}; {report.detail}" if total else report.detail
@@ -79,7 +79,7 @@ def apply_auto_switch(home: Home, setup: Setup) -> None:
     allow_auto_switch(home.node_dir, setup.is_founder and setup.options.get("auto-switch") != "off")
 
 
-def request_switch(home: Home, model: str) -> Report:
+def request_switch(home: Home, model: str) -> SwitchReport:
     """Pass a request to this machine's node. Raises UsageError if it cannot order a switch."""
     if refusal := why_no_switch(home):
         raise UsageError(refusal)

@@ -13,7 +13,7 @@ from dsd_core.cli import command
 from dsd_core.cli.child_process import ORPHAN_SECONDS
 from dsd_core.cli.unsaved_options import naming_unsaved
 from dsd_core.errors import ProcessFailed, StorageFull, UsageError
-from dsd_core.local_state.home_files import Setup, State
+from dsd_core.local_state.home_files import LauncherState, Setup
 from dsd_core.network import private_file
 from dsd_core.network.access.owner_key import owners_link
 from dsd_core.release import RELEASE
@@ -87,7 +87,7 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
             show(describe_terms(home, setup, ports))
         home.replace_setup(setup, previous)
         apply_auto_switch(home, setup)
-        state = State(listen=str(ports.node), environment=live_variables(), release=RELEASE)
+        state = LauncherState(listen=str(ports.node), environment=live_variables(), release=RELEASE)
         home.publish(state)
         if not presentation.is_service:
             end_untimed_pause(home.directory)
@@ -136,7 +136,7 @@ def _roll_back(home: Home, previous: Setup | None, output: Output) -> None:
 def _only_launcher(home: Home) -> Iterator[bool]:
     """Hold the directory's lock for the block, and yield False if another launcher has it."""
     if not home.directory.exists():
-        home.publish(State())  # creates the directory, for its owner only
+        home.publish(LauncherState())  # creates the directory, for its owner only
     with DirectoryLock(home.directory) as lock:
         for _ in range(LOCK_ATTEMPTS):
             try:
@@ -229,7 +229,7 @@ def _hand_over_page(home: Home, presentation: Presentation, url: str, wait_secon
         open_page(home, url, link, wait_seconds)
 
 
-def _show_invitation(home: Home, setup: Setup, state: State) -> None:
+def _show_invitation(home: Home, setup: Setup, state: LauncherState) -> None:
     """Print the commands for the next machine. They hold the secret, so they bypass the log."""
     commands = invitation(home, setup, state.listen)
     show(f"{introduction(home, setup)}:\n\n    {commands['command']}\n")

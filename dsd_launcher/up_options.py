@@ -8,7 +8,7 @@ import click
 from dsd_core.speculation.acceptance.acceptance import SAFE_MODES
 from dsd_launcher import option_checks as checks
 from dsd_node.commands.model_options import CHAT_TEMPLATE, YARN
-from dsd_node.commands.option_table import NODE_OPTIONS, Kind, Option
+from dsd_node.commands.option_table import NODE_OPTIONS, Option, OptionKind
 
 NOT_FOR_UP = ("model", "role")
 """The model is the argument of `dsd up`, and its node always serves that model's layers."""
@@ -20,7 +20,7 @@ OF_ONE_MODEL = frozenset({"layers", "draft-head"})
 FOR_NODE = {flag: option for flag, option in NODE_OPTIONS.items() if flag not in NOT_FOR_UP} | {
     "listen": replace(  # Unlike a plain node, it listens on all addresses by default, so this option restricts it.
         NODE_OPTIONS["listen"], help="Address of the node.", shown_default="all, on port 4100 or the next free one",
-        kind=Kind.LIMIT, type=checks.listen_address, convert=str,
+        kind=OptionKind.LIMIT, type=checks.listen_address, convert=str,
     ),
     "prefix-cache-disk": replace(NODE_OPTIONS["prefix-cache-disk"], shown_default=f"{PREFIX_CACHE_GIB}; 0 in a public swarm"),
     "draft-head": replace(NODE_OPTIONS["draft-head"], type=checks.draft_head),
@@ -28,47 +28,49 @@ FOR_NODE = {flag: option for flag, option in NODE_OPTIONS.items() if flag not in
 FOR_GATEWAY = (
     Option(
         "--acceptance", "RULE", "adaptive or late accept near misses in prose: lossy.",
-        Kind.LIMIT, checks.one_of(*SAFE_MODES), shown_default="exact",
+        OptionKind.LIMIT, checks.one_of(*SAFE_MODES), shown_default="exact",
     ),
     Option(
         "--host", "HOST", "Address of the page and API; others need --api-key.",
-        Kind.LIMIT, checks.host, shown_default="localhost",
+        OptionKind.LIMIT, checks.host, shown_default="localhost",
     ),
 )  # fmt: skip
 SECRETS = (
     Option(
         "--trust", "NAMES", "Send prompts only to these: the founder, invited people or peer ids, as A,B.",
-        Kind.LIMIT, checks.trusted, is_backed_up=True,
+        OptionKind.LIMIT, checks.trusted, is_backed_up=True,
     ),
-    Option("--api-key", "KEY", "Key that the page and API require.", Kind.LIMIT, checks.key, shown_default="$DSD_API_KEY"),
+    Option(
+        "--api-key", "KEY", "Key that the page and API require.", OptionKind.LIMIT, checks.key, shown_default="$DSD_API_KEY"
+    ),
 )  # fmt: skip
 """They reach the gateway in its environment, since other users can read a command line."""
 FOR_LAUNCHER = (
     Option(
         "--drafter", "MODEL|none", "Draft model for speculation.",
-        Kind.LIMIT, checks.drafter, shown_default="auto, a small one that suits it", is_live=True, is_reported=True,
+        OptionKind.LIMIT, checks.drafter, shown_default="auto, a small one that suits it", is_live=True, is_reported=True,
     ),
     Option(
         "--also", "MODEL", "A small model to keep loaded on this machine, as for autocomplete.",
-        Kind.MODEL, checks.second_model, is_live=True,
+        OptionKind.MODEL, checks.second_model, is_live=True,
     ),
     Option(
         "--reasoning", "EFFORT", "Default of reasoning: off, low, high, ..., or tokens.",
-        Kind.MODEL, checks.reasoning, shown_default="the model's", is_live=True, is_reported=True,
+        OptionKind.MODEL, checks.reasoning, shown_default="the model's", is_live=True, is_reported=True,
     ),
     Option(
         "--auto-switch", "on|off", "Switch to a stored model that your app names.",
-        Kind.LIMIT, checks.one_of("on", "off"), shown_default="on", is_live=True, is_backed_up=True, is_reported=True,
+        OptionKind.LIMIT, checks.one_of("on", "off"), shown_default="on", is_live=True, is_backed_up=True, is_reported=True,
     ),
     Option(
         "--port", "PORT", "Port of the page and API.",
-        Kind.ADDRESS, checks.port, shown_default="4180, or the next free one",
+        OptionKind.ADDRESS, checks.port, shown_default="4180, or the next free one",
     ),
 )  # fmt: skip
 
 SAVED_OPTIONS = FOR_NODE | {option.flag: option for option in (*FOR_GATEWAY, *SECRETS, *FOR_LAUNCHER)}
 LIVE_FLAGS = frozenset(flag for flag, option in SAVED_OPTIONS.items() if option.is_live)
-LIMIT_FLAGS = frozenset(flag for flag, option in SAVED_OPTIONS.items() if option.kind is Kind.LIMIT)
+LIMIT_FLAGS = frozenset(flag for flag, option in SAVED_OPTIONS.items() if option.kind is OptionKind.LIMIT)
 REPORTED_FLAGS = frozenset(flag for flag, option in SAVED_OPTIONS.items() if option.is_reported)
 
 UP_OPTIONS = (

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from dsd_core.network.private_json import read_json, write_json
-from dsd_node.switching.requests import Report, Step, latest_report
+from dsd_node.switching.requests import Step, SwitchReport, latest_report
 
-__all__ = ["Leave", "Rebalance", "Reload", "Report", "Request", "Step", "ask", "pending", "read_report", "write_report"]
+__all__ = ["Leave", "Rebalance", "Reload", "Request", "Step", "SwitchReport", "ask", "pending", "read_report", "write_report"]
 
 REQUEST_FILE, REPORT_FILE = "control-request.json", "control.json"
 VERSION = 1
@@ -52,25 +52,25 @@ Request: TypeAlias = Reload | Leave | Rebalance
 _KINDS: dict[str, type[Request]] = {"reload": Reload, "leave": Leave, "rebalance": Rebalance}
 
 
-def ask(data_dir: Path, request: Request) -> Report:
+def ask(data_dir: Path, request: Request) -> SwitchReport:
     """Make a request, in place of any earlier one. Raises UsageError or StorageFull."""
-    report = Report(secrets.token_hex(8), model="")
+    report = SwitchReport(secrets.token_hex(8), model="")
     content = {"version": VERSION, "id": report.id, "kind": type(request).__name__.lower(), "arguments": asdict(request)}
     write_json(data_dir / REQUEST_FILE, content)
     return report
 
 
-def read_report(data_dir: Path) -> Report | None:
+def read_report(data_dir: Path) -> SwitchReport | None:
     """Return the state of the latest request, or None if there has been none."""
     found = _read_request(data_dir)
     return latest_report(found[0] if found else None, data_dir / REQUEST_FILE, data_dir / REPORT_FILE)
 
 
-def write_report(data_dir: Path, report: Report) -> None:
+def write_report(data_dir: Path, report: SwitchReport) -> None:
     write_json(data_dir / REPORT_FILE, asdict(report))
 
 
-def pending(data_dir: Path) -> tuple[Report, Request] | None:
+def pending(data_dir: Path) -> tuple[SwitchReport, Request] | None:
     """Return the latest request with its state, unless it has ended or expired."""
     if found := _read_request(data_dir):
         report = latest_report(found[0], data_dir / REQUEST_FILE, data_dir / REPORT_FILE)
@@ -79,9 +79,9 @@ def pending(data_dir: Path) -> tuple[Report, Request] | None:
     return None
 
 
-def _read_request(data_dir: Path) -> tuple[Report, Request] | None:
+def _read_request(data_dir: Path) -> tuple[SwitchReport, Request] | None:
     content = read_json(data_dir / REQUEST_FILE, dict[str, Any]) or {}
     with suppress(TypeError, KeyError):
         if content["version"] == VERSION:
-            return Report(str(content["id"]), model=""), _KINDS[content["kind"]](**content["arguments"])
+            return SwitchReport(str(content["id"]), model=""), _KINDS[content["kind"]](**content["arguments"])
     return None

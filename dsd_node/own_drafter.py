@@ -22,7 +22,7 @@ from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.model.interface import Model
 from dsd_engine.weights.hub.names import HubName
 from dsd_node.span_services import Loaded
-from dsd_node.stage.draft_sources import DraftModel
+from dsd_node.stage.draft_sources import LocalDraftModel
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ async def supply_draft_model(
             log.info("decoding ahead without the draft model %s, which needs %s", drafter.name, format_bytes(needed))
             return
         share = drafter.shape.size_relative_to(plan.source.shape)
-        loaded.service.drafts.model = DraftModel(drafter.name, share, partial(_load, drafter, plan.source, device, memory))
+        loaded.service.drafts.model = LocalDraftModel(drafter.name, share, partial(_load, drafter, plan.source, device, memory))
 
 
 def _on_disk(target: Model, records: Sequence[PeerRecord]) -> Model | None:

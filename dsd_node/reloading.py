@@ -16,7 +16,7 @@ from dsd_core.reporting.memory_advice import more_memory
 from dsd_core.sizes import format_bytes
 from dsd_engine.loader.siblings import AUTO, require_drafter
 from dsd_node import control
-from dsd_node.control import Leave, Rebalance, Reload, Report, Step
+from dsd_node.control import Leave, Rebalance, Reload, Step, SwitchReport
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
@@ -54,7 +54,7 @@ class OwnerRequests:
         self._loader = loader
         self._replan = replan
         self._status = status
-        self._report: Report | None = None
+        self._report: SwitchReport | None = None
         self._ended = ""
         """The id of the last request that has ended. A full disk may have kept its report from saying so."""
 
@@ -89,7 +89,7 @@ class OwnerRequests:
         await self._say(Step.DONE, "leaving the swarm")
 
     async def finish(self, error: DsdError | None) -> None:
-        """Report that the new settings apply, or why the old ones stay."""
+        """SwitchReport that the new settings apply, or why the old ones stay."""
         if error is None:
             await self._say(Step.DONE, "the new settings apply")
         else:
@@ -170,7 +170,7 @@ class OwnerRequests:
         data_dir = self._current.config.data_dir
         assert self._report
         assert data_dir
-        report = Report(self._report.id, "", step, detail, loaded_bytes, total_bytes, exit_code)
+        report = SwitchReport(self._report.id, "", step, detail, loaded_bytes, total_bytes, exit_code)
         self._ended = report.id if report.has_ended else self._ended
         with suppress(StorageFull, UsageError):  # The request then expires for its sender.
             await asyncio.to_thread(control.write_report, data_dir, report)

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
-from dsd_core.prefix_cache.eviction import EvictionOrder, Limit, Usage, prefill_cost
+from dsd_core.prefix_cache.eviction import EvictionOrder, Limit, PrefixUsage, prefill_cost
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -12,7 +12,7 @@ class Prefix:
 
     conversation: str
     beginning: str
-    usage: Usage
+    usage: PrefixUsage
     hits: int
     """How often its conversation has been found in the cache."""
 

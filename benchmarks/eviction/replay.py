@@ -24,7 +24,7 @@ from rich.table import Table
 
 from benchmarks.eviction.policies import POLICIES, Lru, Policy, Prefix
 from benchmarks.eviction.traces import HOURS, Request, Traces
-from dsd_core.prefix_cache.eviction import Limit, Usage, prefill_cost
+from dsd_core.prefix_cache.eviction import Limit, PrefixUsage, prefill_cost
 from dsd_core.prefix_cache.history import PromptHistory
 from dsd_node.stage.prefix_cache import MAX_CACHED_PREFIXES
 
@@ -84,7 +84,7 @@ def compare(workload: Workload, traces: Traces, cache_tokens: int) -> list[float
     return [replay(requests, usages, policy) / least for policy in policies]
 
 
-def usages_of(requests: Sequence[Request], state_tokens: int) -> list[Usage]:
+def usages_of(requests: Sequence[Request], state_tokens: int) -> list[PrefixUsage]:
     """Describe the prefix that each request leaves. A token takes one byte."""
     history, numbers, usages = PromptHistory[str](), dict[str, int](), []
 
@@ -97,11 +97,11 @@ def usages_of(requests: Sequence[Request], state_tokens: int) -> list[Usage]:
         history.expire(request.at)
         reuse = history.record("caller", np.concatenate([beginning, rest]), request.at, HISTORY_SECONDS)
         tokens = request.prompt_tokens + request.answer_tokens
-        usages.append(Usage(tokens, tokens + state_tokens, request.at, reuse))
+        usages.append(PrefixUsage(tokens, tokens + state_tokens, request.at, reuse))
     return usages
 
 
-def replay(requests: Sequence[Request], usages: Sequence[Usage], policy: Policy) -> float:
+def replay(requests: Sequence[Request], usages: Sequence[PrefixUsage], policy: Policy) -> float:
     """Return the cost of what all requests but a batch's have to prefill."""
     cached, beginnings, nbytes, cost = dict[str, Prefix](), Counter[str](), 0, 0.0
 

@@ -20,7 +20,7 @@ from dsd_core.address import Address
 from dsd_core.local_state.home_files import Setup
 from dsd_core.network.access.founder import founders_key
 from dsd_core.network.access.invitation import Invitation
-from dsd_core.network.access.ledger import Entry, Ledger
+from dsd_core.network.access.ledger import Ledger, LedgerEntry
 from dsd_core.network.joining.last_swarm import LastSwarm
 from dsd_core.speculation.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_engine.model.block_files import BlockFile
@@ -91,7 +91,7 @@ async def club(run: Run, action: str) -> None:
     assert key
     LastSwarm(home.node_dir).keep(setup.seeds.token([(Address("127.0.0.1", 9), key[0].peer_id)]), "model")
     names, ledger = [f"person{index}" for index in range(run.size)], Ledger(home.node_dir, *key, code.secret)
-    ledger._write([Entry(Invitation.issue(*key, name, may_serve=True, generation=0), 0) for name in names])
+    ledger._write([LedgerEntry(Invitation.issue(*key, name, may_serve=True, generation=0), 0) for name in names])
     with run.timing(), redirect_stdout(io.StringIO()):
         match action:
             case "invite":

@@ -49,7 +49,7 @@ from rich.table import Table
 from benchmarks.speculation.ablation_setups import SETUPS, Trial
 from dsd_core.speculation.schedules.frame_size import FrameSize
 from dsd_core.speculation.schedules.plan import BestBlocking, Measurements, Plans, best_blocking
-from dsd_core.speculation.schedules.schedule import Choice, Reason, Schedule, Situation, _in_rounds, _pipelined
+from dsd_core.speculation.schedules.schedule import Schedule, ScheduleChoice, ScheduleReason, Situation, _in_rounds, _pipelined
 from testbed.workload import WIDTH
 
 ACCEPTANCE_RATES = (0.6, 0.8)
@@ -75,7 +75,7 @@ class Mechanism:
             yield
 
 
-def _rounds_instead_of_trees(plans: Plans, situation: Situation, reason: Reason) -> Choice:
+def _rounds_instead_of_trees(plans: Plans, situation: Situation, reason: ScheduleReason) -> ScheduleChoice:
     choice = _pipelined(plans, situation, reason)
     return _in_rounds(plans, situation, reason) if choice.schedule is Schedule.TREES else choice
 
@@ -108,7 +108,7 @@ RECOVERING = ("one node, drafts turn good", "shared CPU, drafts turn good")
 WARM = ("own CPUs, after a shared spell", "shared CPU, after dear rows", "shared CPU, noise, warm")
 SCHEDULES = {
     "pipelining": Mechanism(
-        {"schedule._reason_for_rounds": lambda *_: Reason.FASTEST},
+        {"schedule._reason_for_rounds": lambda *_: ScheduleReason.FASTEST},
         (*BESIDE_A_STAGE, *APART, "hybrid, MTP head", "two CPUs", "shared CPU"),
     ),
     "pipelined trees": Mechanism(

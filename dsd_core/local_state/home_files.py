@@ -71,7 +71,7 @@ class Phase(StrEnum):
 
 
 @dataclass(slots=True)
-class State:
+class LauncherState:
     """The published state of a launcher. It holds no secret."""
 
     phase: str = Phase.STARTING
@@ -155,9 +155,9 @@ class HomeFiles:
             raise UsageError("this machine is in no swarm yet", HOW_TO_START)
         return setup
 
-    def read_state(self) -> State:
+    def read_state(self) -> LauncherState:
         """Return the last published state, which is stale unless `is_running`."""
-        return read_json(self.state_file, State) or State()
+        return read_json(self.state_file, LauncherState) or LauncherState()
 
     def is_running(self) -> bool:
         """Return whether a launcher holds this directory's lock."""

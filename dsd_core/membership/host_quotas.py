@@ -15,7 +15,7 @@ MAX_UNCONFIRMED = 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class RecordSource:
     """The host that delivered a record, and whether the caller there was the record's own peer."""
 
     host: str
@@ -26,7 +26,7 @@ class HostQuotas:
     """Charges members to hosts. A member that was never charged, such as this node itself, is exempt."""
 
     def __init__(self) -> None:
-        self._sources: dict[Handle, Source] = {}
+        self._sources: dict[Handle, RecordSource] = {}
         self._confirmed: dict[str, dict[Handle, None]] = {}
         self._unconfirmed: dict[str, dict[Handle, None]] = {}
         """The members of each host, oldest first."""
@@ -40,7 +40,7 @@ class HostQuotas:
         source = self._sources.get(handle)
         return source is None or source.is_confirmed
 
-    def charge(self, handle: Handle, source: Source) -> Handle | None:
+    def charge(self, handle: Handle, source: RecordSource) -> Handle | None:
         """Charge a new member, and return the member that must be evicted for it, if any.
 
         A full pool evicts the newest member of its largest host. Raises OutOfCapacity if that would not be fairer.
@@ -55,14 +55,14 @@ class HostQuotas:
                 raise OutOfCapacity(f"{source.host} has introduced its share of unconfirmed peers", "try again later")
             evicted = next(reversed(largest))
             self.release(evicted)
-        self._add(handle, Source(source.host, is_confirmed=False))
+        self._add(handle, RecordSource(source.host, is_confirmed=False))
         return evicted
 
     def confirm(self, handle: Handle, host: str) -> None:
         """Record that a member has called from `host`. It stays in the pool if that host has no quota left."""
         if not self.is_confirmed(handle) and self._may_confirm(host):
             self.release(handle)
-            self._add(handle, Source(host, is_confirmed=True))
+            self._add(handle, RecordSource(host, is_confirmed=True))
 
     def release(self, handle: Handle) -> None:
         if (source := self._sources.pop(handle, None)) is None:
@@ -76,7 +76,7 @@ class HostQuotas:
     def _may_confirm(self, host: str) -> bool:
         return len(self._confirmed.get(host, ())) < MAX_CONFIRMED_PER_HOST
 
-    def _add(self, handle: Handle, source: Source) -> None:
+    def _add(self, handle: Handle, source: RecordSource) -> None:
         self._sources[handle] = source
         hosts = self._confirmed if source.is_confirmed else self._unconfirmed
         hosts.setdefault(source.host, {})[handle] = None

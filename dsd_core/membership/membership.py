@@ -52,7 +52,7 @@ from dsd_core.membership.events import (
     Sender,
     Tick,
 )
-from dsd_core.membership.host_quotas import Source
+from dsd_core.membership.host_quotas import RecordSource
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.record import PeerRecord, Role, SignedRecord, State
 from dsd_core.membership.renewals import is_renewal
@@ -359,13 +359,13 @@ class Membership:
         """Merge gossip, and charge its new members to `host`. The record of the `caller` itself is confirmed."""
         actions: list[Action] = []
         for passed in gossip.records:
-            source = None if host is None else Source(host, is_confirmed=passed.signed.record.peer == caller)
+            source = None if host is None else RecordSource(host, is_confirmed=passed.signed.record.peer == caller)
             actions += self._receive_record(passed, source, now)
         for handle, sequence in gossip.suspected.items():
             actions += self._suspect(handle, sequence, now)
         return actions
 
-    def _receive_record(self, passed: ForwardedRecord, source: Source | None, now: float) -> list[Action]:
+    def _receive_record(self, passed: ForwardedRecord, source: RecordSource | None, now: float) -> list[Action]:
         record = passed.signed.record
         if record.peer == self._myself:
             return self._on_own_record(record)
@@ -378,7 +378,7 @@ class Membership:
             return self._pass_along(passed)
         return [*lost, Found(record.peer)] if is_new else []
 
-    def _admit(self, passed: ForwardedRecord, source: Source | None, now: float) -> list[Lost]:
+    def _admit(self, passed: ForwardedRecord, source: RecordSource | None, now: float) -> list[Lost]:
         record = passed.signed.record
         old, was_suspected = self.table.get(record.handle), record.handle in self.table.suspected
         evicted = self.table.admit(passed.signed, passed.age_seconds, now, source)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity, Refused
-from dsd_core.membership.host_quotas import HostQuotas, Source
+from dsd_core.membership.host_quotas import HostQuotas, RecordSource
 from dsd_core.membership.ids import Handle
 from dsd_core.membership.record import PeerRecord, SignedRecord
 
@@ -107,7 +107,7 @@ class Table:
         if _moves_back(member, record, now):
             raise Refused(f"{record.peer} is running at two addresses", "give each node a --data-dir of its own")
 
-    def admit(self, signed: SignedRecord, age_seconds: float, now: float, source: Source | None = None) -> Member | None:
+    def admit(self, signed: SignedRecord, age_seconds: float, now: float, source: RecordSource | None = None) -> Member | None:
         """Store a record whose signature has been verified, and return the member that was evicted for it, if any.
 
         Raise the same errors as `check`, and OutOfCapacity if `source` has used up its quota.

@@ -10,7 +10,7 @@ import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from dsd_core.errors import AddressInUse
-from dsd_core.network.peer_account import Connection
+from dsd_core.network.peer_account import SocketEnds
 
 KEEP_ALIVE_SECONDS = 620
 """The HTTP keep-alive timeout in seconds.
@@ -52,15 +52,15 @@ class _Http(H11Protocol):
         super().connection_made(transport)
         local, peer = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
         if local and peer:  # A connection that was reset at once has no peer.
-            self.app_state = {**self.app_state, _CONNECTION: Connection(local[:2], peer[:2])}
+            self.app_state = {**self.app_state, _CONNECTION: SocketEnds(local[:2], peer[:2])}
 
     def _unsupported_upgrade_warning(self) -> None:
         """Log nothing for HTTP/2 upgrade offers, which Java clients send."""
 
 
-def connection_of(scope: Mapping[str, Any]) -> Connection | None:
+def connection_of(scope: Mapping[str, Any]) -> SocketEnds | None:
     """Return the connection of a request to an `HttpServer`. The scope's `client` may come from X-Forwarded-For instead."""
-    connection: Connection | None = scope.get("state", {}).get(_CONNECTION)
+    connection: SocketEnds | None = scope.get("state", {}).get(_CONNECTION)
     return connection
 
 

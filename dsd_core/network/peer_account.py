@@ -32,7 +32,7 @@ _REPLY = struct.Struct("=4xH10x xB2x48x12xII")
 
 
 @dataclass(frozen=True, slots=True)
-class Connection:
+class SocketEnds:
     """The host and port of both ends of a TCP connection, as its socket has them. No HTTP header can change these."""
 
     local: tuple[str, int]
@@ -51,7 +51,7 @@ class Account:
     """Whether this process runs under it."""
 
 
-def peer_account(connection: Connection) -> Account | None:
+def peer_account(connection: SocketEnds) -> Account | None:
     """Return the account of the peer's socket, or None if that is closed or on another machine, or if the system does not tell.
 
     It blocks: for microseconds on Linux, unless user names come from a network, and elsewhere for a look at many sockets.
@@ -68,7 +68,7 @@ def peer_account(connection: Connection) -> Account | None:
 if sys.platform == "linux":
     import pwd
 
-    def account_by_socket(connection: Connection) -> Account | None:
+    def account_by_socket(connection: SocketEnds) -> Account | None:
         with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, NETLINK_SOCK_DIAG) as kernel:
             kernel.send(_request(connection))
             kind, state, uid, inode = _REPLY.unpack(kernel.recv(_REPLY.size, socket.MSG_DONTWAIT))
@@ -84,7 +84,7 @@ if sys.platform == "linux":
         return ""
 
 
-def _request(connection: Connection) -> bytes:
+def _request(connection: SocketEnds) -> bytes:
     (local_host, local_port), (peer_host, peer_port) = connection.local, connection.peer
     local, peer = ipaddress.ip_address(local_host), ipaddress.ip_address(peer_host)
     family = socket.AF_INET if peer.version == 4 else socket.AF_INET6
@@ -97,7 +97,7 @@ def _request(connection: Connection) -> bytes:
 # -- Windows and macOS -------------------------------------------------------------------------------------------------------
 
 
-def account_by_socket_table(connection: Connection) -> Account | None:
+def account_by_socket_table(connection: SocketEnds) -> Account | None:
     """Find the peer's process in the table of all sockets, which Windows shows to everybody. Raises psutil.Error."""
     found = _peers_socket(connection, psutil.net_connections("tcp"))
     if found is None or not found.pid:
@@ -106,7 +106,7 @@ def account_by_socket_table(connection: Connection) -> Account | None:
     return Account(name, name, is_own=name == psutil.Process().username())
 
 
-def account_by_own_processes(connection: Connection) -> Account | None:
+def account_by_own_processes(connection: SocketEnds) -> Account | None:
     """Find the peer among this account's processes, since macOS shows that table only to root. Raises psutil.Error."""
     own_name = psutil.Process().username()
     for pid in sorted(psutil.pids(), reverse=True):  # A script that opens a connection for each request has just started.
@@ -117,7 +117,7 @@ def account_by_own_processes(connection: Connection) -> Account | None:
     return None
 
 
-def _peers_socket(connection: Connection, sockets: Iterable[Any]) -> Any:
+def _peers_socket(connection: SocketEnds, sockets: Iterable[Any]) -> Any:
     """Return the entry of psutil's `sockets` that is the other end of `connection`, or None."""
     ends = _plain(connection.peer), _plain(connection.local)
     return next((each for each in sockets if each.raddr and (_plain(each.laddr), _plain(each.raddr)) == ends), None)

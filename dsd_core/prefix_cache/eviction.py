@@ -43,7 +43,7 @@ class Limit(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Usage:
+class PrefixUsage:
     """All that the rule knows of a prefix. `nbytes` includes what it shares with others, and `used_at` is in seconds."""
 
     tokens: int
@@ -78,7 +78,7 @@ class EvictionOrder(Generic[Owner, Item]):
     """Chooses which of a cache's items to evict. A choice runs no Python code for each item."""
 
     def __init__(self) -> None:
-        self._items: dict[Item, tuple[Owner, Usage]] = {}
+        self._items: dict[Item, tuple[Owner, PrefixUsage]] = {}
         self._priorities: dict[Limit, dict[Owner, dict[Item, float]]] = {limit: {} for limit in Limit}
 
     def __len__(self) -> int:
@@ -94,10 +94,10 @@ class EvictionOrder(Generic[Owner, Item]):
     def owner(self, item: Item) -> Owner:
         return self._items[item][0]
 
-    def usage(self, item: Item) -> Usage:
+    def usage(self, item: Item) -> PrefixUsage:
         return self._items[item][1]
 
-    def add(self, owner: Owner, item: Item, usage: Usage) -> None:
+    def add(self, owner: Owner, item: Item, usage: PrefixUsage) -> None:
         """Add an item, or update its usage."""
         self._items[item] = owner, usage
         for limit, owners in self._priorities.items():

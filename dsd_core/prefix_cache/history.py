@@ -12,7 +12,7 @@ from itertools import islice
 from types import MappingProxyType
 from typing import Generic, TypeVar
 
-from dsd_core.prefix_cache.eviction import EvictionOrder, Reuse, Usage, expired
+from dsd_core.prefix_cache.eviction import EvictionOrder, PrefixUsage, Reuse, expired
 from dsd_core.speculation.prefix_hashes import BLOCK, GENERATION_PROMPT_TOKENS
 from dsd_core.speculation.prefix_tree import PrefixTree, Tokens
 
@@ -65,7 +65,7 @@ class PromptHistory(Generic[Caller]):
         self._make_room(caller, len(prompt), now)
         sent = SentPrompt(prompt, now, reuse, pipeline, settings, chat)
         self._trees.setdefault(caller, PrefixTree()).add(sent, prompt, len(_stem(prompt)))
-        self._order.add(caller, sent, Usage(len(prompt), len(prompt), now, reuse))
+        self._order.add(caller, sent, PrefixUsage(len(prompt), len(prompt), now, reuse))
         self._expiries[sent] = now + seconds
         self._held[caller] = self._held.get(caller, 0) + len(prompt)
         return reuse

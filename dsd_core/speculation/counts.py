@@ -6,7 +6,7 @@ from copy import copy
 from dataclasses import dataclass, field
 
 from dsd_core.speculation.events import DraftKind, RunProgress
-from dsd_core.speculation.schedules.schedule import Choice, Reason, Schedule
+from dsd_core.speculation.schedules.schedule import Schedule, ScheduleChoice, ScheduleReason
 from dsd_core.speculation.tree import TreeToken
 
 
@@ -37,7 +37,7 @@ class Counts:
     brought: Counter[DraftKind] = field(default_factory=Counter)
     """Committed drafts of any rank by draft source."""
 
-    scheduled: Counter[tuple[Schedule, Reason]] = field(default_factory=Counter)
+    scheduled: Counter[tuple[Schedule, ScheduleReason]] = field(default_factory=Counter)
     """The tokens after each request's first, by the schedule under which they were committed."""
     predicted_seconds: float = 0.0
     """The time that was predicted for those tokens."""
@@ -50,7 +50,7 @@ class Counts:
         changes = {name: getattr(self, name) - getattr(before, name) for name in self.__slots__}
         return Counts(**changes | {"prompt_tokens": self.prompt_tokens, "cached_tokens": self.cached_tokens})
 
-    def follow(self, choice: Choice) -> None:
+    def follow(self, choice: ScheduleChoice) -> None:
         """Record a token that was committed under this choice of schedule."""
         self.scheduled[choice.schedule, choice.reason] += 1
         self.predicted_seconds += choice.token_seconds
@@ -65,12 +65,12 @@ class Counts:
             self.right[source.kind] += source.right
             self.brought[source.kind] += source.brought
 
-    def main_choice(self) -> Choice | None:
+    def main_choice(self) -> ScheduleChoice | None:
         """Return the schedule and the reason of the most tokens, with the mean time that was predicted for all tokens."""
         if not self.scheduled:
             return None
         [((schedule, reason), _)] = self.scheduled.most_common(1)
-        return Choice(schedule, self.predicted_seconds / self.scheduled.total(), reason)
+        return ScheduleChoice(schedule, self.predicted_seconds / self.scheduled.total(), reason)
 
     def decide(self, drafts: Sequence[TreeToken], committed: TreeToken) -> None:
         """Record which of the drafts for one position, if any, was committed."""

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
-from dsd_core.local_state.home_files import State
+from dsd_core.local_state.home_files import LauncherState
 from dsd_core.membership.departures import Departure
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.orders import Order
@@ -60,7 +60,7 @@ class Facts:
     is_founder: bool
     release: str
     """The installed release, which a running node may predate."""
-    state: State | None
+    state: LauncherState | None
     """None unless it runs."""
     free_bytes: Mapping[str, int]
     """The free space for each directory that DSD writes to."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from dsd_core.address import Address
-from dsd_core.local_state.home_files import HOW_TO_START, Phase, Setup, State
+from dsd_core.local_state.home_files import HOW_TO_START, LauncherState, Phase, Setup
 from dsd_core.local_state.node_files import NodeState, join_token_of
 from dsd_core.network.access.founder import founders_key
 from dsd_core.network.seeds import Seeds
@@ -32,7 +32,7 @@ class Subject:
     directory: Path | None = None
     """Where its report goes."""
     start_command: str = "`dsd up`"
-    state: State | None = None
+    state: LauncherState | None = None
     """None unless it runs."""
     fallback: str | None = None
     """The running node's note on its build of llama.cpp, if it publishes one."""
@@ -55,7 +55,7 @@ def of_new_machine(home: Home) -> Subject:
     return Subject(node_config_of(NO_SETUP), notes=[Finding("swarm", Level.NOTE, says)])
 
 
-def of_home(home: Home, setup: Setup, state: State | None) -> Subject:
+def of_home(home: Home, setup: Setup, state: LauncherState | None) -> Subject:
     """`state` is None unless `dsd up` runs. Raises UsageError for damaged settings."""
     listen = Address.parse(state.listen) if state and state.listen else choose_ports(setup).node
     config = replace(node_config_of(setup), listen=listen, data_dir=home.node_dir)
@@ -90,7 +90,7 @@ def of_plain_node(config: NodeConfig, options: Options, running: NodeState | Non
     )
 
 
-def _notes_on(state: State | None) -> list[Finding]:
+def _notes_on(state: LauncherState | None) -> list[Finding]:
     if state is None:
         return [Finding("node", Level.WARNING, "DSD is stopped; `dsd up` starts it, and `dsd logs` shows how it ended")]
     is_stuck = state.phase in (Phase.WAITING, Phase.RESTARTING)

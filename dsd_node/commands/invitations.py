@@ -20,7 +20,7 @@ from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.membership.relays import sole_relay
 from dsd_core.network.access.control import AWAITS_MEMBERS
 from dsd_core.network.access.founder import founders_key
-from dsd_core.network.access.invitation import FOUNDER_NAME, Grant, checked_name, folded_name
+from dsd_core.network.access.invitation import FOUNDER_NAME, InvitationGrant, checked_name, folded_name
 from dsd_core.network.access.ledger import Ledger
 from dsd_core.network.access.owner_key import replace_owner_key
 from dsd_core.network.access.revocations import Revocations
@@ -239,9 +239,11 @@ class Invitations:
         if self._access.roll_call.is_waiting:
             _note(AWAITS_MEMBERS)
 
-    def _grants(self, records: Sequence[PeerRecord]) -> dict[Grant, int | None]:
+    def _grants(self, records: Sequence[PeerRecord]) -> dict[InvitationGrant, int | None]:
         """Return when each invitation was given, or None for one that only a running node shows, as after a restore."""
-        grants: dict[Grant, int | None] = {entry.invitation.grant: entry.created_at for entry in self._ledger.entries()}
+        grants: dict[InvitationGrant, int | None] = {
+            entry.invitation.grant: entry.created_at for entry in self._ledger.entries()
+        }
         for record in records:
             if (grant := self._access.grant_of(record.peer, record.credential)) and grant.name != FOUNDER_NAME:
                 grants.setdefault(grant, None)
@@ -251,7 +253,7 @@ class Invitations:
         return await listed_by_seeds(self._transport, self._seeds)
 
 
-def _notes_on_secret(grants: Sequence[Grant], unlisted: Collection[str], revocations: Revocations) -> list[str]:
+def _notes_on_secret(grants: Sequence[InvitationGrant], unlisted: Collection[str], revocations: Revocations) -> list[str]:
     """Name the people whose invitation came with the shared secret. Those of `unlisted` are unknown, and so may have."""
     holders = [grant for grant in grants if grant.came_with_secret and grant.name != FOUNDER_NAME]
     revoked = {grant.name for grant in holders if grant in revocations}

@@ -28,7 +28,7 @@ MAX_CONTEXT_TOKENS = 10**9
 """No model has a longer context, and a peer record has 32 bits for it."""
 
 
-class Kind(Enum):
+class OptionKind(Enum):
     """An option's subject decides how long it stays saved."""
 
     LIMIT = auto()
@@ -46,7 +46,7 @@ class Option:
     """As click declares them, separated by spaces. A switch is followed by its opposite, as in --cpu-moe/--no-cpu-moe."""
     metavar: str
     help: str
-    kind: Kind
+    kind: OptionKind
     type: Callable[[Any], Any] = click.STRING
     """Reads a value as it is typed. `config show` prints the result, so that is a text, a number or a boolean."""
     convert: Callable[[Any], Any] = lambda value: value
@@ -130,169 +130,170 @@ def _layers(text: str) -> str | None:
 
 _TABLE = (
     Option(
-        "--model", MODEL_NAME, MODEL_NAMES, Kind.MODEL,
+        "--model", MODEL_NAME, MODEL_NAMES, OptionKind.MODEL,
         shown_default="the swarm's model, or else the embedded one; for --role drafter, a draft model for that",
     ),
     Option(
         "--role", "target|drafter", "Serve layers of the target model, or run a draft model for clients.",
-        Kind.MODEL, click.Choice(["target", "drafter"]), Role, default="target",
+        OptionKind.MODEL, click.Choice(["target", "drafter"]), Role, default="target",
     ),
     Option(
         "--layers", "A:B|auto", "Layers to serve, from A up to but excluding B. A:B follows no switch of the model.",
-        Kind.MODEL, convert=_layers, shown_default="auto", is_reported=True,
+        OptionKind.MODEL, convert=_layers, shown_default="auto", is_reported=True,
     ),
     Option(
         "--draft-head", "NAME|auto|off", "MTP, EAGLE-3, DFlash or DSpark head in GGUF for the last stage.",
-        Kind.MODEL, default="auto", shown_default="auto, the model's own if it has one", is_reported=True,
+        OptionKind.MODEL, default="auto", shown_default="auto, the model's own if it has one", is_reported=True,
     ),
     Option(
         "--recommend-drafter", "ID|none", "The hub model that clients' --drafter auto should use.",
-        Kind.OTHER, convert=lambda name: name and expand_short_name(strip_hub_url(name)),
+        OptionKind.OTHER, convert=lambda name: name and expand_short_name(strip_hub_url(name)),
         shown_default="what the swarm recommends", is_reported=True,
     ),
     Option(
         "--memory", "GIB", "Memory for weights and KV cache, such as 8 or 8GB.",
-        Kind.LIMIT, MEMORY, _bytes, shown_default="the free memory", is_live=True, is_reported=True,
+        OptionKind.LIMIT, MEMORY, _bytes, shown_default="the free memory", is_live=True, is_reported=True,
     ),
     Option(
         "--device", "DEVICE",
         "Device to compute on: cpu, cuda, cuda:1, ... For GGUF also a list such as cuda:1,cpu, and auto fills all GPUs, "
         "then RAM. A safetensors model runs on one device, by default the first CUDA GPU or a Mac's mps.",
-        Kind.LIMIT, default="auto", is_reported=True,
+        OptionKind.LIMIT, default="auto", is_reported=True,
     ),
     Option(
         "--context-length", "TOKENS", "The context to plan for. A shorter one can be faster. Spare memory still lengthens it.",
-        Kind.MODEL, TokenCount(1), lambda tokens: min(tokens, MAX_CONTEXT_TOKENS),
+        OptionKind.MODEL, TokenCount(1), lambda tokens: min(tokens, MAX_CONTEXT_TOKENS),
         shown_default="32768, even if weights then spill", is_live=True, is_backed_up=True, is_reported=True,
     ),
     Option(
         "--sessions", "N", "Number of sessions of --context-length to leave KV cache for.",
-        Kind.MODEL, click.IntRange(1, 128),
+        OptionKind.MODEL, click.IntRange(1, 128),
         default=SESSIONS, shown_default=f"{SESSIONS}, or one if that fits more layers", is_reported=True,
     ),
     Option(
         "--kv-cache-type", "|".join([AUTO_KV_TYPE, *KV_CACHE_BITS]),
         "q8_0 nearly halves the KV cache. auto chooses it on a GPU of a private swarm, if the context needs it. GGUF only.",
-        Kind.MODEL, click.Choice([AUTO_KV_TYPE, *KV_CACHE_BITS], case_sensitive=False), default=AUTO_KV_TYPE, is_reported=True,
+        OptionKind.MODEL, click.Choice([AUTO_KV_TYPE, *KV_CACHE_BITS], case_sensitive=False), default=AUTO_KV_TYPE,
+        is_reported=True,
     ),
     Option(
         "--swa-full/--no-swa-full", "", "Keep all tokens in sliding-window layers, for more prefix cache hits.",
-        Kind.MODEL, default=False, is_reported=True,
+        OptionKind.MODEL, default=False, is_reported=True,
     ),
     Option(
         "--cpu-moe/--no-cpu-moe", "", "Keep a mixture's experts in host memory, not on the GPU. GGUF only.",
-        Kind.MODEL, default=False, is_reported=True,
+        OptionKind.MODEL, default=False, is_reported=True,
     ),
     Option(
         "--expert-cache", "GIB|off",
         "GPU memory that caches the busiest experts of a mixture that spills. It takes as much more RAM. CUDA only.",
-        Kind.MODEL, MEMORY_OR_OFF, _bytes, shown_default="off", is_reported=True,
+        OptionKind.MODEL, MEMORY_OR_OFF, _bytes, shown_default="off", is_reported=True,
     ),
     Option(
         "--expert-cache-cpu-share", "SHARE", "Share of that cache's misses that the CPU computes. The others are uploaded.",
-        Kind.MODEL, Number(0, 1), default=0, is_reported=True,
+        OptionKind.MODEL, Number(0, 1), default=0, is_reported=True,
     ),
     Option(
         "--dtype", "auto|fp32|bf16|fp16", "Compute precision. PyTorch backend only.",
-        Kind.MODEL, click.Choice(["auto", "fp32", "bf16", "fp16"]), default="auto", is_reported=True,
+        OptionKind.MODEL, click.Choice(["auto", "fp32", "bf16", "fp16"]), default="auto", is_reported=True,
     ),
     Option(
         "--deterministic/--no-deterministic", "",
         "The same text for a seed in every mode and batch, but slower. Every machine needs it. GGUF on a CPU only.",
-        Kind.MODEL, default=False, is_reported=True,
+        OptionKind.MODEL, default=False, is_reported=True,
     ),
     Option(
         "--idle-unload", "MINUTES", "Free the model's memory after this long without a request; the next one reloads it.",
-        Kind.LIMIT, Number(0), lambda minutes: 60 * minutes or None,
+        OptionKind.LIMIT, Number(0), lambda minutes: 60 * minutes or None,
         field="idle_unload_seconds", shown_default="0, never", is_live=True, is_reported=True,
     ),
     Option(
         "--hours", "FROM-TO", "Serve only at these local times, such as 22-7 or 9-12,14:30-18.",
-        Kind.LIMIT, convert=lambda text: Hours.parse(text) if text else None, is_reported=True,
+        OptionKind.LIMIT, convert=lambda text: Hours.parse(text) if text else None, is_reported=True,
     ),
     Option(
         "--serve-on-battery/--no-serve-on-battery", "", "Serve a public swarm on battery too, instead of pausing.",
-        Kind.LIMIT, default=False, is_reported=True,
+        OptionKind.LIMIT, default=False, is_reported=True,
     ),
     Option(
         "--traffic-limit", "GIB|off", "Pause for the rest of the month after sending and receiving this much.",
-        Kind.LIMIT, MemoryOrOff(MAX_DISK_GIB), _bytes, field="traffic_limit_bytes", default=0, shown_default="off",
+        OptionKind.LIMIT, MemoryOrOff(MAX_DISK_GIB), _bytes, field="traffic_limit_bytes", default=0, shown_default="off",
         is_reported=True,
     ),
     Option(
         "--keep --prefix-cache-minutes", "MINUTES",
         "Prefix cache lifetime; 0 disables it. Cached prefixes are evicted earlier if sessions need the memory.",
-        Kind.LIMIT, Number(0, 30), lambda minutes: 60 * minutes, field="keep_seconds", default=30, is_backed_up=True,
+        OptionKind.LIMIT, Number(0, 30), lambda minutes: 60 * minutes, field="keep_seconds", default=30, is_backed_up=True,
     ),
     Option(
         "--prefix-cache-disk", "GIB", "Disk space for cached prompts, which then outlast a restart; 0 for none.",
-        Kind.LIMIT, MemoryOrOff(MAX_DISK_GIB), _bytes, field="prefix_cache_disk_bytes", default=0, is_backed_up=True,
+        OptionKind.LIMIT, MemoryOrOff(MAX_DISK_GIB), _bytes, field="prefix_cache_disk_bytes", default=0, is_backed_up=True,
     ),
     Option(
         "--peer-share", "SHARE", "Quota of one peer, as a fraction of the node's KV cache, sessions and concurrent RPCs.",
-        Kind.LIMIT, Number(0, 1, min_open=True), default=0.25, is_reported=True,
+        OptionKind.LIMIT, Number(0, 1, min_open=True), default=0.25, is_reported=True,
     ),
     Option(
         "--name", "TEXT", "Name that peers see for this machine.",
-        Kind.LIMIT, shown_default="the host name, if private", is_backed_up=True,
+        OptionKind.LIMIT, shown_default="the host name, if private", is_backed_up=True,
     ),
     Option(
         "--share-weights/--no-share-weights", "", "Let peers download the model from this node, if its licence allows that.",
-        Kind.LIMIT, shown_default="in a private swarm", is_reported=True,
+        OptionKind.LIMIT, shown_default="in a private swarm", is_reported=True,
     ),
     Option(
         "--follow/--no-follow", "", "Without --model, load the models that a public swarm's host chooses.",
-        Kind.LIMIT, shown_default="on for new volunteers", is_reported=True,
+        OptionKind.LIMIT, shown_default="on for new volunteers", is_reported=True,
     ),
     Option(
         "--upload-limit", "MBITS", "Cap on the weights sent to peers, in Mbit/s.",
-        Kind.LIMIT, click.FLOAT, field="upload_megabits",
+        OptionKind.LIMIT, click.FLOAT, field="upload_megabits",
     ),
     Option(
         "--listen", "HOST:PORT",
         "Address to listen on. Use 0.0.0.0:PORT to accept other machines, or port 0 for any free port.",
-        Kind.ADDRESS, convert=Address.parse,
+        OptionKind.ADDRESS, convert=Address.parse,
         shown_default="0.0.0.0:4100 if --join has a code or names another machine, or else 127.0.0.1:4100", is_reported=True,
     ),
     Option(
         "--announce", "HOST:PORT", "Address to advertise to peers, as when the router forwards a port to this machine.",
-        Kind.ADDRESS, convert=_address_or_none, shown_default="the --listen address", is_backed_up=True, is_reported=True,
+        OptionKind.ADDRESS, convert=_address_or_none, shown_default="the --listen address", is_backed_up=True, is_reported=True,
     ),
     Option(
         "--no-port-mapping/--port-mapping", "", "Never ask the router to open a port by UPnP.",
-        Kind.LIMIT, convert=operator.not_, field="port_mapping", default=False, is_reported=True,
+        OptionKind.LIMIT, convert=operator.not_, field="port_mapping", default=False, is_reported=True,
     ),
     Option(
         "--no-lan/--lan", "", "Disable mDNS, by which a private swarm meets on a LAN.",
-        Kind.LIMIT, convert=operator.not_, field="lan", default=False, is_reported=True,
+        OptionKind.LIMIT, convert=operator.not_, field="lan", default=False, is_reported=True,
     ),
     Option(
         "--activations", "auto|fp32|bf16|int8|rot8|rot6|rot5|rot4",
         "Format of hidden states between stages. auto compresses on slow links; fp32 never.",
-        Kind.LIMIT, click.Choice(["auto", "fp32", "bf16", "int8", "rot8", "rot6", "rot5", "rot4"]),
+        OptionKind.LIMIT, click.Choice(["auto", "fp32", "bf16", "int8", "rot8", "rot6", "rot5", "rot4"]),
         lambda name: "rot8" if name == "int8" else name, shown_default="the swarm's, or auto", is_reported=True,
     ),
     Option(
         "--relay", "N|off", "Relay for up to N nodes.",
-        Kind.LIMIT, convert=parse_nodes, field="relay_nodes", shown_default="16; off on loopback", is_reported=True,
+        OptionKind.LIMIT, convert=parse_nodes, field="relay_nodes", shown_default="16; off on loopback", is_reported=True,
     ),
     Option(
         "--relay-bandwidth", "MBITS", "Cap on the traffic relayed for other nodes, in Mbit/s.",
-        Kind.LIMIT, Number(0, min_open=True), default=20, is_reported=True,
+        OptionKind.LIMIT, Number(0, min_open=True), default=20, is_reported=True,
     ),
     Option(
         "--relay-port", "PORT", "Port for relayed connections.",
-        Kind.ADDRESS, click.IntRange(0, 65535), shown_default="the --listen port + 1000, or else any free port",
+        OptionKind.ADDRESS, click.IntRange(0, 65535), shown_default="the --listen port + 1000, or else any free port",
         is_reported=True,
     ),
     Option(
         "--metrics", "HOST:PORT", "Serve the node's Prometheus metrics over plain HTTP.",
-        Kind.OTHER, convert=_address_or_none, shown_default="off",
+        OptionKind.OTHER, convert=_address_or_none, shown_default="off",
     ),
 )  # fmt: skip
 NODE_OPTIONS = {option.flag: option for option in _TABLE}
 """By flag. An option sets the field of `NodeConfig` that has its `name`, or else is placed by `node_config`."""
 
 
-def flags_of(*kinds: Kind) -> tuple[str, ...]:
+def flags_of(*kinds: OptionKind) -> tuple[str, ...]:
     return tuple(flag for flag, option in NODE_OPTIONS.items() if option.kind in kinds)

@@ -75,7 +75,7 @@ class Summary:
 
 
 @dataclass(frozen=True, slots=True)
-class MachineReport:
+class MachineSummary:
     """How this machine would hold the model. The JSON has these fields beside those of `Summary`."""
 
     device: str
@@ -193,11 +193,11 @@ def _context_cap(asked: int | None, model_limit: int, swarm: SwarmPlan) -> str:
     return ""
 
 
-def _machine_report(plan: ServingPlan, sizing: Sizing, draft_head: str) -> MachineReport:
+def _machine_report(plan: ServingPlan, sizing: Sizing, draft_head: str) -> MachineSummary:
     shape, hardware = plan.source.shape, plan.planner.hardware
     lengths = {min(length, shape.max_positions) for length in (*CONTEXT_LENGTHS, sizing.least_context, shape.max_positions)}
     chosen = min(sizing.least_context, shape.max_positions)
-    return MachineReport(
+    return MachineSummary(
         device=plan.runtime.device,
         memory_bytes=plan.memory,
         host_memory_bytes=(hardware.total_bytes or 0) - (hardware.fast_bytes or 0) if hardware.total_bytes else 0,
@@ -262,7 +262,7 @@ def _draft_head_bytes(plan: ServingPlan, name: str, length: int, sessions: int) 
     return with_head.span_bytes(plan.all_layers) - without.span_bytes(plan.all_layers)
 
 
-def _text(summary: Summary, here: MachineReport, *, is_running: bool) -> str:
+def _text(summary: Summary, here: MachineSummary, *, is_running: bool) -> str:
     lines = [*_model_lines(summary), *_memory_lines(here), "", *_table(here), ""]
     if is_running:
         return "\n".join([*lines, "On the running swarm:", *_swarm_lines(summary)])
@@ -290,7 +290,7 @@ def _model_lines(report: Summary) -> list[str]:
     ]
 
 
-def _memory_lines(report: MachineReport) -> list[str]:
+def _memory_lines(report: MachineSummary) -> list[str]:
     sessions = f"{report.sessions} sessions" if report.sessions > 1 else "1 session"
     fewer = "; layers that fit need only one" if report.min_sessions < report.sessions else ""
     spill = f", and {format_bytes(report.host_memory_bytes)} of host memory" if report.host_memory_bytes else ""
@@ -303,7 +303,7 @@ def _memory_lines(report: MachineReport) -> list[str]:
     return lines
 
 
-def _table(report: MachineReport) -> list[str]:
+def _table(report: MachineSummary) -> list[str]:
     rows = [["context", "KV cache", "in all", "host besides", "layers that fit", "such machines"]]
     for each in report.estimates:
         layers = f"{len(range(*each.layers))} ({each.layers[0]}:{each.layers[1]})" if each.layers else "none"
@@ -315,7 +315,7 @@ def _table(report: MachineReport) -> list[str]:
     return ["   ".join(map(str.rjust, row, widths)) for row in rows]
 
 
-def _layers_advice(report: MachineReport) -> str:
+def _layers_advice(report: MachineSummary) -> str:
     """Name the spans of the fewest machines like this one that hold the model."""
     chosen = next(each for each in report.estimates if each.context_length == report.context_length)
     advice = f"--layers {', '.join(f'{start}:{stop}' for start, stop in chosen.spans)}"

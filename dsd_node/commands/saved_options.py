@@ -23,7 +23,7 @@ from dsd_core.system.shell import command_line
 from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, decode, describe_fault
 from dsd_node.commands.model_options import name_with_options
 from dsd_node.commands.node_options import node_config
-from dsd_node.commands.option_table import NODE_OPTIONS, Kind, flags_of
+from dsd_node.commands.option_table import NODE_OPTIONS, OptionKind, flags_of
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.node_config import NodeConfig
 
@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 FILE, VERSION = "options.json", 1
 Options = dict[str, str | bool]
 
-LIMITS, OF_NETWORK, OF_MODEL = flags_of(Kind.LIMIT), flags_of(Kind.ADDRESS), flags_of(Kind.MODEL)
+LIMITS, OF_NETWORK, OF_MODEL = flags_of(OptionKind.LIMIT), flags_of(OptionKind.ADDRESS), flags_of(OptionKind.MODEL)
 SAVED = (*LIMITS, *OF_NETWORK, *OF_MODEL)
 OF_SWARM = ("join", "private")
 """A node that listens saves these as its swarm's token."""

@@ -24,6 +24,6 @@ def setup(backend: str | None, yes: bool, dry_run: bool, releases: str | None, n
     It is checked against its published SHA-256, and used only if it passes a self-test and is at most a tenth slower than the
     bundled one, which stays, and takes over if it fails. Run this again after upgrading DSD or changing the GPU.
     """
-    from dsd_node.llama_setup.install import Setup
+    from dsd_node.llama_setup.install import SetupRun
 
-    Setup(backend, releases, yes=yes, dry_run=dry_run, no_wheel=no_wheel).run()
+    SetupRun(backend, releases, yes=yes, dry_run=dry_run, no_wheel=no_wheel).run()

@@ -16,7 +16,7 @@ from typing import Protocol
 from dsd_core.errors import DsdError, OutOfCapacity, PeerLost, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_node.limits.kv_budget import KvAllocation
-from dsd_node.limits.kv_queue import KvQueue, Place, Rank
+from dsd_node.limits.kv_queue import KvQueue, QueuePlace, Rank
 from dsd_node.limits.quotas import MAX_SESSIONS, Quotas
 from dsd_node.limits.retry_hints import RETRY_SECONDS
 
@@ -71,11 +71,11 @@ class SessionAdmission:
 
     def join(
         self, session_id: bytes, peer: PeerId, nbytes: int, now: float, *, is_owner: bool = False, resumes: bytes = b""
-    ) -> Place:
+    ) -> QueuePlace:
         """Queue a request. Raises OutOfCapacity if the queue is full or the request could never fit."""
         self._require_unused(session_id)
         self._quotas.ask(peer, nbytes, nbytes)
-        place = Place(session_id, peer, nbytes, Rank.RESUMED, now + LEASE_SECONDS, has_begun=bool(resumes))
+        place = QueuePlace(session_id, peer, nbytes, Rank.RESUMED, now + LEASE_SECONDS, has_begun=bool(resumes))
         resumed_by, until = self._resumable.get(resumes, (None, 0.0))
         if resumed_by == peer and now < until:
             del self._resumable[resumes]
@@ -235,7 +235,7 @@ class SessionAdmission:
         asked, held_id = self._budget.sessions[session_id], HELD + session_id
         self._resumable[session_id] = asked.owner, now + RESUME_SECONDS
         if held_id not in self._quotas:
-            place = Place(held_id, asked.owner, asked.wanted, Rank.RESUMED, now + RETURN_SECONDS, has_begun=True)
+            place = QueuePlace(held_id, asked.owner, asked.wanted, Rank.RESUMED, now + RETURN_SECONDS, has_begun=True)
             self.queue.waiting[held_id] = place
 
 

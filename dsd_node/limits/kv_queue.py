@@ -23,7 +23,7 @@ class Rank(IntEnum):
 
 
 @dataclass(eq=False, slots=True)
-class Place:
+class QueuePlace:
     """A request for `nbytes` of KV cache that has no open session yet."""
 
     session_id: bytes
@@ -43,20 +43,20 @@ class KvQueue:
 
     def __init__(self, quotas: Quotas) -> None:
         self._quotas = quotas
-        self.waiting: dict[bytes, Place] = {}
-        self.admitted: dict[bytes, Place] = {}
+        self.waiting: dict[bytes, QueuePlace] = {}
+        self.admitted: dict[bytes, QueuePlace] = {}
         """The requests that hold KV cache here while they queue at later stages."""
         self._preferred_run = 0
 
-    def get(self, session_id: bytes, peer: PeerId) -> Place | None:
+    def get(self, session_id: bytes, peer: PeerId) -> QueuePlace | None:
         place = self.waiting.get(session_id) or self.admitted.get(session_id)
         return place if place is not None and place.peer == peer else None
 
-    def position(self, place: Place) -> int:
+    def position(self, place: QueuePlace) -> int:
         """Return 1 for the next request to be admitted, and 0 for one that is."""
         return 0 if place.admitted_at is not None else self._in_order().index(place) + 1
 
-    def heads(self) -> Iterator[tuple[Place, Blocked | None]]:
+    def heads(self) -> Iterator[tuple[QueuePlace, Blocked | None]]:
         """Yield the requests that no earlier one holds up, each with who lacks its KV cache, or None if it fits."""
         peers, are_strangers_blocked = set[PeerId](), False
         for place in self._in_order():
@@ -77,7 +77,7 @@ class KvQueue:
             self.remove(place.session_id, place.peer)
             self._admit(place, now)
 
-    def _admit(self, place: Place, at: float) -> None:
+    def _admit(self, place: QueuePlace, at: float) -> None:
         """Reserve KV cache for a place that is not in the queue. Raises OutOfCapacity."""
         most = self._quotas.max_reservation(place.peer)
         self._quotas.admit(place.session_id, self._quotas.ask(place.peer, place.nbytes, most))
@@ -92,7 +92,7 @@ class KvQueue:
         elif quota := self.waiting.pop(session_id).quota:
             quota.pool.release(quota)
 
-    def _in_order(self) -> list[Place]:
+    def _in_order(self) -> list[QueuePlace]:
         waiting = self.waiting.values()
         order = sorted((place for place in waiting if place.rank is not Rank.OTHER), key=lambda place: place.rank)
         first = max(0, MAX_PREFERRED_RUN - self._preferred_run)

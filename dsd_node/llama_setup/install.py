@@ -45,7 +45,7 @@ BACKENDS = {"NVIDIA": ("cuda", "vulkan"), "AMD": ("vulkan",), "Intel": ("vulkan"
 """The backends to try for each vendor, in order. Vulkan needs only the graphics driver, unlike ROCm and SYCL."""
 
 
-class Setup:
+class SetupRun:
     """One run of `dsd-node setup`. `choice` is `--backend`, or None for that of the last run.
 
     `releases` is an API that lists the archives, or None for the lock file and then GitHub's. With `no_wheel`, a build that

@@ -20,7 +20,7 @@ MAX_MODELS = 32
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class KvTypeChoice:
     model: str
     """The hash of the model's files."""
     layers: tuple[int, int]
@@ -32,7 +32,7 @@ class Choice:
 @dataclass(frozen=True, slots=True)
 class _ChoicesFile:
     version: Literal[1]
-    choices: list[Choice]
+    choices: list[KvTypeChoice]
 
 
 def load_with_last_kv_type(
@@ -42,7 +42,7 @@ def load_with_last_kv_type(
     if data_dir is None or not plan.sizing.options.may_quantise_kv or plan.planner.parts.quantised is None:
         return load(plan, layers)
     earlier = read_choices(data_dir)
-    plain = Choice(plan.source.shape.files_hash, (layers.start, layers.stop), plan.sizing.least_context)
+    plain = KvTypeChoice(plan.source.shape.files_hash, (layers.start, layers.stop), plan.sizing.least_context)
     quantised = replace(plain, kv_cache_type="q8_0")
     last_type = next((choice.kv_cache_type for choice in earlier if choice in (plain, quantised)), "")
     workload = replace(plan.planner.workload, last_kv_type=last_type)
@@ -57,13 +57,13 @@ def load_with_last_kv_type(
     return span
 
 
-def read_choices(data_dir: Path) -> list[Choice]:
+def read_choices(data_dir: Path) -> list[KvTypeChoice]:
     """Return the latest choice for each model, the newest first. They are only preferences, so a damaged file has none."""
     stored = read_json(data_dir / FILE, _ChoicesFile)
     return stored.choices if stored else []
 
 
-def _write(path: Path, choices: list[Choice]) -> None:
+def _write(path: Path, choices: list[KvTypeChoice]) -> None:
     try:
         write_json(path, asdict(_ChoicesFile(1, choices)))
     except (StorageFull, UsageError) as error:

@@ -12,7 +12,7 @@ from dsd_core.errors import DsdError, OutOfCapacity, UsageError
 from dsd_core.membership.record import REQUEST_SHARE, is_same_model
 from dsd_core.model_settings import split_name
 from dsd_core.planning.memory.layout import CACHE_STEP, PASS_ROWS
-from dsd_core.planning.memory.packing import Demand, Packer
+from dsd_core.planning.memory.packing import MemoryDemand, Packer
 from dsd_core.reporting.memory_advice import more_memory
 from dsd_core.sizes import format_bytes
 from dsd_engine.loader.find import find_model, found_name
@@ -64,7 +64,7 @@ def _size(name: str, device: str) -> SecondModel:
     runtime, shape = model.runtime(device), model.shape
     cache_tokens = math.ceil(min(SECOND_CONTEXT_TOKENS, shape.max_positions) / REQUEST_SHARE) + CACHE_STEP
     size, parts = runtime.size(math.ceil(cache_tokens / SESSIONS), SESSIONS), runtime.parts()
-    masks = Packer(parts).mask_bytes(Demand(cache_tokens, SESSIONS, PASS_ROWS))
+    masks = Packer(parts).mask_bytes(MemoryDemand(cache_tokens, SESSIONS, PASS_ROWS))
     memory = size.span_bytes(range(shape.num_layers)) + masks + cache_tokens * parts.scratch_token_bytes
     return SecondModel(name, shape, device, memory, memory + GPU_PROCESS_BYTES * (device != "cpu"))
 

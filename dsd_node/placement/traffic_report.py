@@ -12,7 +12,7 @@ from dsd_core.membership.ids import PeerId, handle_of
 from dsd_core.membership.record import Role, is_same_model
 from dsd_core.membership.traffic import Traffic
 from dsd_core.network.links.paths import Paths, advertised_paths
-from dsd_core.network.relaying.origins import Origin
+from dsd_core.network.relaying.origins import ConnectionOrigin
 from dsd_core.network.transport import Secure
 from dsd_core.planning.memory.layout import PASS_ROWS
 from dsd_core.system.tasks import cancel_all, first_of
@@ -45,7 +45,7 @@ class TrafficReport:
         self._used_at = -math.inf
         self._while_loading: list[asyncio.Task[None]] = []
 
-    def on_session(self, origin: Origin) -> None:
+    def on_session(self, origin: ConnectionOrigin) -> None:
         """Note where a new session comes from."""
         host = ip_address(origin.host.partition("%")[0]) if not origin.relay else None
         records = (record for record in self._choice.all_records if record.peer == self._choice.peer)

@@ -33,14 +33,14 @@ CALL_SECONDS = DIAL_SECONDS + 3.0
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class DialBackReport:
     """The source IP address that a peer saw, and whether it found this node's key there."""
 
     host: str
     reached: bool
 
 
-def consensus(reports: Sequence[Report]) -> Report | None:
+def consensus(reports: Sequence[DialBackReport]) -> DialBackReport | None:
     """Return the majority report of the most distant peers, or None if there are no reports.
 
     Peers on the LAN count only if nobody outside has answered, because they do not pass the router. A tie counts as reached,
@@ -62,11 +62,11 @@ class DialBackClient:
         self._answered: deque[Address] = deque(maxlen=MAX_PEERS_ASKED)
         """The addresses whose last call succeeded. Trying them out first would cost a further handshake in every test."""
 
-    async def test(self, port: int) -> Report | None:
+    async def test(self, port: int) -> DialBackReport | None:
         """Return the peers' consensus on `port`, or None if none answers. Raises OutOfCapacity if those that do are busy."""
         peers = addresses_by_peer((address, peer) for address, peer in self._peers() if scope_of(address.host) > Scope.MACHINE)
         peers = sorted(peers, key=lambda each: scope_of(each[0][0].host), reverse=True)[:MAX_PEERS_ASKED]
-        reports: list[Report] = []
+        reports: list[DialBackReport] = []
         busy: OutOfCapacity | None = None
         for first in range(0, len(peers), QUORUM):
             for outcome in await asyncio.gather(*(self._ask(*each, port) for each in peers[first : first + QUORUM])):
@@ -80,7 +80,7 @@ class DialBackClient:
             raise busy
         return consensus(reports)
 
-    async def _ask(self, addresses: Paths, peer: PeerId | None, port: int) -> Report | OutOfCapacity | None:
+    async def _ask(self, addresses: Paths, peer: PeerId | None, port: int) -> DialBackReport | OutOfCapacity | None:
         """Return one peer's report, its refusal if it stays busy, or None if it fails."""
         address = addresses[0]
         try:
@@ -95,7 +95,7 @@ class DialBackClient:
             return None
         log.debug("%s %s this node at %s", address, "reached" if response.reached else "did not reach", seen)
         self._answered.append(address)
-        return Report(seen.host, response.reached)
+        return DialBackReport(seen.host, response.reached)
 
     async def _choose(self, addresses: Paths, peer: PeerId) -> Address:
         """Return an IP address of `peer` to call. Raises NoPeers if none works.

@@ -17,7 +17,7 @@ from dsd_core.system.tasks import TaskSet, cancel_all, first_of, run_shielded
 from dsd_node.membership.endpoints import Endpoints
 from dsd_node.membership.swarm_membership import SwarmMembership
 from dsd_node.node_config import NodeConfig
-from dsd_node.reachability.dial_back import MAX_PEERS_ASKED, DialBackClient, Report
+from dsd_node.reachability.dial_back import MAX_PEERS_ASKED, DialBackClient, DialBackReport
 from dsd_node.reachability.hosts import advertised_addresses, local_addresses, resolve
 from dsd_node.reachability.port_mapping import PortMapper
 from dsd_node.relay.client import RelayClient
@@ -261,7 +261,7 @@ class ReachabilityMonitor:
                 while is_new and not self._relay_client.relays:  # noqa: ASYNC110
                     await asyncio.sleep(self._config.round_seconds / 10)
 
-    async def _check_announced(self, announced: Address, report: Report) -> None:
+    async def _check_announced(self, announced: Address, report: DialBackReport) -> None:
         hosts = await resolve(announced)
         if report.host in hosts and report.reached:
             await self._use(Reachability.DIRECT)

@@ -19,7 +19,7 @@ from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.network.punching.introduction import Greeting
 from dsd_core.network.punching.puncher import exchange_heartbeats
 from dsd_core.network.relaying.forwarding import CONNECT_SECONDS, DIAL_BACK_PREFIX, IDLE_SECONDS, TICKET_BYTES, Forwarder
-from dsd_core.network.relaying.origins import Origin
+from dsd_core.network.relaying.origins import ConnectionOrigin
 from dsd_core.network.relaying.token_bucket import Bandwidth
 from dsd_core.network.rpc.stubs import relay_stub
 from dsd_core.network.status import errors_of
@@ -224,7 +224,7 @@ class RelayClient:
         try:
             with closing(await self._forwarder.connect(relay)) as connection:
                 connection.transport.write(DIAL_BACK_PREFIX + caller.ticket)
-                await self._forwarder.deliver(connection, self._local, Origin(caller.caller_host, relay.host))
+                await self._forwarder.deliver(connection, self._local, ConnectionOrigin(caller.caller_host, relay.host))
         except OSError as error:
             log.debug("cannot dial back to the relay at %s: %r", relay, error)
 
@@ -234,7 +234,7 @@ class RelayClient:
             direct, greeting = await self._transport.links.puncher.answer(relay, DIAL_BACK_PREFIX + ticket)
             with ExitStack() as held:
                 unadopted = held.enter_context(ExitStack())
-                origin = Origin(unadopted.enter_context(direct).getpeername()[0])
+                origin = ConnectionOrigin(unadopted.enter_context(direct).getpeername()[0])
                 held.enter_context(self._punched_per_host.hold(origin.quota_key))
                 if greeting is Greeting.HEARTBEAT:
                     await exchange_heartbeats(direct, IDLE_SECONDS, is_needed=lambda: True)

@@ -17,8 +17,15 @@ from dsd_core.address import Address
 from dsd_core.errors import AddressInUse, DsdError, NoPeers, OutOfCapacity, ProtocolError, Refused
 from dsd_core.membership.nat_report import Saturation
 from dsd_core.network.punching.introduction import REQUEST_PREFIX, introduction_to_bytes, name_hash
-from dsd_core.network.relaying.forwarding import CONNECT_SECONDS, DIAL_BACK_PREFIX, TICKET_BYTES, Connection, Forwarder, splice
-from dsd_core.network.relaying.origins import Origin, origin_of
+from dsd_core.network.relaying.forwarding import (
+    CONNECT_SECONDS,
+    DIAL_BACK_PREFIX,
+    TICKET_BYTES,
+    Forwarder,
+    RelayedConnection,
+    splice,
+)
+from dsd_core.network.relaying.origins import ConnectionOrigin, origin_of
 from dsd_core.network.relaying.token_bucket import Bandwidth
 from dsd_core.network.tls.leaf import SERVER_NAME, relayed_name
 from dsd_core.network.transport import Transport
@@ -52,7 +59,7 @@ class Registration:
         self.name = name
         self.announcements: asyncio.Queue[relay_pb2.RegisterResponse | None] = asyncio.Queue()
         """The callers that the node has yet to hear of; `Relay._dial_back` bounds it. None ends the registration."""
-        self.callers: set[Connection] = set()
+        self.callers: set[RelayedConnection] = set()
 
     def end(self) -> None:
         """Disconnect the callers too. Their own connections are healthy, so they would be slow to notice a vanished node."""
@@ -87,8 +94,8 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
         self._tasks = TaskSet()
         self._nodes: dict[bytes, Registration] = {}
         """The registered nodes, by the hash of their server name."""
-        self._tickets: dict[bytes, asyncio.Future[Connection]] = {}
-        self._handshakes: dict[Connection, None] = {}
+        self._tickets: dict[bytes, asyncio.Future[RelayedConnection]] = {}
+        self._handshakes: dict[RelayedConnection, None] = {}
         self._max_nodes = DEFAULT_NODES if config.nodes is None else config.nodes
         connections = reserve_connections(self._max_nodes)
         self._nodes_per_host = Slots(config.nodes_per_host, "nodes from one host")
@@ -136,7 +143,7 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
     async def _listening(self, host: str, ports: list[int]) -> AsyncIterator[None]:
         listener = _listen_on_first(host, ports)
         server = await asyncio.get_running_loop().create_server(
-            lambda: Connection(self._forwarder, self._accept), sock=listener
+            lambda: RelayedConnection(self._forwarder, self._accept), sock=listener
         )
         self.port = listener.getsockname()[1]
         try:
@@ -174,17 +181,17 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
 
     # -- connections ---------------------------------------------------------------------------------------------------
 
-    def _accept(self, connection: Connection) -> None:
+    def _accept(self, connection: RelayedConnection) -> None:
         if not self.port or not (source := _source_of(connection)):
             connection.close()
             return
         # asyncio does this only for the sockets of listeners that it has created.
         with suppress(OSError):
             connection.transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        task = self._tasks.start(self._serve(connection, Origin(source.host)))
+        task = self._tasks.start(self._serve(connection, ConnectionOrigin(source.host)))
         task.add_done_callback(lambda _: connection.close())
 
-    async def _serve(self, connection: Connection, origin: Origin) -> None:
+    async def _serve(self, connection: RelayedConnection, origin: ConnectionOrigin) -> None:
         try:
             with self._handshakes_per_host.hold(origin.quota_key):
                 greeting = await self._read_greeting(connection)
@@ -198,7 +205,7 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
             log.debug("not relaying for %s: %r", origin.host, error)
             self._metrics.on_relay_refusal(_REASONS.get(type(error), "closed"))
 
-    async def _read_greeting(self, connection: Connection) -> str | bytes:
+    async def _read_greeting(self, connection: RelayedConnection) -> str | bytes:
         """Return the server name in a ClientHello, or else a ticket or a request for an introduction, with its prefix."""
         if len(self._handshakes) >= MAX_HANDSHAKES:
             oldest = next(iter(self._handshakes))
@@ -220,7 +227,7 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
         finally:
             self._handshakes.pop(connection, None)
 
-    async def _connect(self, caller: Connection, origin: Origin, name: str) -> None:
+    async def _connect(self, caller: RelayedConnection, origin: ConnectionOrigin, name: str) -> None:
         with self._admitted(caller, origin, name):
             if name == SERVER_NAME and self._own_server:
                 await self._forwarder.deliver(caller, self._own_server, origin)
@@ -235,7 +242,7 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
             finally:
                 registration.callers.remove(caller)
 
-    async def _introduce(self, caller: Connection, origin: Origin, key: bytes) -> None:
+    async def _introduce(self, caller: RelayedConnection, origin: ConnectionOrigin, key: bytes) -> None:
         """Tell a caller and a node each other's public address, or send the caller a refusal."""
         registration = self._nodes.get(key)
         if registration is None:
@@ -255,18 +262,20 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
             await asyncio.gather(_until_closed(caller), _until_closed(node))
 
     @contextmanager
-    def _admitted(self, caller: Connection, origin: Origin, name: str) -> Iterator[None]:
+    def _admitted(self, caller: RelayedConnection, origin: ConnectionOrigin, name: str) -> Iterator[None]:
         host = caller.host = origin.quota_key
         caller.is_capped = not _is_from_this_machine(caller)
         with self._connections.hold(), self._per_caller.hold(host), self._per_pair.hold(host, name):
             yield
 
-    async def _dial_back(self, registration: Registration, caller: Connection, *, is_introduction: bool = False) -> Connection:
+    async def _dial_back(
+        self, registration: Registration, caller: RelayedConnection, *, is_introduction: bool = False
+    ) -> RelayedConnection:
         """Ask a node for a new connection, and wait for it. Raises OutOfCapacity or TimeoutError."""
         if registration.announcements.qsize() >= MAX_CONNECTIONS_PER_NODE:
             raise OutOfCapacity("the node has stopped reading")
         ticket = secrets.token_bytes(TICKET_BYTES)
-        answer: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[RelayedConnection] = asyncio.get_running_loop().create_future()
         self._tickets[ticket] = answer
         announcement = relay_pb2.RegisterResponse(ticket=ticket, caller_host=caller.host, is_introduction=is_introduction)
         registration.announcements.put_nowait(announcement)
@@ -278,7 +287,7 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
             raise TimeoutError("the node did not dial back")
         return answer.result()
 
-    async def _redeem(self, ticket: bytes, connection: Connection) -> None:
+    async def _redeem(self, ticket: bytes, connection: RelayedConnection) -> None:
         """Hand a node's connection to the caller that waits for it, and wait until they are done."""
         answer = self._tickets.pop(ticket, None)
         if answer is None:
@@ -287,13 +296,13 @@ class Relay(relay_pb2_grpc.RelayServiceServicer):
         await asyncio.wait([connection.closed])
 
 
-def _source_of(connection: Connection) -> Address | None:
+def _source_of(connection: RelayedConnection) -> Address | None:
     """Return the address that a connection comes from, or None if it was reset at once."""
     source = connection.transport.get_extra_info("peername")
     return Address(source[0].removeprefix("::ffff:"), source[1]) if source else None
 
 
-def _is_from_this_machine(connection: Connection) -> bool:
+def _is_from_this_machine(connection: RelayedConnection) -> bool:
     """Return whether the caller runs here, so that relaying costs the uplink no more than a direct path would.
 
     Loopback does not count, since a tunnel may deliver anybody's connections from there.
@@ -304,7 +313,7 @@ def _is_from_this_machine(connection: Connection) -> bool:
     return bool(source.host == own[0].removeprefix("::ffff:"))
 
 
-async def _until_closed(connection: Connection) -> None:
+async def _until_closed(connection: RelayedConnection) -> None:
     """Leave it to the other end to close an introduction, since a NAT may drop the mapping along with the connection."""
     with suppress(OSError):
         async with asyncio.timeout(CONNECT_SECONDS):

@@ -17,7 +17,7 @@ from dsd_core.errors import DsdError, ProtocolError, Refused
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.access.control import Right
 from dsd_core.network.banned_peers import BannedPeers
-from dsd_core.network.relaying.origins import Origin, origin_of
+from dsd_core.network.relaying.origins import ConnectionOrigin, origin_of
 from dsd_core.network.status import abort
 from dsd_core.network.transport import Transport
 from dsd_node.limits.quotas import Quotas
@@ -47,14 +47,12 @@ class Admission(grpc.aio.ServerInterceptor):
     A DsdError ends the call with the matching gRPC status. Any other exception is a bug, and is logged with its traceback.
     """
 
-    def __init__(
-        self, transport: Transport, quotas: Quotas, banned: BannedPeers, metrics: Metrics | None = None
-    ) -> None:
+    def __init__(self, transport: Transport, quotas: Quotas, banned: BannedPeers, metrics: Metrics | None = None) -> None:
         self._transport = transport
         self._quotas = quotas
         self._banned = banned
         self._metrics = metrics or Metrics()
-        self.on_session: Callable[[Origin], None] | None = None
+        self.on_session: Callable[[ConnectionOrigin], None] | None = None
         """Called with the source of every session that has opened."""
         self._calls: defaultdict[PeerId, dict[asyncio.Task[Any], Callable[[], PeerId]]] = defaultdict(dict)
         """The running calls of each peer, with the check that admitted them."""

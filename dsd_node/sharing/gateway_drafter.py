@@ -60,7 +60,7 @@ class _Cancelled(DsdError):
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class DrafterRequest:
     """A loaded model that may get a drafter."""
 
     target: Model
@@ -77,7 +77,7 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate:
+class DrafterCandidate:
     name: str
     root: str = ""
     """The root that the founder has signed, if the weights come from peers."""
@@ -89,8 +89,8 @@ class Candidate:
 
 
 def next_candidate(
-    own: str, held: Candidate | None, founder: PeerRecord | None, target: ModelIdentity, *, may_wait: bool
-) -> Candidate | None:
+    own: str, held: DrafterCandidate | None, founder: PeerRecord | None, target: ModelIdentity, *, may_wait: bool
+) -> DrafterCandidate | None:
     """Return the drafter to fetch now for "auto", or None to keep what is `held` or to wait.
 
     `own` is this machine's own pick, or "". `founder` is the record of the other machine that founded the swarm. Its drafter
@@ -100,10 +100,10 @@ def next_candidate(
         founder = None
     has_target = founder is not None and is_same_model(founder.holding, target)
     if founder and has_target and founder.sharing.drafter and founder.sharing.drafter_root:
-        offered = Candidate(founder.sharing.drafter, founder.sharing.drafter_root, founder.peer)
+        offered = DrafterCandidate(founder.sharing.drafter, founder.sharing.drafter_root, founder.peer)
         return None if held and held.title == offered.title else offered
     is_coming = founder is not None and (not has_target or founder.state is not State.SERVING or bool(founder.sharing.drafter))
-    return None if held or not own or (is_coming and may_wait) else Candidate(own)
+    return None if held or not own or (is_coming and may_wait) else DrafterCandidate(own)
 
 
 class GatewayDrafter:
@@ -130,9 +130,9 @@ class GatewayDrafter:
         self._records = records
         self._founder = founder
         self._events = events
-        self._request: Request | None = None
+        self._request: DrafterRequest | None = None
         self._changed = asyncio.Event()
-        self._shared: Candidate | None = None
+        self._shared: DrafterCandidate | None = None
         """What peers are told: a drafter that is being fetched, and then also its root."""
         self._claim = FileClaim()
         """Keeps the drafter on the disk, whether or not a gateway has loaded it."""
@@ -143,12 +143,12 @@ class GatewayDrafter:
         self.fetched: Model | None = None
         """The drafter of the present model, once it is on the disk."""
 
-    def follow(self, request: Request | None) -> None:
+    def follow(self, request: DrafterRequest | None) -> None:
         """Supply a drafter for a model that has just been loaded, or none. A move matters only if it leaves other memory."""
         if _key(request) != _key(self._request):
             # Peers must learn with this node's first serving record that a drafter may come, or they would ask the hub.
             may_come = request and self._offers and not request.lacking_bytes
-            self._request, self._shared = request, Candidate(AUTO) if may_come else None
+            self._request, self._shared = request, DrafterCandidate(AUTO) if may_come else None
             self.fetched = None
             self._changed.set()
 
@@ -189,7 +189,7 @@ class GatewayDrafter:
                 self._events.emit("drafter", state="failed", message=f"no draft model: {cause_of(error)}")
         await self._changed.wait()
 
-    async def _supply(self, request: Request) -> None:
+    async def _supply(self, request: DrafterRequest) -> None:
         """Fetch the named drafter if it suits the model, and otherwise follow the founder's or fetch the automatic one."""
         if request.lacking_bytes:
             raise OutOfCapacity(f"the model needs the {format_bytes(request.lacking_bytes)} of memory that one would take")
@@ -197,9 +197,9 @@ class GatewayDrafter:
             return
         sizing = SizeWatch(request.sizes, request.memory) if request.sizes and len(request.sizes.family) > 1 else None
         own = await asyncio.to_thread(_own_pick, request.target, recommended_drafter(self._records(), request.target.shape))
-        held: Candidate | None = None
-        self._shared = Candidate(own) if own and self._offers else None
-        retry_at: dict[Candidate, float] = {}
+        held: DrafterCandidate | None = None
+        self._shared = DrafterCandidate(own) if own and self._offers else None
+        retry_at: dict[DrafterCandidate, float] = {}
         began = time.monotonic()
         while True:
             may_wait = time.monotonic() < began + FOUNDER_SECONDS
@@ -213,13 +213,13 @@ class GatewayDrafter:
                     return
                 else:
                     retry_at[candidate] = time.monotonic() + RETRY_SECONDS
-                if isinstance(error, OutOfCapacity) and candidate == Candidate(own):  # The node has planned for its own.
+                if isinstance(error, OutOfCapacity) and candidate == DrafterCandidate(own):  # The node has planned for its own.
                     own = await asyncio.to_thread(drafter_for, request.target) or own
             if sizing and not await self._resize(request, sizing, retry_at):
                 sizing = None
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _resize(self, request: Request, sizing: SizeWatch, retry_at: dict[Candidate, float]) -> bool:
+    async def _resize(self, request: DrafterRequest, sizing: SizeWatch, retry_at: dict[DrafterCandidate, float]) -> bool:
         """Give the gateway the size that suits its pipeline. Return False if the owner has cancelled that download."""
         if sizing.smallest.name not in self._ready:  # None drafts yet, or the founder or the swarm has chosen another.
             sizing.held = sizing.smallest
@@ -227,7 +227,7 @@ class GatewayDrafter:
         wanted = await asyncio.to_thread(sizing.observe, self._records())
         if wanted == sizing.held:
             return True
-        candidate = Candidate(wanted.name)
+        candidate = DrafterCandidate(wanted.name)
         if wanted.name not in self._ready and time.monotonic() >= retry_at.get(candidate, 0.0):
             if isinstance(await self._fetch_larger(request, candidate), _Cancelled):
                 return False
@@ -237,7 +237,7 @@ class GatewayDrafter:
             self._events.emit("drafter", state="ready", drafter=fetched.encode())
         return True
 
-    async def _fetch_larger(self, request: Request, candidate: Candidate) -> Exception | None:
+    async def _fetch_larger(self, request: DrafterRequest, candidate: DrafterCandidate) -> Exception | None:
         """Add a size to those that are ready. A failure is returned, and is no warning, since the smallest still drafts."""
         try:
             _, fetched, claim = await self._fetch_in_thread(request, candidate)
@@ -251,10 +251,10 @@ class GatewayDrafter:
         await self._note_claim()
         return None
 
-    async def _fetch_named(self, request: Request) -> bool:
+    async def _fetch_named(self, request: DrafterRequest) -> bool:
         """Fetch the drafter that the user named. Return False if it shares too few tokens with the model."""
         is_quiet = False
-        while error := await self._try(request, Candidate(request.choice), is_quiet=is_quiet):
+        while error := await self._try(request, DrafterCandidate(request.choice), is_quiet=is_quiet):
             if isinstance(error, VocabularyMismatch):
                 return False
             if isinstance(error, _Cancelled):
@@ -267,7 +267,7 @@ class GatewayDrafter:
         founder = self._founder()
         return next((record for record in self._records() if record.peer == founder), None)
 
-    async def _try(self, request: Request, candidate: Candidate, *, is_quiet: bool) -> Exception | None:
+    async def _try(self, request: DrafterRequest, candidate: DrafterCandidate, *, is_quiet: bool) -> Exception | None:
         """Fetch, announce and offer a drafter. Return the error if that fails, which is reported unless `is_quiet`."""
         error = await self._try_once(request, candidate, is_quiet=is_quiet)
         while isinstance(error, _NotStored):
@@ -276,9 +276,9 @@ class GatewayDrafter:
                 error = await self._try_once(request, candidate, is_quiet=is_quiet)
         return error
 
-    async def _try_once(self, request: Request, candidate: Candidate, *, is_quiet: bool) -> Exception | None:
+    async def _try_once(self, request: DrafterRequest, candidate: DrafterCandidate, *, is_quiet: bool) -> Exception | None:
         shared = self._shared
-        self._shared = Candidate(candidate.name) if self._offers else None
+        self._shared = DrafterCandidate(candidate.name) if self._offers else None
         try:
             model, fetched, claim = await self._fetch_in_thread(request, candidate)
         except (DsdError, OSError, ImportError) as error:
@@ -292,10 +292,12 @@ class GatewayDrafter:
         self.fetched = model
         self._events.emit("drafter", state="ready", drafter=fetched.encode())
         root = await asyncio.shield(asyncio.wrap_future(self._offers.add(model))) if self._offers else ""
-        self._shared = Candidate(candidate.name, root) if root else None
+        self._shared = DrafterCandidate(candidate.name, root) if root else None
         return None
 
-    async def _fetch_in_thread(self, request: Request, candidate: Candidate) -> tuple[Model, FetchedDrafter, FileClaim]:
+    async def _fetch_in_thread(
+        self, request: DrafterRequest, candidate: DrafterCandidate
+    ) -> tuple[Model, FetchedDrafter, FileClaim]:
         cancelled, self.is_fetching = threading.Event(), True
         try:
             return await asyncio.to_thread(self._fetch, request, candidate, cancelled, may_download=self._may_download())
@@ -304,7 +306,7 @@ class GatewayDrafter:
             self.is_fetching = False
 
     def _fetch(
-        self, request: Request, candidate: Candidate, cancelled: threading.Event, *, may_download: bool
+        self, request: DrafterRequest, candidate: DrafterCandidate, cancelled: threading.Event, *, may_download: bool
     ) -> tuple[Model, FetchedDrafter, FileClaim]:
         """Put a drafter's weights on the disk. Runs in a thread, which ends soon after `cancelled` is set."""
         model, name = self._open(candidate)
@@ -340,12 +342,12 @@ class GatewayDrafter:
         target = request.target.shape.manifest_hash
         return model, FetchedDrafter(name, candidate.title, root, device, target, request.memory, request.loan), claim
 
-    def _open(self, candidate: Candidate) -> tuple[Model, str]:
+    def _open(self, candidate: DrafterCandidate) -> tuple[Model, str]:
         """Return a drafter, and the name under which the gateway finds the same files."""
         if candidate.root:
             if self._is_better_from_hub(candidate):
                 with suppress(DsdError):
-                    return self._open(Candidate(candidate.name))
+                    return self._open(DrafterCandidate(candidate.name))
             return self._models.open(candidate.name, candidate.root), candidate.name
         hub = pinnable(candidate.name)
         if local := hub and cached_drafter(hub):
@@ -353,7 +355,7 @@ class GatewayDrafter:
         model = find_model(candidate.name)
         return model, str(replace(hub, revision=model.revision)) if hub and model.revision else candidate.name
 
-    def _is_better_from_hub(self, candidate: Candidate) -> bool:
+    def _is_better_from_hub(self, candidate: DrafterCandidate) -> bool:
         """Return whether the founder's drafter would have to pass an uplink, which its frames and all other machines share."""
         hub, fetcher = HubName.parse(candidate.name), self._models.peers.fetcher
         if hub is None or "/" not in hub.repository_id or candidate.founder is None:
@@ -369,7 +371,7 @@ def _own_pick(target: Model, recommended: str) -> str:
     return str(hub) if hub and "/" in hub.repository_id else drafter_for(target)
 
 
-def _device_for(drafter: Model, request: Request) -> str:
+def _device_for(drafter: Model, request: DrafterRequest) -> str:
     """Return the target's device, or "auto" if the drafter's backend calls it otherwise, as with mps and metal."""
     if type(drafter) is not type(request.target):
         try:
@@ -379,7 +381,7 @@ def _device_for(drafter: Model, request: Request) -> str:
     return request.device
 
 
-def _key(request: Request | None) -> object:
+def _key(request: DrafterRequest | None) -> object:
     if request is None:
         return None
     return request.target.shape, request.choice, request.device, request.memory, request.loan, bool(request.lacking_bytes)

@@ -41,7 +41,7 @@ from dsd_node.rpc.late_services import LateServices
 from dsd_node.serving_history import read_root, served_before, write_root
 from dsd_node.sharing.copy_check import CopyCheck
 from dsd_node.sharing.drafter_sizes import Sizes
-from dsd_node.sharing.gateway_drafter import GatewayDrafter, Request
+from dsd_node.sharing.gateway_drafter import DrafterRequest, GatewayDrafter
 from dsd_node.sharing.offers import Offers
 from dsd_node.sharing.service import WeightService
 
@@ -183,7 +183,7 @@ class WeightSharing:
             self.drafter.follow(None)
         else:
             sizes = Sizes(plan.drafter_family, plan.gpu_bytes_per_second, partial(user_round, plan, self._peer))
-            self.drafter.follow(Request(plan.source, choice, device, lacking, left, loan, sizes))
+            self.drafter.follow(DrafterRequest(plan.source, choice, device, lacking, left, loan, sizes))
 
     def withhold(self, *, is_withheld: bool) -> None:
         """Stop or resume sending weights to peers."""

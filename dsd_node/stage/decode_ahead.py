@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import NoReturn
 
 from dsd_core.errors import ProtocolError
-from dsd_core.speculation.ahead.node_decoder import OWN_STAGE, NodeAction, NodeDecoder, NodeEvent, Stream
+from dsd_core.speculation.ahead.node_decoder import OWN_STAGE, NodeAction, NodeDecoder, NodeEvent, StreamVerdicts
 from dsd_core.speculation.drafting.contexts import Contexts, compute_seconds
 from dsd_core.speculation.events import Draft, HeadDrafted, Prune, Send, Tick, VerdictsArrived
 from dsd_core.speculation.frames import NO_TIME, Frame, Grant
@@ -25,7 +25,7 @@ class DecodeAhead:
     """Performs one session's runs. `submit` queues a frame on this stage, and `stream` sends verdicts to the client."""
 
     def __init__(
-        self, tree: StageTree, drafts: SessionDrafts, submit: Callable[[Frame], None], stream: Callable[[Stream], None]
+        self, tree: StageTree, drafts: SessionDrafts, submit: Callable[[Frame], None], stream: Callable[[StreamVerdicts], None]
     ) -> None:
         self._tree = tree
         self._drafts = drafts
@@ -110,7 +110,7 @@ class DecodeAhead:
                 case Draft():
                     contexts = decoder.session.tree.contexts(action.parents, action.group_size)
                     self._drafting.start(self._draft(decoder, action, contexts))
-                case Stream():
+                case StreamVerdicts():
                     self._stream(action)
         if decoder.has_ended:
             self._end_run()

@@ -11,7 +11,7 @@ from dsd_core.network.rpc.write_watchdog import WriteWatchdog
 from dsd_core.network.status import downstream_error, errors_of
 from dsd_core.wire.v1 import stage_pb2
 from dsd_node.uplink.links import NextStage
-from dsd_node.uplink.schedule import Flow
+from dsd_node.uplink.schedule import SessionFlow
 from dsd_node.uplink.striped_link import StripedLink
 
 WRITE_SECONDS = 30.0
@@ -36,7 +36,7 @@ class Downstream:
         self._opened = False
         self._watchdog = WriteWatchdog(connection, session_id, WRITE_SECONDS)
         self._stage = stage
-        self._flow: tuple[StripedLink, Flow] | None = None
+        self._flow: tuple[StripedLink, SessionFlow] | None = None
         self._is_striped = asyncio.Event()
         """Set once the next stage has been told that pieces follow."""
         if stage is not None:

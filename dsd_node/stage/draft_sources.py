@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class DraftModel:
+class LocalDraftModel:
     """A draft model that is on the disk, and for which the node has the memory."""
 
     title: str
@@ -50,7 +50,7 @@ class DraftSources:
 
     def __init__(self, scheduler: Scheduler) -> None:
         self.scheduler = scheduler
-        self.model: DraftModel | None = None
+        self.model: LocalDraftModel | None = None
         """It is set at most once, and withdrawn if it does not load."""
         self.warm_starts = WarmStartCache()
         self.measured_draft_seconds = 0.0
@@ -86,7 +86,7 @@ class DraftSources:
         if self._thread is not None:
             self._thread.close()
 
-    async def _load(self, model: DraftModel) -> DraftModelSource | None:
+    async def _load(self, model: LocalDraftModel) -> DraftModelSource | None:
         self._thread = ComputeThread("drafter")
         try:
             source = await asyncio.to_thread(model.load, self._thread)

@@ -1,6 +1,6 @@
 """The saved chats that a node's sessions and cached prefixes belong to, and which of them their users have deleted.
 
-All that belongs to one chat refers to the same `Chat`. So one flag reaches it wherever it is: in a session that is opening or
+Everything of one chat refers to the same `KnownChat`. So one flag reaches it wherever it is: in a session that is opening or
 closing, in the prefix cache, or on its way to the disk.
 """
 
@@ -20,7 +20,7 @@ MAX_REFUSED = 4096
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
-class Chat:
+class KnownChat:
     id: str
     """A hash of the client's peer id and its label for the chat."""
     is_deleted: bool = False
@@ -30,17 +30,17 @@ class KnownChats:
     """The chats of one node. They outlive its spans."""
 
     def __init__(self) -> None:
-        self._in_use = WeakValueDictionary[str, Chat]()
+        self._in_use = WeakValueDictionary[str, KnownChat]()
         self._deleted_at = OrderedDict[str, float]()
         self.has_deleted = asyncio.Event()
         """Set by every deletion, for a drafter's prefixes, which refer to their chats only by id."""
 
-    def of(self, client: PeerId, label: bytes, now: float) -> Chat:
+    def of(self, client: PeerId, label: bytes, now: float) -> KnownChat:
         """Return the chat for a new session."""
         chat_id = _id_of(client, label)
         if chat_id in self._deleted_at and now - self._deleted_at[chat_id] < REFUSED_SECONDS:
-            return Chat(chat_id, is_deleted=True)
-        return self._in_use.setdefault(chat_id, Chat(chat_id))
+            return KnownChat(chat_id, is_deleted=True)
+        return self._in_use.setdefault(chat_id, KnownChat(chat_id))
 
     def was_deleted(self, chat_id: str) -> bool:
         return chat_id in self._deleted_at

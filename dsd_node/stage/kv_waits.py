@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from dsd_node.limits.admission import LEASE_SECONDS, SessionAdmission
-from dsd_node.limits.kv_queue import Place
+from dsd_node.limits.kv_queue import QueuePlace
 
 QUEUE_POLL_SECONDS = 2.0
 """The longest time for which a QueueSession call waits for admission, before it reports the position."""
@@ -39,7 +39,7 @@ class KvWaits:
         finally:
             del self._waits[ended]
 
-    async def poll(self, place: Place) -> None:
+    async def poll(self, place: QueuePlace) -> None:
         """Renew a place, and wait some seconds for its admission or removal. A caller that hangs up meanwhile loses it."""
         queue = self._admission.queue
         seconds = FAR_POLL_SECONDS if queue.position(place) > FAR_POSITION else QUEUE_POLL_SECONDS

@@ -12,14 +12,14 @@ from dataclasses import dataclass, field, replace
 from operator import attrgetter
 
 from dsd_core.membership.ids import PeerId
-from dsd_core.prefix_cache.eviction import EvictionOrder, Reuse, Usage
+from dsd_core.prefix_cache.eviction import EvictionOrder, PrefixUsage, Reuse
 from dsd_core.prefix_cache.history import PromptHistory
 from dsd_core.speculation.prefix_hashes import BLOCK, HashedTokens, PrefixHashes
 from dsd_core.speculation.prefix_tree import HashedPrefixTree, Tokens
 from dsd_engine.model.interface import SessionKvCache
 from dsd_engine.model.replay import to_replay
 from dsd_engine.model.swapping import usable_length
-from dsd_node.stage.known_chats import Chat
+from dsd_node.stage.known_chats import KnownChat
 
 MAX_CACHED_PREFIXES = 256
 """The maximum number of cached prefixes on a node. Beyond it, the caller with the most entries loses one."""
@@ -38,7 +38,7 @@ class Caller:
     tag: bytes
     disk_key: bytes = field(default=b"", repr=False, compare=False)
     """The secret under which its prefixes are encrypted on the disk. Without one, they stay in memory."""
-    chat: Chat | None = field(default=None, compare=False)
+    chat: KnownChat | None = field(default=None, compare=False)
 
     @property
     def has_deleted_chat(self) -> bool:
@@ -68,8 +68,8 @@ class CachedPrefix:
     """Its size if it shared no cells, where that may exceed `kv_cache.nbytes`."""
 
     @property
-    def usage(self) -> Usage:
-        return Usage(len(self.text), self.unshared_bytes or self.kv_cache.nbytes, self.since, self.reuse)
+    def usage(self) -> PrefixUsage:
+        return PrefixUsage(len(self.text), self.unshared_bytes or self.kv_cache.nbytes, self.since, self.reuse)
 
     @property
     def is_void(self) -> bool:

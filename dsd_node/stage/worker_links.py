@@ -21,7 +21,7 @@ from dsd_core.errors import AddressInUse, DsdError, NoPeers, ProtocolError, Refu
 from dsd_core.membership.ids import PeerId, public_bytes_of
 from dsd_core.network.links.paths import Paths, PunchedAddress, RelayAddress
 from dsd_core.network.links.scopes import is_on_lan
-from dsd_core.network.relaying.origins import Origin
+from dsd_core.network.relaying.origins import ConnectionOrigin
 from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
@@ -195,7 +195,7 @@ class WorkerLinks:
     # -- the called node -----------------------------------------------------------------------------------------------
 
     async def answer(
-        self, request: stage_pb2.LinkWorkersRequest, peer: PeerId, origin: Origin
+        self, request: stage_pb2.LinkWorkersRequest, peer: PeerId, origin: ConnectionOrigin
     ) -> stage_pb2.LinkWorkersResponse:
         """Have the worker listen for that of `peer`. An earlier link stays until the new one is up."""
         if self._worker is None or (neighbour := self._neighbour(peer)) is None:

@@ -13,7 +13,7 @@ from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
 from dsd_core.model_settings import split_name
 from dsd_core.network.access.founder import next_sequence, sign_order
 from dsd_core.network.identity import Identity
-from dsd_core.planning.switch.switch_leader import Downloads, SwitchLeader, TooLarge, Turn, machine_name
+from dsd_core.planning.switch.switch_leader import Downloads, ModelTurn, SwitchLeader, TooLarge, machine_name
 from dsd_core.system.tasks import first_of, in_background
 from dsd_engine.loader.capabilities import gguf_architecture
 from dsd_engine.loader.model_files import are_copies
@@ -28,10 +28,10 @@ from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.placement.shortfall_message import describe_shortfall
 from dsd_node.serving_history import ordered_model_of
 from dsd_node.sizing import SESSION_POSITIONS
-from dsd_node.switching.demand import Demand, SwitchService
+from dsd_node.switching.demand import ModelDemand, SwitchService
 from dsd_node.switching.follower import STEP_ROUNDS, as_switch_error
 from dsd_node.switching.order_book import OrderBook
-from dsd_node.switching.requests import Report, Step, is_cancelled, read_report, write_report
+from dsd_node.switching.requests import Step, SwitchReport, is_cancelled, read_report, write_report
 
 log = logging.getLogger(__name__)
 
@@ -72,11 +72,11 @@ class Coordinator:
         self._current = current
         self._resolved: tuple[ServingPlan, ...] = ()
         """The plans of the two models of the latest switch. The node may have to load either."""
-        self._report: Report | None = None
+        self._report: SwitchReport | None = None
         """The state of the latest switch. One that gateways have asked for has no id."""
-        self._owners_report: Report | None = None
+        self._owners_report: SwitchReport | None = None
         """The state of the owner's latest request, which the report file shows."""
-        self._queued: Report | None = None
+        self._queued: SwitchReport | None = None
         """That request, until its switch begins."""
         self._own: Order | None = None
         """The latest order that this process has signed or adopted."""
@@ -136,16 +136,16 @@ class Coordinator:
             detail = "the node was restarted; run `dsd use` again"
             self._owners_report = replace(last, step=Step.FAILED, detail=detail, exit_code=1)
         async with in_background(self._write_reports(data_dir)):
-            wanted: Report | Demand | None = None
+            wanted: SwitchReport | ModelDemand | None = None
             while True:
                 wanted = wanted or await self._next_wanted(data_dir)
-                work = self._carry_out(wanted) if isinstance(wanted, Report) else self._meet_demand(wanted)
+                work = self._carry_out(wanted) if isinstance(wanted, SwitchReport) else self._meet_demand(wanted)
                 wanted = await first_of(work, self._next_request(data_dir))
                 if wanted is None and self._report and not self._report.has_ended:
                     log.info("the switch to %s was cancelled", self._report.model)
                     self._publish(self._report.cancelled())
 
-    async def _next_wanted(self, data_dir: Path) -> Report | Demand:
+    async def _next_wanted(self, data_dir: Path) -> SwitchReport | ModelDemand:
         """Wait for the owner's request, or for the turn of a model that API requests wait for."""
         while True:
             request = await self._take_request(data_dir)
@@ -154,7 +154,7 @@ class Coordinator:
                 return wanted
             await self._sleep(POLL_ROUNDS)
 
-    async def _next_request(self, data_dir: Path) -> Report | None:
+    async def _next_request(self, data_dir: Path) -> SwitchReport | None:
         """Wait for the owner's next request, or return None once the owner has cancelled the running one in time."""
         while not (request := await self._take_request(data_dir)):
             assert self._report
@@ -163,7 +163,7 @@ class Coordinator:
             await self._sleep(POLL_ROUNDS)
         return request
 
-    async def _take_request(self, data_dir: Path) -> Report | None:
+    async def _take_request(self, data_dir: Path) -> SwitchReport | None:
         """Return the owner's new request, if any. It replaces a running switch, unless nodes have begun to unload for that."""
         request, own = await asyncio.to_thread(read_report, data_dir), self._owners_report
         if request and request.step == Step.WAITING and not (own and own.id == request.id):
@@ -193,24 +193,24 @@ class Coordinator:
         assert self._report
         detail += self._caveat
         progress = step, detail, loaded_bytes, total_bytes, exit_code
-        self._publish(Report(self._report.id, self._report.model, *progress, plan=self._report.plan))
+        self._publish(SwitchReport(self._report.id, self._report.model, *progress, plan=self._report.plan))
 
-    def _publish(self, report: Report) -> None:
+    def _publish(self, report: SwitchReport) -> None:
         self._report = report
         if self._owners_report and self._owners_report.id == report.id:
             self._owners_report = report
 
     # -- one switch ----------------------------------------------------------------------------------------------------
 
-    async def _meet_demand(self, demand: Demand) -> None:
+    async def _meet_demand(self, demand: ModelDemand) -> None:
         model = demand.model
         log.info("switching to %s, which %s has named", model.name, demand.asker)
-        self._report, self._asker = Report("", model.name), demand.asker
+        self._report, self._asker = SwitchReport("", model.name), demand.asker
         await self._switch_and_report(model.name, model)
         if self._report.step == Step.FAILED:
             self._demand.on_failed(model, self._report.detail)
 
-    async def _carry_out(self, request: Report) -> None:
+    async def _carry_out(self, request: SwitchReport) -> None:
         self._report, self._queued, self._asker = request, None, OWNERS_REQUEST
         await self._switch_and_report(request.model, None)
 
@@ -298,11 +298,11 @@ class Coordinator:
             match await asyncio.to_thread(leader.step, self._choice.known_records, self._latest(), self._rounds()):
                 case Downloads(ready, machines, loaded, total):
                     self._say(Step.DOWNLOADING, f"{ready} of {machines} machines have their layers", loaded, total)
-                case Turn.ORDER:
+                case ModelTurn.ORDER:
                     self._order(new, is_stored_only=self._latest().is_stored_only, is_choice=True, switched_by=self._asker)
                     ordered_at = self._rounds()
                     self._say(Step.LOADING, "finishing the running requests, and loading the layers")
-                case Turn.FINISH:
+                case ModelTurn.FINISH:
                     self._demand.on_switched(new, self._rounds() - ordered_at)
                     return
                 case TooLarge(members):

@@ -22,7 +22,7 @@ from dsd_node.switching.requests import allows_auto_switch
 
 
 @dataclass(frozen=True, slots=True)
-class Demand:
+class ModelDemand:
     """A stored model, and who has last asked for it."""
 
     model: OrderedModel
@@ -66,12 +66,12 @@ class SwitchService(switch_pb2_grpc.SwitchServiceServicer):
         refusals = [self._turns.on_demand(key, self._rounds()) if key in self._models else unknown for key in keys]
         return switch_pb2.ReportDemandResponse(refusals=refusals)
 
-    def next_model(self, served: ModelIdentity, records: Iterable[PeerRecord]) -> Demand | None:
+    def next_model(self, served: ModelIdentity, records: Iterable[PeerRecord]) -> ModelDemand | None:
         """Return the model whose turn it is now, if that is another than `served`."""
         stages = (record for record in records if is_same_model(record.holding, served))
         self._turns.on_work({stage.peer: stage.machine.computed_tokens for stage in stages}, self._rounds())
         key = self._turns.next_model(_key(served), self._rounds())
-        return Demand(self._models[key], self._askers.get(key, "an app")) if key in self._models else None
+        return ModelDemand(self._models[key], self._askers.get(key, "an app")) if key in self._models else None
 
     def on_switched(self, model: ModelIdentity, stopped_rounds: float) -> None:
         self._models.clear()  # The model may have another name or revision now.

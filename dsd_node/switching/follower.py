@@ -12,7 +12,14 @@ from pathlib import Path
 from dsd_core.errors import DsdError, OutOfCapacity, StorageFull
 from dsd_core.membership.orders import Order, OrderedModel, SwitchInfo
 from dsd_core.planning.partition.members import Speed
-from dsd_core.planning.switch.switch_follower import OUTAGE_RETRY_ROUNDS, Actions, Failure, Offer, Situation, SwitchFollower
+from dsd_core.planning.switch.switch_follower import (
+    OUTAGE_RETRY_ROUNDS,
+    Actions,
+    FollowerInputs,
+    SwitchFailure,
+    SwitchFollower,
+    SwitchOffer,
+)
 from dsd_core.system.tasks import cancel_all, first_of
 from dsd_core.waiting import reason_to_wait
 from dsd_node.membership.gossip import Gossiper
@@ -39,7 +46,7 @@ class _Preparation:
     """The work on one ordered model."""
 
     model: OrderedModel
-    offering: "asyncio.Task[tuple[ServingPlan, Offer]]"
+    offering: "asyncio.Task[tuple[ServingPlan, SwitchOffer]]"
     downloader: Downloader | None = None
     downloaded: range | None = None
 
@@ -69,7 +76,7 @@ class Follower:
         """The root that this node has last tried to renew its weights with, and when."""
         self._decisions = SwitchFollower(choice.peer)
         self._preparation: _Preparation | None = None
-        self._failure: Failure | None = None
+        self._failure: SwitchFailure | None = None
         """A failure that the next step has yet to see."""
         self.last_error = ""
         """Why this node last failed to follow, for its owner. A public swarm is told less."""
@@ -124,7 +131,7 @@ class Follower:
         assert order is not None, "a known order is only ever replaced"
         self.last_error = str(error)
         message, exit_code = self._for_peers(error, order)
-        self._failure = Failure(order.sequence, message, exit_code, is_outage=reason_to_wait(error) is not None)
+        self._failure = SwitchFailure(order.sequence, message, exit_code, is_outage=reason_to_wait(error) is not None)
         self._due = None
         self._publish(SwitchInfo(order.sequence, error=message, exit_code=exit_code))
 
@@ -155,11 +162,11 @@ class Follower:
         finally:
             await self._stop_preparing()
 
-    def _situation(self) -> Situation:
+    def _situation(self) -> FollowerInputs:
         """Collect the input of a step. Raises the error of a model that could not be read."""
         failure, self._failure = self._failure, None
         held, work = self._current.plan.source.shape, self._preparation
-        situation = Situation(self._book.latest(), self._choice.known_records, held, failure=failure)
+        situation = FollowerInputs(self._book.latest(), self._choice.known_records, held, failure=failure)
         if work is None or not work.offering.done():
             return situation
         progress = work.downloader.progress if work.downloader else (0, 0)
@@ -193,7 +200,7 @@ class Follower:
             if work.downloader:
                 await work.downloader.close()
 
-    def _offer(self, model: OrderedModel) -> tuple[ServingPlan, Offer]:
+    def _offer(self, model: OrderedModel) -> tuple[ServingPlan, SwitchOffer]:
         """Read the model's header, and work out what fits here and how fast it would be. Runs in a thread."""
         plan = self._resolve(model)
         plan = replace(plan, speed=self._speed_of(plan))
@@ -206,7 +213,7 @@ class Follower:
         span, stored = if_it_fits(plan.last_layers), if_it_fits(stored_layers(self._current.config.data_dir, plan))
         answer = SwitchInfo(0, offer.reach, offer.layer_seconds, offer.head_seconds, span, profile=offer.profile)
         first_span = partial(plan.rebalancer(self._choice.peer).first_span, on_gpu=plan.runtime.device != "cpu")
-        return plan, Offer(model, plan.size, answer, first_span, stored)
+        return plan, SwitchOffer(model, plan.size, answer, first_span, stored)
 
     def _speed_of(self, plan: ServingPlan) -> Speed:
         """Time the ordered model's layers. If the present model leaves no memory for that, it is large enough to scale from."""

@@ -37,7 +37,7 @@ class Step(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class SwitchReport:
     """The state of one request."""
 
     id: str
@@ -55,16 +55,16 @@ class Report:
     def has_ended(self) -> bool:
         return self.step in (Step.DONE, Step.FAILED)
 
-    def cancelled(self) -> "Report":
+    def cancelled(self) -> "SwitchReport":
         detail = f"the switch to {self.model} was cancelled"
         return replace(self, step=Step.FAILED, detail=detail, loaded_bytes=0, total_bytes=0, exit_code=CANCELLED_EXIT_CODE)
 
 
-def submit(data_dir: Path, model: str) -> Report:
+def submit(data_dir: Path, model: str) -> SwitchReport:
     """Ask for a switch, in place of any earlier request. Raises UsageError or StorageFull."""
     if not (0 < len(model) <= MAX_MODEL_CHARACTERS and model.isprintable()):
         raise UsageError("that is not a model's name", "`dsd models` lists some")
-    request = Report(secrets.token_hex(8), model)
+    request = SwitchReport(secrets.token_hex(8), model)
     write_json(data_dir / REQUEST_FILE, {"id": request.id, "model": request.model})
     return request
 
@@ -79,7 +79,7 @@ def cancel(data_dir: Path) -> None:
 
 
 def is_cancelled(data_dir: Path, request_id: str) -> bool:
-    request = read_json(data_dir / REQUEST_FILE, Report)
+    request = read_json(data_dir / REQUEST_FILE, SwitchReport)
     return request is not None and request.id == request_id and request.has_ended
 
 
@@ -95,18 +95,18 @@ def allows_auto_switch(data_dir: Path) -> bool:
     return (data_dir / AUTO_SWITCH_FILE).exists()
 
 
-def write_report(data_dir: Path, report: Report) -> None:
+def write_report(data_dir: Path, report: SwitchReport) -> None:
     write_json(data_dir / REPORT_FILE, asdict(report))
 
 
-def read_report(data_dir: Path) -> Report | None:
+def read_report(data_dir: Path) -> SwitchReport | None:
     """Return the state of the latest request, or None if there has been none."""
-    return latest_report(read_json(data_dir / REQUEST_FILE, Report), data_dir / REQUEST_FILE, data_dir / REPORT_FILE)
+    return latest_report(read_json(data_dir / REQUEST_FILE, SwitchReport), data_dir / REQUEST_FILE, data_dir / REPORT_FILE)
 
 
-def latest_report(request: Report | None, request_path: Path, report_path: Path) -> Report | None:
+def latest_report(request: SwitchReport | None, request_path: Path, report_path: Path) -> SwitchReport | None:
     """Return the node's report on `request`, which was read from `request_path`, or else whether it still waits."""
-    report = read_json(report_path, Report)
+    report = read_json(report_path, SwitchReport)
     if request is None or (report is not None and report.id == request.id):
         return report
     if request.has_ended:  # It was cancelled before the node took it.
@@ -115,4 +115,4 @@ def latest_report(request: Report | None, request_path: Path, report_path: Path)
         if abs(time.time() - request_path.stat().st_mtime) < EXPIRY_SECONDS:
             return request
     detail = f"this machine's node has not taken the request within {EXPIRY_SECONDS:.0f} s; `dsd status` shows what it does"
-    return Report(request.id, request.model, Step.FAILED, detail, exit_code=TimedOut.exit_code)
+    return SwitchReport(request.id, request.model, Step.FAILED, detail, exit_code=TimedOut.exit_code)

@@ -21,7 +21,7 @@ ASK_SECONDS = 0.05
 
 
 @dataclass(order=True, slots=True)
-class Piece:
+class FramePiece:
     """A part of a serialized frame. One without `data` only asks for the receiver's limit."""
 
     index: int
@@ -33,11 +33,11 @@ class Piece:
 
 
 @dataclass(eq=False, slots=True)
-class Flow:
+class SessionFlow:
     """The pieces of one session."""
 
     session_id: bytes
-    unsent: list[Piece] = field(default_factory=list)
+    unsent: list[FramePiece] = field(default_factory=list)
     """A heap, so that a piece which is sent again goes first."""
     next_index: int = 0
     limit: int = MAX_WAITING_PIECES
@@ -45,13 +45,13 @@ class Flow:
     ask_at: float = 0.0
     delivered_bytes: int = 0
 
-    def first(self) -> Piece | None:
+    def first(self) -> FramePiece | None:
         """Return the earliest piece that has still to be sent."""
         while self.unsent and self.unsent[0].is_delivered:
             heapq.heappop(self.unsent)
         return self.unsent[0] if self.unsent else None
 
-    def queue(self, piece: Piece) -> None:
+    def queue(self, piece: FramePiece) -> None:
         if piece.data and not (piece.is_queued or piece.is_delivered):
             piece.is_queued = True
             heapq.heappush(self.unsent, piece)
@@ -59,8 +59,8 @@ class Flow:
 
 @dataclass(slots=True)
 class _Sent:
-    flow: Flow
-    piece: Piece
+    flow: SessionFlow
+    piece: FramePiece
     at: float
     in_flight: int
     """The link's bytes in flight, including this piece."""
@@ -68,7 +68,7 @@ class _Sent:
 
 
 @dataclass(eq=False, slots=True)
-class Connection:
+class UplinkConnection:
     """One TCP connection's pieces in flight, oldest first."""
 
     is_up: bool = False
@@ -80,13 +80,13 @@ class Connection:
         return self.is_up and not (self.sent and self.sent[0].is_written_off)
 
 
-class Schedule:
+class UplinkSchedule:
     """The state of one link. After every change, and regularly while it `is_busy`, send what `take` returns."""
 
     def __init__(self, connections: int, round_trip: float, *, is_slow: bool = False) -> None:
         self.window = CongestionWindow(round_trip, is_slow=is_slow)
-        self.connections = [Connection() for _ in range(connections)]
-        self.flows: list[Flow] = []
+        self.connections = [UplinkConnection() for _ in range(connections)]
+        self.flows: list[SessionFlow] = []
         """The open flows, least recently served first."""
         self.prompt_bytes = self._draft_bytes = 0
         """The bytes in flight of each kind, without those that have been written off."""
@@ -96,23 +96,23 @@ class Schedule:
         """Whether any piece has still to be delivered."""
         return self._in_flight > 0 or any(flow.first() for flow in self.flows)
 
-    def has_undelivered(self, flow: Flow) -> bool:
+    def has_undelivered(self, flow: SessionFlow) -> bool:
         sent = (each.piece for connection in self.connections for each in connection.sent if each.flow is flow)
         return any(piece.data and not piece.is_delivered for piece in (*flow.unsent, *sent))
 
-    def add_frame(self, flow: Flow, content: bytes, *, is_prompt: bool) -> None:
+    def add_frame(self, flow: SessionFlow, content: bytes, *, is_prompt: bool) -> None:
         """Queue a serialized frame, in pieces of equal size."""
         most = min(max(self.window.nbytes // PIECES_PER_WINDOW, MIN_PIECE_BYTES), MAX_PIECE_BYTES)
         size = math.ceil(len(content) / math.ceil(len(content) / most))
         for start in range(0, len(content), size):
-            flow.queue(Piece(flow.next_index, len(content), content[start : start + size], is_prompt))
+            flow.queue(FramePiece(flow.next_index, len(content), content[start : start + size], is_prompt))
             flow.next_index += 1
 
     def has_room_for_drafts(self, other_window: int = 0) -> bool:
         """Return whether a draft may leave. `other_window` is the largest among the uplink's links that carry a prompt."""
         return self._in_flight < self.window.nbytes or self._draft_bytes < max(self.window.nbytes, other_window) / 2
 
-    def take(self, now: float, other_window: int = 0) -> list[tuple[Connection, Flow, Piece]]:
+    def take(self, now: float, other_window: int = 0) -> list[tuple[UplinkConnection, SessionFlow, FramePiece]]:
         """Return the pieces that leave now, each with its connection."""
         patience = OVERDUE_ROUND_TRIPS * self.window.expected_seconds
         for connection in self.connections:
@@ -127,7 +127,7 @@ class Schedule:
             leaving.append((connection, flow, piece))
         return leaving
 
-    def on_acknowledged(self, connection: Connection, limit: int, now: float) -> None:
+    def on_acknowledged(self, connection: UplinkConnection, limit: int, now: float) -> None:
         """Record the answer to the oldest piece in flight on a connection."""
         sent = connection.sent.popleft()
         flow, piece = sent.flow, sent.piece
@@ -141,7 +141,7 @@ class Schedule:
             piece.is_delivered = True
             flow.delivered_bytes += len(piece.data)
 
-    def on_broken(self, connection: Connection) -> None:
+    def on_broken(self, connection: UplinkConnection) -> None:
         """Queue the pieces of a broken connection again."""
         self._write_off(connection)
         connection.sent.clear()
@@ -151,7 +151,7 @@ class Schedule:
     def _in_flight(self) -> int:
         return self.prompt_bytes + self._draft_bytes
 
-    def _next_piece(self, now: float, other_window: int) -> tuple[Flow, Piece] | None:
+    def _next_piece(self, now: float, other_window: int) -> tuple[SessionFlow, FramePiece] | None:
         window, prompt = self.window, None
         for flow in self.flows:
             if (piece := flow.first()) is None:
@@ -159,7 +159,7 @@ class Schedule:
             if piece.index >= flow.limit:
                 if now >= flow.ask_at:
                     flow.ask_at = now + ASK_SECONDS
-                    return flow, Piece(0)
+                    return flow, FramePiece(0)
             elif piece.is_prompt:
                 prompt = prompt or flow
             elif self.has_room_for_drafts(other_window):
@@ -167,21 +167,21 @@ class Schedule:
         has_room = self._in_flight < window.nbytes or self.prompt_bytes < window.nbytes / 2
         return self._serve(prompt) if prompt and has_room and not window.is_draining(now) else None
 
-    def _serve(self, flow: Flow) -> tuple[Flow, Piece]:
+    def _serve(self, flow: SessionFlow) -> tuple[SessionFlow, FramePiece]:
         self.flows.remove(flow)
         self.flows.append(flow)
         piece = heapq.heappop(flow.unsent)
         piece.is_queued = False
         return flow, piece
 
-    def _write_off(self, connection: Connection) -> None:
+    def _write_off(self, connection: UplinkConnection) -> None:
         for sent in connection.sent:
             if not sent.is_written_off:
                 sent.is_written_off = True
                 self._count(connection, sent.piece, -1)
                 sent.flow.queue(sent.piece)
 
-    def _count(self, connection: Connection, piece: Piece, sign: int) -> None:
+    def _count(self, connection: UplinkConnection, piece: FramePiece, sign: int) -> None:
         nbytes = sign * len(piece.data)
         connection.nbytes += nbytes
         if piece.is_prompt:

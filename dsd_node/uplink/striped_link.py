@@ -1,4 +1,4 @@
-"""The connections to one distant stage, which perform what its `Schedule` decides.
+"""The connections to one distant stage, which perform what its `UplinkSchedule` decides.
 
 Under heavy loss, even these connections use only a part of the link. Images go to the first stage on a single one. A fast link
 that suddenly becomes very slow can be taken for a broken one, so that a running prefill fails over. More patience would delay
@@ -22,7 +22,7 @@ from dsd_core.network.rpc.stubs import stage_stub
 from dsd_core.network.status import errors_of
 from dsd_core.system.tasks import cancel_all, first_of
 from dsd_core.wire.v1 import stage_pb2
-from dsd_node.uplink.schedule import Connection, Flow, Schedule
+from dsd_node.uplink.schedule import SessionFlow, UplinkConnection, UplinkSchedule
 
 log = logging.getLogger(__name__)
 
@@ -50,16 +50,16 @@ class StripedLink:
         *,
         is_slow: bool = False,
     ) -> None:
-        """`shared` is the first connection, and `dial` makes all the others. For `other_window`, see `Schedule`."""
-        self.schedule = Schedule(CONNECTIONS, round_trip, is_slow=is_slow)
+        """`shared` is the first connection, and `dial` makes all the others. For `other_window`, see `UplinkSchedule`."""
+        self.schedule = UplinkSchedule(CONNECTIONS, round_trip, is_slow=is_slow)
         self.is_refused = False
         """Whether the other side has refused the streams since its last acknowledgement."""
         self._shared = shared
         self._dial = dial
         self._other_window = other_window
-        self._writes: dict[Connection, asyncio.Queue[stage_pb2.StreamPiecesRequest]] = {}
+        self._writes: dict[UplinkConnection, asyncio.Queue[stage_pb2.StreamPiecesRequest]] = {}
         """The pieces that each running stream has to write. The window bounds them."""
-        self._waiting: dict[Flow, tuple[asyncio.Future[None], bool]] = {}
+        self._waiting: dict[SessionFlow, tuple[asyncio.Future[None], bool]] = {}
         """The flows that wait for their turn, and whether each has a prompt to send."""
         self._flows_changed = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
@@ -68,16 +68,16 @@ class StripedLink:
         self._lingers = False
         """Whether unused connections stay open. They do after a session, but those of probes would exhaust a relay."""
 
-    def open_flow(self, session_id: bytes) -> Flow:
+    def open_flow(self, session_id: bytes) -> SessionFlow:
         """Return a new flow, which the caller must pass to `close_flow`."""
-        self.schedule.flows.append(flow := Flow(session_id))
+        self.schedule.flows.append(flow := SessionFlow(session_id))
         self._lingers |= bool(session_id)
         self._flows_changed.set()
         if self._running is None or self._running.done():
             self._running = asyncio.create_task(self._run())
         return flow
 
-    def close_flow(self, flow: Flow) -> None:
+    def close_flow(self, flow: SessionFlow) -> None:
         """Drop what the flow has not sent."""
         if flow in self.schedule.flows:
             self.schedule.flows.remove(flow)
@@ -85,7 +85,7 @@ class StripedLink:
             self._flows_changed.set()
         self._send_due()
 
-    async def until_turn(self, flow: Flow, *, is_prompt: bool) -> None:
+    async def until_turn(self, flow: SessionFlow, *, is_prompt: bool) -> None:
         """Wait until the flow's earlier frames have left and, for drafts, until these could leave at once."""
         if self._has_turn(flow, is_prompt=is_prompt):
             return
@@ -96,7 +96,7 @@ class StripedLink:
         finally:
             del self._waiting[flow]
 
-    def send(self, flow: Flow, content: bytes, *, is_prompt: bool) -> None:
+    def send(self, flow: SessionFlow, content: bytes, *, is_prompt: bool) -> None:
         """Queue a serialized frame. Call `until_turn` first, which bounds the queue."""
         if flow not in self.schedule.flows:
             raise PeerLost(f"the stream to the stage at {self._shared.address} was closed", code=Code.DOWNSTREAM)
@@ -121,7 +121,7 @@ class StripedLink:
         if self._tick is not None:
             self._tick.cancel()
 
-    def _has_turn(self, flow: Flow, *, is_prompt: bool) -> bool:
+    def _has_turn(self, flow: SessionFlow, *, is_prompt: bool) -> bool:
         if flow not in self.schedule.flows:
             return True
         return flow.first() is None and (is_prompt or self.schedule.has_room_for_drafts(self._other_window()))
@@ -163,7 +163,7 @@ class StripedLink:
             self._flows_changed.clear()
             await self._flows_changed.wait()
 
-    async def _keep_streaming(self, connection: Connection, shared: SharedChannel) -> None:
+    async def _keep_streaming(self, connection: UplinkConnection, shared: SharedChannel) -> None:
         while True:
             try:
                 with errors_of(f"the stage at {shared.address}"), shared as channel:
@@ -175,7 +175,7 @@ class StripedLink:
                 log.debug("a connection for hidden states broke: %s", error)
             await asyncio.sleep(REDIAL_SECONDS)
 
-    async def _stream(self, connection: Connection, channel: grpc.aio.Channel) -> None:
+    async def _stream(self, connection: UplinkConnection, channel: grpc.aio.Channel) -> None:
         call = stage_stub(channel).StreamPieces()
         writes = self._writes[connection] = asyncio.Queue()
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from dsd_core.speculation.ahead.node_decoder import OWN_STAGE, NodeAction, NodeDecoder, NodeEvent, Stream
+from dsd_core.speculation.ahead.node_decoder import OWN_STAGE, NodeAction, NodeDecoder, NodeEvent, StreamVerdicts
 from dsd_core.speculation.costs import PipelineCosts
 from dsd_core.speculation.drafting.draft_cache import DraftCache
 from dsd_core.speculation.drafting.guessers import Growth, WithNgrams
@@ -86,7 +86,7 @@ class AheadWorld(GpuReplayWorld):
                     self._lanes[OWN_STAGE][0].tree.prune(action.nodes)
                 case Draft():
                     self._draft_on_node(decoder, action)
-                case Stream():
+                case StreamVerdicts():
                     arrived = VerdictsArrived(OWN_STAGE, action.verdicts, NO_TIME, run=action.run)
                     self._later(self._cell.delay, partial(self._step, arrived))
         if (due := decoder.deadline) is not None:

@@ -12,7 +12,7 @@ from pathlib import Path
 from dsd_core.planning.memory.hardware import CPU_BYTES_PER_SECOND
 from dsd_core.planning.memory.layout import PASS_ROWS
 from dsd_core.planning.memory.objective import AGENT_CONTEXT, AGENT_SLOWDOWN, TARGET_CONTEXT, UPLOAD_PASS_ROWS
-from dsd_core.planning.memory.packing import Demand, Packer
+from dsd_core.planning.memory.packing import MemoryDemand, Packer
 from dsd_core.planning.memory.stage_plan import StagePlanner
 from dsd_core.planning.partition.forecast import LAN_ROUND_TRIP_SECONDS, Forecast, Machine, forecast, nominal_speed
 from dsd_core.planning.token_rate import STAGE_SECONDS
@@ -110,7 +110,7 @@ class HollowTarget:
         assert machine.planner.head_parts is not None
         plain, with_head = Packer(machine.planner.parts), Packer(machine.planner.head_parts)
         snapshots = DRAFTS_BY_HAND * any(layer.snapshot_bytes for layer in plain.parts.layers)
-        demands = [Demand(context, 1, rows, snapshots) for rows in (PASS_ROWS, upload_rows)]
+        demands = [MemoryDemand(context, 1, rows, snapshots) for rows in (PASS_ROWS, upload_rows)]
 
         def seconds(span: range) -> float:
             is_last = span.stop == len(layers)

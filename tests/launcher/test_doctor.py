@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from dsd_core.address import Address
-from dsd_core.local_state.home_files import Setup, State
+from dsd_core.local_state.home_files import LauncherState, Setup
 from dsd_core.local_state.node_files import running_nodes
 from dsd_core.membership.departures import Departure
 from dsd_core.network.identity import Identity
@@ -79,7 +79,7 @@ def test_the_arguments_of_dsd_node_doctor_stay_off_the_command_line_of_its_proce
 
 
 def test_the_members_of_a_private_swarm_are_examined_and_strangers_are_not(tmp_path):
-    state = State("serving", listen="127.0.0.1:4100")
+    state = LauncherState("serving", listen="127.0.0.1:4100")
     private, public = (of_home(Home(tmp_path), Setup((join,)), state) for join in (JoinCode.generate().encode(), "127.0.0.1:1"))
     assert (bool(private.members), private.checks_port, bool(public.members), public.checks_port) == (True, False, False, True)
 

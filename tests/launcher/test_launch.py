@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dsd_core.errors import ModelNotFound, NoPeers, Refused, UsageError
-from dsd_core.local_state.home_files import Setup, State
+from dsd_core.local_state.home_files import LauncherState, Setup
 from dsd_launcher.agents import claude_files, launch
 from dsd_launcher.agents.claude_effort import EFFORT_VARIABLE, effort_settings
 from dsd_launcher.agents.settings import AGENTS, OPENCODE_VARIABLE, Endpoint
@@ -149,7 +149,7 @@ def test_claude_code_does_not_start_under_an_administrators_provider(claude_home
 
 def test_without_api_keys_an_agent_gets_the_owners_key(tmp_path, monkeypatch):
     home = Home(tmp_path / "home")
-    home.publish(State(url="http://127.0.0.1:4180"))
+    home.publish(LauncherState(url="http://127.0.0.1:4180"))
     home.save_setup(Setup(("127.0.0.1:4100",)))
     monkeypatch.setattr(home, "is_running", lambda: True)
     monkeypatch.delenv("DSD_API_KEY", raising=False)

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from dsd_core.address import Address
 from dsd_core.errors import ModelNotFound, ModelUnavailable, ProcessFailed
-from dsd_core.local_state.home_files import Setup, State
+from dsd_core.local_state.home_files import LauncherState, Setup
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_launcher import clients, live_settings, preflight, up
 from dsd_launcher.__main__ import cli
@@ -31,7 +31,7 @@ def home(tmp_path, monkeypatch):
     monkeypatch.setattr(up, "LOCK_PAUSE_SECONDS", 0)
     running = Home(tmp_path)
     running.save_setup(SETUP)
-    running.publish(State("serving"))
+    running.publish(LauncherState("serving"))
     with DirectoryLock(tmp_path) as lock:
         lock.take()
         yield running
@@ -64,7 +64,7 @@ def test_a_running_node_gets_all_settings_and_they_are_saved(home, monkeypatch):
 
 def test_a_limit_in_the_launchers_environment_outlasts_a_change_from_another_shell(home, monkeypatch):
     monkeypatch.setattr(os, "environ", dict(os.environ, DSD_MEMORY="2", DSD_IDLE_UNLOAD="1", DSD_DRAFTER="none"))
-    home.publish(State("serving", environment=live_settings.live_variables()))
+    home.publish(LauncherState("serving", environment=live_settings.live_variables()))
     monkeypatch.setattr(os, "environ", {name: value for name, value in os.environ.items() if not name.startswith("DSD_")})
     seen = script_node(home, monkeypatch, {"step": "done"})
     dsd_up(home, "--context-length", "4096")
@@ -90,7 +90,7 @@ def test_settings_that_fail_to_load_are_not_kept(home, monkeypatch):
 
 @pytest.mark.parametrize(("phase", "restarts"), [("paused", False), ("waiting", True), ("loading", True)])
 def test_a_node_that_does_not_serve_gets_the_settings_at_its_next_start(home, phase, restarts):
-    home.publish(State(phase))
+    home.publish(LauncherState(phase))
     assert dsd_up(home, "--context-length=").stdout.startswith("saved; ")
     assert (home.read_setup().options, home.has_wish(Wish.RESTART)) == ({}, restarts)
 
@@ -182,7 +182,7 @@ def test_a_drafter_that_is_off_is_none_also_if_an_earlier_release_saved_it(home,
 @pytest.mark.parametrize("exit_code", [ModelNotFound.exit_code, ModelUnavailable.exit_code])
 def test_a_drafter_that_the_hub_does_not_confirm_changes_nothing(home, monkeypatch, phase, exit_code):
     monkeypatch.setattr(preflight, "_run", lambda *_, seconds: ProcessFailed("the hub has no model", exit_code))
-    home.publish(State(phase))
+    home.publish(LauncherState(phase))
     done = dsd_up(home, "--drafter", "org/typo", "--auto-switch", "on")
     assert (done.exception.exit_code, done.stdout, home.read_setup()) == (exit_code, "", SETUP)
     assert not any((control.pending(home.node_dir), home.has_wish(Wish.RESTART), allows_auto_switch(home.node_dir)))

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from click.testing import CliRunner
 
-from dsd_core.local_state.home_files import State
+from dsd_core.local_state.home_files import LauncherState
 from dsd_core.release import RELEASE
 from dsd_launcher import __main__ as main
 from dsd_launcher.home import Home
@@ -14,7 +14,7 @@ from tests.launcher.test_live_settings import SETUP, dsd_up, home
 
 __all__ = ["home"]
 
-RUNNING = State("serving", listen="127.0.0.1:1")
+RUNNING = LauncherState("serving", listen="127.0.0.1:1")
 COMMANDS = (
     "up", "status", "chat", "bench", "remember", "use NAME", "models", "pause", "resume", "pair", "logs", "doctor",
     "launch claude", "invite NAME", "invitations", "revoke NAME", "admit", "service install",

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from dsd_core.address import Address
 from dsd_core.errors import UsageError
-from dsd_core.local_state.home_files import State
+from dsd_core.local_state.home_files import LauncherState
 from dsd_core.network.access.invitation import Invitation
 from dsd_core.network.joining.join_token import JoinToken
 from dsd_engine.model.memory_options import MemoryOptions
@@ -48,7 +48,7 @@ def test_a_guest_has_no_node_for_a_second_model():
 
 
 def test_a_running_node_is_asked_for_the_memory_and_a_refusal_saves_nothing(running, monkeypatch):
-    running.publish(State("serving", release="1"))
+    running.publish(LauncherState("serving", release="1"))
     seen = script_node(running, monkeypatch, {"step": "failed", "detail": "too large", "exit_code": 15}, {"step": "done"})
     assert dsd_up(running, "--also=org/small").exception.exit_code == 15
     assert running.read_setup() == SETUP
@@ -138,6 +138,8 @@ async def test_the_price_is_said_once_and_published_for_the_other_terminal(home,
 
 
 def test_the_terminal_that_adds_a_second_model_is_told_its_price(running, monkeypatch):
-    running.publish(State("serving", release="1", second_phase="serving", second_detail="small", second_price="3 layers"))
+    running.publish(
+        LauncherState("serving", release="1", second_phase="serving", second_detail="small", second_price="3 layers")
+    )
     script_node(running, monkeypatch, {"step": "done"})
     assert dsd_up(running, "--also=org/small").stdout.endswith("price of --also: 3 layers\nsecond model: small\n")

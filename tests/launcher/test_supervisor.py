@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from dsd_core.errors import ProcessFailed
-from dsd_core.local_state.home_files import State
+from dsd_core.local_state.home_files import LauncherState
 from dsd_core.local_state.resting_node import WAKE_FILE
 from dsd_core.system.tasks import first_of
 from dsd_launcher import supervisor
@@ -72,7 +72,7 @@ def children(monkeypatch):
 
 async def supervise(home):
     with closing(Output(home.log_file, verbose=False)) as output:
-        await Supervisor(home, lambda name: Program(name, "", (), {}), Progress(State(), output, print)).run()
+        await Supervisor(home, lambda name: Program(name, "", (), {}), Progress(LauncherState(), output, print)).run()
 
 
 @asynccontextmanager
@@ -172,7 +172,7 @@ async def test_a_restarted_node_does_not_find_the_request_to_leave(home, childre
 
 def test_a_peer_cannot_write_control_characters_to_the_terminal_or_the_log(home, capsys):
     with closing(Output(home.log_file, verbose=False)) as output:
-        progress = Progress(State(), output, print)
+        progress = Progress(LauncherState(), output, print)
         for _ in range(2):
             progress.on_node_event({"event": "waiting", "message": "a\x1b[2Jb\x07"})
             progress.log_of(NODE)("warning", "waiting: a\x1b[2Jb\x07")
@@ -182,7 +182,7 @@ def test_a_peer_cannot_write_control_characters_to_the_terminal_or_the_log(home,
 
 def test_missing_layers_are_reported_only_once_this_machine_has_taken_its_share(home, capsys):
     with closing(Output(home.log_file, verbose=False)) as output:
-        progress = Progress(State(), output, print)
+        progress = Progress(LauncherState(), output, print)
         for layers in ("0:8", "4:8"):
             progress.on_gateway_event({"event": "waiting", "reason": "layers", "message": f"no node holds {layers}"})
         progress.on_node_event(READY)
@@ -190,7 +190,7 @@ def test_missing_layers_are_reported_only_once_this_machine_has_taken_its_share(
 
 
 def test_the_page_never_sees_a_paused_machine_as_serving(home):
-    home.publish(State("serving", "layers 0:4", "id"))
+    home.publish(LauncherState("serving", "layers 0:4", "id"))
     controls = HomeControls(home)
     controls.set_paused(True)
     assert controls.machine().items() >= {"state": "draining", "detail": "", "is_paused": True, "peer_id": "id"}.items()

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 from click.testing import CliRunner
 
-from dsd_core.local_state.home_files import State
+from dsd_core.local_state.home_files import LauncherState
 from dsd_core.reporting.swarm_news import SETTLED_SECONDS, UNSPLIT, SwarmNews
 from dsd_launcher import logs, progress
 from dsd_launcher.__main__ import cli
@@ -96,7 +96,9 @@ def test_the_advice_for_more_context_names_the_machines_that_limit_it():
 def test_a_page_on_all_addresses_is_shown_with_those_of_the_lan(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(progress, "hosts_for_devices", lambda: ["192.0.2.5", "2001:db8::5"])
     with closing(Output(tmp_path / "log", verbose=False)) as output:
-        Progress(State(), output, lambda url: None).on_gateway_event({"event": "listening", "url": "http://0.0.0.0:4180"})
+        Progress(LauncherState(), output, lambda url: None).on_gateway_event(
+            {"event": "listening", "url": "http://0.0.0.0:4180"}
+        )
     assert capsys.readouterr().out == "page: http://127.0.0.1:4180, and from other devices http://192.0.2.5:4180\n"
 
 
@@ -109,7 +111,7 @@ def test_machines_that_each_hold_the_whole_model_are_told_once_that_it_is_not_sp
 def test_a_restart_shows_how_stored_layers_get_into_memory(tmp_path, capsys):
     span = {"layers": [0, 23], "total_bytes": 10 << 30}
     with closing(Output(tmp_path / "log", verbose=False)) as output:
-        shown = Progress(State(), output, print)
+        shown = Progress(LauncherState(), output, print)
         shown.on_node_event({"event": "loading", "loaded_bytes": 10 << 30, **span})
         for gib in (1, 2, 3, 9, 10):
             shown.on_node_event({"event": "reading", "loaded_bytes": gib << 30, **span})
@@ -121,7 +123,7 @@ def test_the_projectors_download_is_shown_in_steps(tmp_path, capsys):
     report = {"event": "swarm", "needed": [], "outage": None, "drafts": {"source": None, "tokens_per_round": None}}
     downloads = [None, *({"loaded_bytes": mib << 20, "total_bytes": 800 << 20} for mib in (8, 16, 400)), None]
     with closing(Output(tmp_path / "log", verbose=False)) as output:
-        shown = Progress(State(), output, print)
+        shown = Progress(LauncherState(), output, print)
         for download in downloads:
             shown.on_gateway_event(report | {"projector_download": download})
     lines = [f"images: fetching the projector, {percent}% of 800 MiB" for percent in (1, 50)]

@@ -11,7 +11,7 @@ from dsd_client.gateway.config import GatewayConfig
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.protocol.inference import InferenceRequest, RawPrompts
 from dsd_core.errors import DsdError
-from dsd_core.local_state.home_files import HomeFiles, Phase, State
+from dsd_core.local_state.home_files import HomeFiles, LauncherState, Phase
 from dsd_core.local_state.resting_node import DIRECTORY_VARIABLE, WAKE_FILE
 from dsd_core.network.private_json import write_json
 from dsd_core.system.tasks import in_background
@@ -36,7 +36,7 @@ async def on_laptop(world, laptop):
         published = None
         while True:
             reasons = (event["reason"] for event in reversed(laptop.events) if event["event"] == "pausing")
-            state = State(phases.get(laptop.state, Phase.LOADING), pause=next(reasons) if laptop.is_pausing else "")
+            state = LauncherState(phases.get(laptop.state, Phase.LOADING), pause=next(reasons) if laptop.is_pausing else "")
             if state != published:
                 write_json(home.state_file, asdict(state))
             published = state

@@ -11,7 +11,7 @@ import pytest
 from dsd_client.cli.commands.status import status
 from dsd_core.address import Address
 from dsd_core.errors import DsdError
-from dsd_core.local_state.home_files import Phase, Setup, State
+from dsd_core.local_state.home_files import LauncherState, Phase, Setup
 from dsd_core.membership.record import Reachability
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.last_swarm import LastSwarm
@@ -89,7 +89,7 @@ class Club:
     async def facts(self, machine):
         """Examine a home, whose state the launcher's own code derives from the node's events."""
         home = Home(machine.data_dir.parent)
-        state = State(Phase.USING if machine is self.guest else Phase.STARTING, listen=str(machine.address))
+        state = LauncherState(Phase.USING if machine is self.guest else Phase.STARTING, listen=str(machine.address))
         with closing(Output(home.log_file, verbose=False)) as output:
             progress = Progress(state, output, print)
             for event in machine.events:

@@ -7,7 +7,7 @@ import pytest
 from dsd_launcher.gateway import HomeControls
 from dsd_launcher.home import Home
 from dsd_launcher.saved_setup import require_valid_options
-from dsd_node.placement.last_kv_type import Choice, read_choices
+from dsd_node.placement.last_kv_type import KvTypeChoice, read_choices
 from tests.stored_formats.test_187da2ea import private_copy
 
 pytestmark = pytest.mark.quick
@@ -22,7 +22,10 @@ def home(tmp_path):
 
 
 def test_each_model_keeps_the_type_of_its_kv_cache(home):
-    expected = [Choice("5f0c6e1a9b7d4c32", (37, 64), 32_768, "q8_0"), Choice("0d3a77c1e94b2f68", (0, 36), 8192, "f16")]
+    expected = [
+        KvTypeChoice("5f0c6e1a9b7d4c32", (37, 64), 32_768, "q8_0"),
+        KvTypeChoice("0d3a77c1e94b2f68", (0, 36), 8192, "f16"),
+    ]
     assert read_choices(home.node_dir) == expected
 
 

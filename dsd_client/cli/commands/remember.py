@@ -15,7 +15,7 @@ from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.drafters.draft_cache import DraftCaches, DraftCacheSource
 from dsd_core.errors import UsageError
-from dsd_core.speculation.drafting.cache_file import Origin, to_bytes
+from dsd_core.speculation.drafting.cache_file import CacheFileHeader, to_bytes
 from dsd_core.speculation.drafting.draft_cache import DraftCache
 from dsd_core.speculation.drafting.successors import Successors
 from dsd_core.speculation.sampling.sampling import SamplingParams
@@ -98,7 +98,9 @@ def openings(target: TargetModel) -> Sequence[Opening]:
 
 
 def _write(out: Path, memory: DraftCache, target: TargetModel) -> None:
-    origin = Origin(vocabulary_hash(target.tokenizer), target.shape.vocab_size, f"questions that {target.name} asked itself")
+    origin = CacheFileHeader(
+        vocabulary_hash(target.tokenizer), target.shape.vocab_size, f"questions that {target.name} asked itself"
+    )
     try:
         out.write_bytes(to_bytes(memory.successors, origin))
     except OSError as error:

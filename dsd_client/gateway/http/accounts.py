@@ -1,11 +1,11 @@
 """Tells the callers of a gateway without API keys apart, by the account of this machine that each connection comes from.
 
-    the request has                      its caller id     its caches
-    the owner's key, or account          OWNER             are those of the terminal and the owner's page
-    another account                      account:UID       are that account's
-    no known account, or a proxy's       guest:RANDOM      last as long as its connection
-      headers
-    the account of a reverse proxy       none: it is refused, since the proxy speaks for anybody
+the request has                      its caller id     its caches
+the owner's key, or account          OWNER             are those of the terminal and the owner's page
+another account                      account:UID       are that account's
+no known account, or a proxy's       guest:RANDOM      last as long as its connection
+  headers
+the account of a reverse proxy       none: it is refused, since the proxy speaks for anybody
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from fastapi import HTTPException, Request
 from dsd_client.gateway.http.callers import PROXY_HEADERS
 from dsd_client.gateway.http.owner import OWNER, OwnerKey, bears_owner_key
 from dsd_core.network.http_server import connection_of
-from dsd_core.network.peer_account import Account, Connection, peer_account
+from dsd_core.network.peer_account import Account, SocketEnds, peer_account
 
 UNKNOWN = "guest"
 """What the caller ids of all unknown accounts begin with."""
@@ -33,7 +33,7 @@ async def account_caller(request: Request, owner_key: OwnerKey) -> str:
     """Return the caller id of a request. Different callers share no cache. Raises HTTPException for a proxy."""
     if await bears_owner_key(request, owner_key):
         return OWNER
-    connection = connection_of(request.scope) or Connection(("", 0), ("", 0))
+    connection = connection_of(request.scope) or SocketEnds(("", 0), ("", 0))
     account = await asyncio.to_thread(_account_of, connection) if connection.peer[1] else None
     if _is_proxy(account, request):
         raise HTTPException(403, BEHIND_PROXY)
@@ -54,5 +54,5 @@ def _is_proxy(account: Account | None, request: Request) -> bool:
 
 
 @lru_cache(MAX_REMEMBERED_CONNECTIONS)
-def _account_of(connection: Connection) -> Account | None:
+def _account_of(connection: SocketEnds) -> Account | None:
     return peer_account(connection)

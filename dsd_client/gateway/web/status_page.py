@@ -28,7 +28,7 @@ from dsd_core.address import Address
 from dsd_core.errors import DsdError
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import PeerRecord
-from dsd_core.network.relaying.origins import Origin
+from dsd_core.network.relaying.origins import ConnectionOrigin
 from dsd_core.network.tls.certificates import peer_id_at
 from dsd_core.system.tasks import in_background
 from dsd_engine.loader.siblings import has_smaller_sibling
@@ -172,7 +172,7 @@ class _Visits:
 
     def admit(self, visit: "_Visit", address: str) -> bool:
         address = address.removeprefix("::ffff:")
-        host = Origin(address).quota_key
+        host = ConnectionOrigin(address).quota_key
         if len(self.hosts) >= MAX_VISITORS or (self._counts[host] >= MAX_VISITORS_PER_HOST and address not in PROXY_HOSTS):
             return False
         self.hosts[visit] = host

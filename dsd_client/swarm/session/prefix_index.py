@@ -21,7 +21,7 @@ from dsd_client.swarm.peers.contact import PeerName
 from dsd_client.swarm.peers.stage import Stage
 from dsd_core.membership.ids import PeerId, public_bytes_of
 from dsd_core.network import private_file
-from dsd_core.prefix_cache.eviction import EvictionOrder, Usage, expired
+from dsd_core.prefix_cache.eviction import EvictionOrder, PrefixUsage, expired
 from dsd_core.prefix_cache.history import NO_SETTINGS, PromptHistory
 from dsd_core.prefix_cache.misses import MIN_MISSED_TOKENS, Checkpointing, Miss, explain_miss
 from dsd_core.speculation.ids import TokenId
@@ -128,7 +128,7 @@ class PrefixIndex:
             self._drop([victim])
         entry = _CachedPrefix(pipeline, new, self._chat_name)
         self._callers.expiries[entry] = now + self._lifetime(on_disk=on_disk)
-        order.add(self._caller, entry, Usage(len(new), new.nbytes, now, reuse))
+        order.add(self._caller, entry, PrefixUsage(len(new), new.nbytes, now, reuse))
         trees = self._callers.trees.setdefault(self._caller, {})
         trees.setdefault(pipeline, PrefixTree()).add(entry, new, prompt_tokens - GENERATION_PROMPT_TOKENS)
 

@@ -23,7 +23,7 @@ from dsd_core.membership.orders import PUBLIC_PROOF
 from dsd_core.membership.record import PeerRecord
 from dsd_core.network import private_file
 from dsd_core.network.access.founder import is_founder_of
-from dsd_core.network.access.invitation import FOUNDER_NAME, Anchor, Founder, Grant, Invitation, grant_in
+from dsd_core.network.access.invitation import FOUNDER_NAME, Anchor, Founder, Invitation, InvitationGrant, grant_in
 from dsd_core.network.access.revocations import (
     MAX_INVITATIONS,
     MAX_SIGNED_BYTES,
@@ -218,7 +218,7 @@ class AccessControl:
             return FORGED
         return self._objection(grant, right)
 
-    def grant_of(self, peer: PeerId, credential: object) -> Grant | None:
+    def grant_of(self, peer: PeerId, credential: object) -> InvitationGrant | None:
         """Return the grant of a credential that is valid for `peer` in this swarm, even if it is revoked."""
         grant = grant_in(credential, peer) if credential and isinstance(credential, bytes) else None
         return grant if grant and is_founder_of(self._anchor, grant.founder) else None
@@ -230,7 +230,7 @@ class AccessControl:
     def _public_objection(self, peer: PeerId, right: Right) -> str:
         return EXCLUDED if right is not Right.LEARN and self.revocations.excludes(peer) else ""
 
-    def _objection(self, grant: Grant | None, right: Right) -> str:
+    def _objection(self, grant: InvitationGrant | None, right: Right) -> str:
         if right is Right.LEARN:
             return ""
         if grant is None:
@@ -297,7 +297,7 @@ class AccessControl:
             log.warning("%s", error)
 
 
-def _is_founders(grant: Grant | None) -> bool:
+def _is_founders(grant: InvitationGrant | None) -> bool:
     return grant is not None and grant.name == FOUNDER_NAME
 
 

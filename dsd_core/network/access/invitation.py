@@ -50,7 +50,7 @@ Anchor: TypeAlias = bytes | Founder
 
 
 @dataclass(frozen=True, slots=True)
-class Grant:
+class InvitationGrant:
     """What the founder has signed about an invitation."""
 
     founder: Founder
@@ -71,7 +71,7 @@ class Grant:
 class Invitation:
     """A grant with its private key. Whoever holds it is admitted, so only `encode` reveals it."""
 
-    grant: Grant
+    grant: InvitationGrant
     _private_key: bytes = field(repr=False)
     _signed_grant: bytes = field(repr=False)
 
@@ -106,7 +106,7 @@ class Invitation:
         version, code_bytes = (VERSION, public_bytes_of(code_key)) if code_key else (1, b"")
         header = _GRANT.pack(version, public_bytes_of(founder.peer_id), proof, public_bytes_of(key), may_serve)
         content = header + code_bytes + name.encode()
-        grant = Grant(Founder(founder.peer_id, proof), key, may_serve, name, code_key)
+        grant = InvitationGrant(Founder(founder.peer_id, proof), key, may_serve, name, code_key)
         return cls(grant, private_key, founder.sign(_GRANT_DOMAIN, content) + content)
 
     @classmethod
@@ -133,7 +133,7 @@ class Invitation:
 
 
 @lru_cache(maxsize=8192)
-def grant_in(credential: bytes, peer: PeerId) -> Grant | None:
+def grant_in(credential: bytes, peer: PeerId) -> InvitationGrant | None:
     """Return the grant of a credential that was made for `peer`, or None. The caller must check whose swarm it is for."""
     grant = _verified_grant(credential[SIGNATURE_BYTES:])
     return grant if grant and verify(grant.key, _CREDENTIAL_DOMAIN, peer.encode(), credential[:SIGNATURE_BYTES]) else None
@@ -154,13 +154,15 @@ def checked_name(name: str) -> str:
     return folded
 
 
-def _verified_grant(signed: bytes) -> Grant | None:
+def _verified_grant(signed: bytes) -> InvitationGrant | None:
     signature, content = signed[:SIGNATURE_BYTES], signed[SIGNATURE_BYTES:]
     try:
         version, founder, proof, key, may_serve = _GRANT.unpack_from(content)
         rest = content[_GRANT.size :]
         code_key, name = (None, rest) if version == 1 else (peer_id_of(rest[:_KEY_BYTES]), rest[_KEY_BYTES:])
-        grant = Grant(Founder(peer_id_of(founder), proof), peer_id_of(key), may_serve, checked_name(name.decode()), code_key)
+        grant = InvitationGrant(
+            Founder(peer_id_of(founder), proof), peer_id_of(key), may_serve, checked_name(name.decode()), code_key
+        )
     except (struct.error, UnicodeDecodeError, UsageError):
         return None
     return grant if version in (1, VERSION) and verify(grant.founder.peer, _GRANT_DOMAIN, content, signature) else None

@@ -14,7 +14,7 @@ from dsd_core.membership.orders import PUBLIC_PROOF
 from dsd_core.network import private_file
 from dsd_core.network.access.control import AccessControl
 from dsd_core.network.access.founder import is_restored, next_sequence
-from dsd_core.network.access.invitation import FOUNDER_NAME, Grant, Invitation, checked_name
+from dsd_core.network.access.invitation import FOUNDER_NAME, Invitation, InvitationGrant, checked_name
 from dsd_core.network.access.revocations import MAX_INVITATIONS, Revocations, exemption_handle, name_handle, sign_revocations
 from dsd_core.network.access.swarm_secret import code_key, swarm_id
 from dsd_core.network.identity import Identity
@@ -30,13 +30,13 @@ UNSEEN_GENERATIONS = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class LedgerEntry:
     invitation: Invitation
     created_at: int
     """In seconds since the epoch."""
 
     @classmethod
-    def from_json(cls, fields: dict[str, Any]) -> "Entry":
+    def from_json(cls, fields: dict[str, Any]) -> "LedgerEntry":
         return cls(Invitation.decode(bytes.fromhex(fields["invitation"])), int(fields["created_at"]))
 
     def to_json(self) -> dict[str, Any]:
@@ -54,7 +54,7 @@ class Ledger:
         self.access = AccessControl.of_founder(founder, proof, secret, data_dir)
         self.is_restored = is_restored(data_dir, proof)
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[LedgerEntry]:
         """Return all invitations, including the revoked ones, the oldest first."""
         content = private_file.read(self._path, MAX_FILE_BYTES)
         if content is None:
@@ -64,7 +64,7 @@ class Ledger:
             if stored["version"] != VERSION:
                 raise UsageError(f"{self._path} is from a later release", "update DSD")
             with suppress(UsageError):
-                return [Entry.from_json(each) for each in stored["invitations"]]
+                return [LedgerEntry.from_json(each) for each in stored["invitations"]]
         raise UsageError(f"{self._path} is damaged", "restore it, since its invitations cannot be revoked without it")
 
     def invite(self, name: str, *, may_serve: bool) -> Invitation:
@@ -84,10 +84,10 @@ class Ledger:
                 raise UsageError(f"a swarm has at most {MAX_INVITATIONS} invitations, revoked ones included", "start a new one")
             generation = self._generation(name, self.access.revocations.invitations)
             invitation = self._issue(name, may_serve, generation)
-            self._write([*entries, Entry(invitation, int(time.time()))])
+            self._write([*entries, LedgerEntry(invitation, int(time.time()))])
             return invitation
 
-    def revoke(self, names: Sequence[str], *, shared_code: bool = False, seen: Sequence[Grant] = ()) -> None:
+    def revoke(self, names: Sequence[str], *, shared_code: bool = False, seen: Sequence[InvitationGrant] = ()) -> None:
         """Revoke every invitation of these people, and with `shared_code` retire that too.
 
         `seen` are the grants of running nodes. An unknown name changes nothing, unless this founder has been restored.
@@ -112,7 +112,7 @@ class Ledger:
             self.access.learn(sign_revocations(self._founder, self._proof, after))
             self.access.save()
 
-    def add_from_backup(self, entries: Sequence[Entry], signed_revocations: bytes, peers: Iterable[PeerId]) -> None:
+    def add_from_backup(self, entries: Sequence[LedgerEntry], signed_revocations: bytes, peers: Iterable[PeerId]) -> None:
         """Add what a backup knew, and admit nobody until members have said what was revoked since. `peers` are its nodes."""
         with self._locked():
             servers = [entry.invitation.grant for entry in entries if entry.invitation.grant.may_serve]
@@ -136,18 +136,18 @@ class Ledger:
             generation += 1
         return generation
 
-    def _grants(self, name: str, generation: int) -> list[Grant]:
+    def _grants(self, name: str, generation: int) -> list[InvitationGrant]:
         return [self._issue(name, may_serve, generation).grant for may_serve in (False, True)]
 
     def _issue(self, name: str, may_serve: bool, generation: int) -> Invitation:
         founder, proof = self._founder, self._proof
         return Invitation.issue(founder, proof, name, may_serve=may_serve, generation=generation, code_key=self._code_key)
 
-    def _valid(self, entries: Sequence[Entry], name: str) -> list[Invitation]:
+    def _valid(self, entries: Sequence[LedgerEntry], name: str) -> list[Invitation]:
         invitations = (entry.invitation for entry in entries)
         return [each for each in invitations if each.grant.name == name and each.grant not in self.access.revocations]
 
-    def _write(self, entries: Sequence[Entry]) -> None:
+    def _write(self, entries: Sequence[LedgerEntry]) -> None:
         write_json(self._path, {"version": VERSION, "invitations": [entry.to_json() for entry in entries]})
 
     @contextmanager

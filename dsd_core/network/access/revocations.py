@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from dsd_core.errors import UsageError
 from dsd_core.membership.ids import HANDLE_BYTES, Handle, PeerId, handle_of, peer_id_of, public_bytes_of
-from dsd_core.network.access.invitation import SIGNATURE_BYTES, Founder, Grant
+from dsd_core.network.access.invitation import SIGNATURE_BYTES, Founder, InvitationGrant
 from dsd_core.network.identity import Identity, verify
 
 VERSION = 1
@@ -33,14 +33,14 @@ class Revocations:
     is_code_retired: bool = False
     """Whether the swarm's shared join code and tokens no longer admit anyone."""
 
-    def __contains__(self, grant: Grant) -> bool:
+    def __contains__(self, grant: InvitationGrant) -> bool:
         return handle_of(grant.key) in self.invitations or self.revokes_only_by_name(grant)
 
     def excludes(self, peer: PeerId) -> bool:
         """Return whether a public swarm's host has revoked this key."""
         return bool(self.invitations) and handle_of(peer) in self.invitations
 
-    def revokes_only_by_name(self, grant: Grant) -> bool:
+    def revokes_only_by_name(self, grant: InvitationGrant) -> bool:
         """Return whether a grant is revoked although its key is not listed. A later list may exempt it."""
         is_name_revoked = name_handle(grant.name) in self.invitations and exemption_handle(grant) not in self.invitations
         return is_name_revoked and handle_of(grant.key) not in self.invitations
@@ -58,7 +58,7 @@ def name_handle(name: str) -> Handle:
     return Handle(hashlib.sha256(b"dsd-revoked-name-v1:" + name.encode()).digest()[:HANDLE_BYTES])
 
 
-def exemption_handle(grant: Grant) -> Handle:
+def exemption_handle(grant: InvitationGrant) -> Handle:
     return Handle(hashlib.sha256(b"dsd-exempt-key-v1:" + grant.key.encode()).digest()[:HANDLE_BYTES])
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from dsd_core.errors import UsageError
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.network import private_file
-from dsd_core.network.access.invitation import Grant
+from dsd_core.network.access.invitation import InvitationGrant
 from dsd_core.network.access.revocations import MAX_INVITATIONS, Revocations
 
 SUFFIX = ".awaited"
@@ -41,7 +41,7 @@ class RollCall:
         """Whether a peer has sent revocations that this founder lacked."""
         self.load()
 
-    def begin(self, peers: Iterable[PeerId], servers: Iterable[Grant]) -> None:
+    def begin(self, peers: Iterable[PeerId], servers: Iterable[InvitationGrant]) -> None:
         """Wait from now on, also after a restart. Raises StorageFull or UsageError."""
         assert self._path, "only a founder with a data directory is restored"
         lines = {*peers, *(_line_of(handle_of(grant.key)) for grant in servers)}
@@ -61,7 +61,7 @@ class RollCall:
         self._invitations = {line for line in lines if line.startswith(INVITATION)}
         self._peers = lines - self._invitations - {MARK}
 
-    def is_enough_with(self, peer: PeerId, grant: Grant | None, revocations: Revocations) -> bool:
+    def is_enough_with(self, peer: PeerId, grant: InvitationGrant | None, revocations: Revocations) -> bool:
         """Note the answer of a member, with the grant of its invitation if it has one. Return whether the wait can end."""
         if grant is None:
             return True

@@ -42,7 +42,7 @@ _BEYOND_ANY_LAN = ("198.51.100.1", "2001:db8:ffff::1")
 """Documentation addresses, which only a default route covers."""
 
 
-class Kind(IntEnum):
+class NetworkKind(IntEnum):
     """The kind of network that an interface connects to, the most useful first."""
 
     LAN = 0
@@ -60,12 +60,12 @@ class Interface:
     ip: IPv4Address | IPv6Address
 
     @property
-    def kind(self) -> Kind:
+    def kind(self) -> NetworkKind:
         if _VIRTUAL_NAMES.search(self.name):
-            return Kind.VIRTUAL
+            return NetworkKind.VIRTUAL
         if _MESH_NAMES.search(self.name) or any(self.ip in network for network in _MESH_NETWORKS):
-            return Kind.MESH
-        return Kind.TUNNEL if _TUNNEL_NAMES.search(self.name) else Kind.LAN
+            return NetworkKind.MESH
+        return NetworkKind.TUNNEL if _TUNNEL_NAMES.search(self.name) else NetworkKind.LAN
 
 
 def local_hosts() -> list[str]:
@@ -104,14 +104,14 @@ def rank(interfaces: Iterable[Interface], default_routes: Sequence[str]) -> list
     by_network: dict[object, Interface] = {}
     for each in usable:
         by_network.setdefault(each.ip.packed[:8], each)
-    seen = Counter[tuple[Kind, int]]()
+    seen = Counter[tuple[NetworkKind, int]]()
     keys: dict[str, tuple[int, ...]] = {}
     for each in by_network.values():
         is_default = str(each.ip) in default_routes
         # A default route through a virtual switch, as with Hyper-V, leads to the real LAN.
-        kind = Kind.LAN if is_default and each.kind is Kind.VIRTUAL else each.kind
-        leads = is_default and kind is Kind.LAN and not keys
-        keys[str(each.ip)] = (not leads, kind is Kind.VIRTUAL, seen[kind, each.ip.version], each.ip.version, kind)
+        kind = NetworkKind.LAN if is_default and each.kind is NetworkKind.VIRTUAL else each.kind
+        leads = is_default and kind is NetworkKind.LAN and not keys
+        keys[str(each.ip)] = (not leads, kind is NetworkKind.VIRTUAL, seen[kind, each.ip.version], each.ip.version, kind)
         seen[kind, each.ip.version] += 1
     return sorted(keys, key=keys.__getitem__)
 
@@ -122,9 +122,9 @@ def rank_for_devices(interfaces: Sequence[Interface], default_routes: Sequence[s
     The kinds are guessed from names, so all addresses are returned if no other is left.
     """
     ranked = rank(interfaces, default_routes)
-    providers = {each.name for each in interfaces if each.kind is Kind.TUNNEL and str(each.ip) in default_routes}
+    providers = {each.name for each in interfaces if each.kind is NetworkKind.TUNNEL and str(each.ip) in default_routes}
     routed = {each.name for each in interfaces if str(each.ip) in default_routes}
-    inner = {each.name for each in interfaces if each.kind is Kind.VIRTUAL} - routed
+    inner = {each.name for each in interfaces if each.kind is NetworkKind.VIRTUAL} - routed
     closed = {str(each.ip) for each in interfaces if each.name in providers | inner}
     return [host for host in ranked if host not in closed] or ranked
 
@@ -160,7 +160,7 @@ def link_of(interface: Interface, megabits: int, port: str = "") -> Link | None:
 
     `port` is its hardware port on macOS, where Wi-Fi and Ethernet of 2.5 or 5 Gbit/s are both enN without a speed.
     """
-    if not _is_usable(interface.ip) or interface.kind is not Kind.LAN:
+    if not _is_usable(interface.ip) or interface.kind is not NetworkKind.LAN:
         return None
     if _WIFI_NAMES.search(f"{interface.name} {port}"):
         return Link(LinkKind.WIFI, megabits)

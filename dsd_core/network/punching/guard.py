@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_network
 
 from dsd_core.network.links.scopes import Scope, scope_of
-from dsd_core.network.relaying.origins import Origin
+from dsd_core.network.relaying.origins import ConnectionOrigin
 
 OwnAddress = IPv4Interface | IPv6Interface
 
@@ -89,7 +89,7 @@ class AttemptLimit:
 
     def begin(self, host: str, now: float) -> bool:
         """Return whether `host` may be dialled now. If so, call `end` afterwards."""
-        key = Origin(host).quota_key
+        key = ConnectionOrigin(host).quota_key
         own = self._hosts.get(key) or _Allowance(HOST_FAILURES, HOST_REFILL_SECONDS)
         if own.left(now) < 1 or not (own.is_proven or all(each.left(now) >= each.pending + 1 for each in (own, self._all))):
             return False
@@ -102,7 +102,7 @@ class AttemptLimit:
         return True
 
     def end(self, host: str, now: float, *, was_answered: bool) -> None:
-        own = self._hosts[Origin(host).quota_key]
+        own = self._hosts[ConnectionOrigin(host).quota_key]
         own.is_proven = was_answered
         for allowance in (own, self._all):
             allowance.pending -= 1

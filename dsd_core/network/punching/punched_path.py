@@ -14,7 +14,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.network.links.paths import PunchedAddress
 from dsd_core.network.punching.introduction import Greeting
 from dsd_core.network.punching.puncher import NoHole, Puncher, exchange_heartbeats
-from dsd_core.network.relaying.forwarding import Connection, Forwarder, splice
+from dsd_core.network.relaying.forwarding import Forwarder, RelayedConnection, splice
 from dsd_core.network.relaying.token_bucket import Bandwidth
 from dsd_core.system.tasks import TaskSet, cancel_all
 
@@ -62,18 +62,18 @@ class PunchedPath:
 
     async def _listen(self) -> None:
         loop = asyncio.get_running_loop()
-        accept = partial(Connection, self._forwarder, self._accept)
+        accept = partial(RelayedConnection, self._forwarder, self._accept)
         with closing(await loop.create_server(accept, sock=self._listener, start_serving=False)) as server:
             await server.start_serving()
             await loop.create_future()
 
-    def _accept(self, local: Connection) -> None:
+    def _accept(self, local: RelayedConnection) -> None:
         if self._serving.done() or len(self._tunnels) >= MAX_TUNNELS:
             local.close()
         else:
             self._tunnels.start(self._tunnel(local)).add_done_callback(lambda _: local.close())
 
-    async def _tunnel(self, local: Connection) -> None:
+    async def _tunnel(self, local: RelayedConnection) -> None:
         if (direct := await self._punch(Greeting.TUNNEL)) is None:
             return
         if not self._watching:

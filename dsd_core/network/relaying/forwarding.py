@@ -8,7 +8,7 @@ from typing import cast
 
 from dsd_core.address import Address
 from dsd_core.network.dialing import dial
-from dsd_core.network.relaying.origins import Origin, forwarding
+from dsd_core.network.relaying.origins import ConnectionOrigin, forwarding
 from dsd_core.network.relaying.token_bucket import Bandwidth
 
 DIAL_BACK_PREFIX = b"DSD1"
@@ -20,14 +20,14 @@ IDLE_SECONDS = 60.0
 """The interval at which silent connections are closed. A node pings its callers every 10 s."""
 
 
-class Connection(asyncio.BufferedProtocol):
+class RelayedConnection(asyncio.BufferedProtocol):
     """A TCP connection. Until it is spliced to another, it reads only on request, into `received`."""
 
-    def __init__(self, forwarder: "Forwarder", on_accept: "Callable[[Connection], None] | None" = None) -> None:
+    def __init__(self, forwarder: "Forwarder", on_accept: "Callable[[RelayedConnection], None] | None" = None) -> None:
         self._forwarder = forwarder
         self._on_accept = on_accept
         self._loop = asyncio.get_running_loop()
-        self._other: Connection | None = None
+        self._other: RelayedConnection | None = None
         self._arrived = asyncio.Event()
         self._pauses: set[str] = set()
         """The reasons for which reading is paused."""
@@ -48,7 +48,7 @@ class Connection(asyncio.BufferedProtocol):
         if self.closed.done():
             raise ConnectionResetError("the connection was closed")
 
-    def join(self, other: "Connection") -> None:
+    def join(self, other: "RelayedConnection") -> None:
         """Start forwarding in both directions, beginning with the bytes already received. `self` is the caller's end."""
         self._other, other._other = other, self
         other.host, other.is_capped = self.host, self.is_capped
@@ -91,7 +91,7 @@ class Connection(asyncio.BufferedProtocol):
         if self._other is not None:
             self._other._resume("backpressure")
 
-    def _forward(self, other: "Connection", data: bytes) -> None:
+    def _forward(self, other: "RelayedConnection", data: bytes) -> None:
         if not data or other.transport.is_closing():
             return
         other.transport.write(data)
@@ -119,21 +119,21 @@ class Forwarder:
         self.bandwidth = bandwidth
         self.buffer = memoryview(bytearray(bandwidth.read_bytes))
 
-    async def connect(self, address: Address) -> Connection:
+    async def connect(self, address: Address) -> RelayedConnection:
         """Open a connection, which the caller must close. Raises OSError, which includes TimeoutError."""
         async with asyncio.timeout(CONNECT_SECONDS):
             return await dial(address, self._connect_to)
 
-    async def _connect_to(self, ip: str, port: int) -> Connection:
-        _, connection = await asyncio.get_running_loop().create_connection(lambda: Connection(self), ip, port)
+    async def _connect_to(self, ip: str, port: int) -> RelayedConnection:
+        _, connection = await asyncio.get_running_loop().create_connection(lambda: RelayedConnection(self), ip, port)
         return connection
 
-    async def adopt(self, connected: socket.socket) -> Connection:
+    async def adopt(self, connected: socket.socket) -> RelayedConnection:
         """Take over a connected socket. The caller must close the result."""
-        _, connection = await asyncio.get_running_loop().create_connection(lambda: Connection(self), sock=connected)
+        _, connection = await asyncio.get_running_loop().create_connection(lambda: RelayedConnection(self), sock=connected)
         return connection
 
-    async def deliver(self, caller: Connection, server: Address, origin: Origin) -> None:
+    async def deliver(self, caller: RelayedConnection, server: Address, origin: ConnectionOrigin) -> None:
         """Splice `caller` to this process's gRPC `server`, which will attribute its RPCs to `origin`."""
         if server.is_unspecified:
             server = Address("127.0.0.1", server.port)  # gRPC's wildcard sockets accept both IP versions.
@@ -143,7 +143,7 @@ class Forwarder:
                 await splice(caller, local)
 
 
-async def splice(one: Connection, other: Connection) -> None:
+async def splice(one: RelayedConnection, other: RelayedConnection) -> None:
     """Copy bytes both ways until either connection ends or both fall silent, and close both."""
     now = asyncio.get_running_loop().time
     ends = [one.closed, other.closed]

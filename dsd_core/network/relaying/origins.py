@@ -14,7 +14,7 @@ MAX_HOSTS_PER_RELAY = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
+class ConnectionOrigin:
     """Where a connection comes from."""
 
     host: str
@@ -36,12 +36,12 @@ class Origin:
         return host.is_loopback or any(host == each.ip or (host in each.network and not host.is_global) for each in interfaces)
 
 
-_forwarded: dict[tuple[str, int], Origin] = {}
+_forwarded: dict[tuple[str, int], ConnectionOrigin] = {}
 """The origins of forwarded connections, by the local address of the socket that this process opened for each."""
 
 
 @contextmanager
-def forwarding(host: str, port: int, origin: Origin) -> Iterator[None]:
+def forwarding(host: str, port: int, origin: ConnectionOrigin) -> Iterator[None]:
     """Attribute the RPCs that arrive from this process's socket at `host` and `port` to `origin`."""
     _forwarded[host, port] = origin
     try:
@@ -50,11 +50,11 @@ def forwarding(host: str, port: int, origin: Origin) -> Iterator[None]:
         _forwarded.pop((host, port), None)
 
 
-def origin_of(peer: str) -> Origin:
+def origin_of(peer: str) -> ConnectionOrigin:
     """Return the origin for a gRPC peer string such as ipv6:%5B::1%5D:4100. Raises ProtocolError unless it is a TCP address."""
     family, _, where = unquote(peer).partition(":")
     host, _, port = where.rpartition(":")
     host = host.strip("[]").removeprefix("::ffff:")
     if family not in ("ipv4", "ipv6") or not host or not port.isdecimal():
         raise ProtocolError("the call did not come over TCP, so it has no source address")
-    return _forwarded.get((host, int(port))) or Origin(host)
+    return _forwarded.get((host, int(port))) or ConnectionOrigin(host)

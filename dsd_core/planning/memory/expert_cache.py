@@ -22,7 +22,7 @@ from itertools import accumulate
 from dsd_core.errors import ErrorText
 from dsd_core.planning.memory.layout import GpuShare, MemoryLayout
 from dsd_core.planning.memory.memory_plan import MemoryPlanner
-from dsd_core.planning.memory.packing import Demand
+from dsd_core.planning.memory.packing import MemoryDemand
 from dsd_core.sizes import format_bytes
 
 NEEDS_CUDA = "it needs a GGUF model whose layers lie on one NVIDIA card, with CUDA"
@@ -103,5 +103,5 @@ def _spare_host_bytes(planner: MemoryPlanner, static: MemoryLayout) -> int | Non
 def _gpu_with_cache(planner: MemoryPlanner, static: MemoryLayout, growth: int) -> GpuShare:
     """Return the GPU's share with `growth` more bytes. The KV cache gives those up only beyond its planned size."""
     (share,) = static.gpus
-    planned = planner.packer_of(static).cache_bytes(static.span[static.cpu_layers :], Demand.of(static))
+    planned = planner.packer_of(static).cache_bytes(static.span[static.cpu_layers :], MemoryDemand.of(static))
     return replace(share, nbytes=share.nbytes + growth, cache_limit=max(planned, share.cache_limit - max(0, growth)))

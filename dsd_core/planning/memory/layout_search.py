@@ -14,7 +14,7 @@ from dsd_core.planning.memory.hardware import Hardware
 from dsd_core.planning.memory.layout import PASS_ROWS, TILE_ROWS, MemoryLayout
 from dsd_core.planning.memory.model_parts import ModelParts
 from dsd_core.planning.memory.objective import USUAL_DEPTH
-from dsd_core.planning.memory.packing import Demand, Packer
+from dsd_core.planning.memory.packing import MemoryDemand, Packer
 from dsd_core.planning.memory.workload import Workload
 
 F16_MARGINS = {"q8_0": 1.25, "f16": 1 / objective.CONTEXT_SLACK}
@@ -23,7 +23,7 @@ between starts, and each change of type makes the prefixes on the disk useless."
 
 
 @dataclass(frozen=True, slots=True)
-class Scored:
+class ScoredLayout:
     layout: MemoryLayout
     units: float
     """Its time per token in layer units, with all prices but that of its context."""
@@ -42,7 +42,7 @@ class LayoutSearch:
         """One for the given type of KV cache, and one for q8_0 if that may be chosen."""
         if may_quantise and parts.quantised:
             self.packers.append(Packer(parts.quantised, quantises_kv=True))
-        self.least = Demand(workload.least_cells, workload.min_sessions, PASS_ROWS)
+        self.least = MemoryDemand(workload.least_cells, workload.min_sessions, PASS_ROWS)
         self.smallest = replace(self.least, pass_rows=TILE_ROWS)
         """The demand that needs the least memory."""
         levels = {min(workload.max_context, max(workload.context_length, level)) for level in (*objective.CONTEXT_LEVELS, 0)}
@@ -56,7 +56,7 @@ class LayoutSearch:
         self._layer_share = 1 + parts.lm_head_bytes / parts.read_bytes / len(parts.layers)
         """The layer units of a layer with its share of the LM head."""
 
-    def best(self, span: range, hardware: Hardware) -> Scored | None:
+    def best(self, span: range, hardware: Hardware) -> ScoredLayout | None:
         """Return the layout with the lowest score, or None if the span does not fit in any way."""
         return self.best_with(self._packer_for(span, hardware), span, hardware)
 
@@ -75,7 +75,7 @@ class LayoutSearch:
 
     def best_with(
         self, packer: Packer, span: range, hardware: Hardware, longest: float = math.inf, *, margin: float = 1.0
-    ) -> Scored | None:
+    ) -> ScoredLayout | None:
         """Return the best layout with one type of KV cache, among contexts up to `longest`. `margin` multiplies each."""
         if (smallest := packer.fastest(span, hardware, self.smallest)) is None:
             return None
@@ -89,16 +89,16 @@ class LayoutSearch:
             is_least = context <= self._workload.context_length and margin <= 1
             cells = self.least.tokens if is_least else max(self.least.tokens, self._workload.cells_for(context, margin))
             # No layout of this context is faster than the one that needs the least memory.
-            if (bound := packer.fastest(span, hardware, Demand(cells, self.least.sessions, TILE_ROWS))) is None:
+            if (bound := packer.fastest(span, hardware, MemoryDemand(cells, self.least.sessions, TILE_ROWS))) is None:
                 continue
             bound_score = self._deep_units(bound, hardware) * price
             for further_price, rows, snapshots in self._options:
                 if bound_score * further_price >= below:
                     break
-                layout = packer.fastest(span, hardware, Demand(cells, self.least.sessions, rows, snapshots))
+                layout = packer.fastest(span, hardware, MemoryDemand(cells, self.least.sessions, rows, snapshots))
                 if layout is None or not _is_within(layout, context, most_units):
                     continue
-                if (scored := Scored(layout, self._priced_units(layout, hardware), price)).score < below:
+                if (scored := ScoredLayout(layout, self._priced_units(layout, hardware), price)).score < below:
                     best, below = scored, scored.score
         return best
 
@@ -112,7 +112,7 @@ class LayoutSearch:
         packer, prices = self.packers[layout.quantises_kv], objective.UPLOAD_PASS_PRICES
 
         def resized(rows: int) -> MemoryLayout | None:
-            return packer.fastest(layout.span, hardware, Demand(layout.tokens, layout.sessions, rows, layout.snapshots))
+            return packer.fastest(layout.span, hardware, MemoryDemand(layout.tokens, layout.sessions, rows, layout.snapshots))
 
         least_units = self._deep_units(resized(TILE_ROWS) or layout, hardware)
         best, below = layout, math.inf
@@ -123,7 +123,7 @@ class LayoutSearch:
                 best, below = each, score
         return best
 
-    def gains_from_head(self, plain: Scored, drafting: Scored, hardware: Hardware) -> bool:
+    def gains_from_head(self, plain: ScoredLayout, drafting: ScoredLayout, hardware: Hardware) -> bool:
         """Return whether a last span's layout with the draft head beats `plain`. It decides that for all stages."""
         span, plain_price = plain.layout.span, plain.context_price
         if drafting.layout.spills and self._unspilled_units(span, hardware):

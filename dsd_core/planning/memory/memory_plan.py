@@ -17,10 +17,10 @@ from dsd_core.errors import OutOfCapacity
 from dsd_core.planning.memory import objective
 from dsd_core.planning.memory.hardware import Hardware
 from dsd_core.planning.memory.layout import CACHE_STEP, PASS_ROWS, TILE_ROWS, MemoryLayout
-from dsd_core.planning.memory.layout_search import LayoutSearch, Scored
+from dsd_core.planning.memory.layout_search import LayoutSearch, ScoredLayout
 from dsd_core.planning.memory.model_parts import ModelParts
 from dsd_core.planning.memory.objective import AGENT_CONTEXT, TARGET_CONTEXT
-from dsd_core.planning.memory.packing import INITIAL_CACHE_TOKENS, Demand, Packer
+from dsd_core.planning.memory.packing import INITIAL_CACHE_TOKENS, MemoryDemand, Packer
 from dsd_core.planning.memory.workload import Workload
 
 LARGE_PASS_ROWS = (4096, 2048, 1024)
@@ -47,7 +47,7 @@ class MemoryPlanner:
         self.num_layers, self.refused = len(parts.layers), parts.refused
         self.search = LayoutSearch(parts, workload, may_quantise=bool(hardware.gpus))
         self._least = self.search.least
-        self._best: dict[range, Scored | None] = {}
+        self._best: dict[range, ScoredLayout | None] = {}
 
     def for_context(self, context_length: int) -> "MemoryPlanner":
         return MemoryPlanner(self.parts, self.hardware, replace(self.workload, context_length=context_length))
@@ -88,10 +88,10 @@ class MemoryPlanner:
         """Return whether the span can be served with all sessions, and without spilling."""
         sessions = self.workload.sessions
         tokens = max(self._least.tokens, self.workload.context_length * sessions)
-        layout = self.search.packers[0].fastest(span, self.hardware, Demand(tokens, sessions, PASS_ROWS))
+        layout = self.search.packers[0].fastest(span, self.hardware, MemoryDemand(tokens, sessions, PASS_ROWS))
         return span not in self.refused and layout is not None and not layout.spills
 
-    def best(self, span: range) -> Scored | None:
+    def best(self, span: range) -> ScoredLayout | None:
         """Return the span's layout with the lowest score, before any spare memory is given out; None if it does not fit."""
         if span not in self._best:
             self._best[span] = None if span in self.refused else self.search.best(span, self.hardware)
@@ -140,14 +140,16 @@ class MemoryPlanner:
     def shared_cache_bytes(self, layout: MemoryLayout) -> int:
         """Return what a lone session does not reserve of a layout's KV cache: snapshots, and others' states or windows."""
         packer = self.packer_of(layout)
-        lone = Demand(layout.tokens, 1, layout.pass_rows)
-        return packer.cache_bytes(layout.span, Demand.of(layout)) - packer.cache_bytes(layout.span, lone)
+        lone = MemoryDemand(layout.tokens, 1, layout.pass_rows)
+        return packer.cache_bytes(layout.span, MemoryDemand.of(layout)) - packer.cache_bytes(layout.span, lone)
 
     def large_pass_bytes(self, layout: MemoryLayout) -> int:
         """Return by how much the buffers of the layout's largest pass exceed the activations of a usual one."""
         if layout.pass_rows <= PASS_ROWS:
             return 0
-        return (layout.pass_rows - PASS_ROWS) * self.parts.row_bytes + self.packer_of(layout).mask_bytes(Demand.of(layout))
+        return (layout.pass_rows - PASS_ROWS) * self.parts.row_bytes + self.packer_of(layout).mask_bytes(
+            MemoryDemand.of(layout)
+        )
 
     def _spans(self) -> list[range]:
         return [span for ends in combinations(range(self.num_layers + 1), 2) if (span := range(*ends)) not in self.refused]
@@ -158,7 +160,9 @@ class MemoryPlanner:
     def _like(self, layout: MemoryLayout, hardware: Hardware, **changes: int) -> MemoryLayout | None:
         """Return a layout with the same parts on the host, for the fewest sessions and with `changes` to its demand."""
         kept = {"tokens": layout.tokens, "pass_rows": layout.pass_rows, "snapshots": layout.snapshots}
-        return self.packer_of(layout).like(layout, hardware, Demand(**kept | {"sessions": self._least.sessions} | changes))
+        return self.packer_of(layout).like(
+            layout, hardware, MemoryDemand(**kept | {"sessions": self._least.sessions} | changes)
+        )
 
     def _planned_anew(self, layout: MemoryLayout, hardware: Hardware) -> MemoryLayout | None:
         """Return the best layout in other memory that has the same type of KV cache."""
@@ -245,7 +249,7 @@ class MemoryPlanner:
             rows = layout.pass_rows // 2
             halved = self._like(layout, self.hardware, pass_rows=rows) if rows >= PASS_ROWS else None
             return halved and self._lending(self._with_all_memory(halved, self.hardware))
-        cache = self.packer_of(layout).cache_bytes(layout.span, replace(Demand.of(layout), tokens=sizes[count - 1]))
+        cache = self.packer_of(layout).cache_bytes(layout.span, replace(MemoryDemand.of(layout), tokens=sizes[count - 1]))
         return replace(layout, reserved_bytes=reserved, cache_beside_drafter=cache)
 
     def _with_free_large_passes(self, layout: MemoryLayout, hardware: Hardware) -> MemoryLayout:

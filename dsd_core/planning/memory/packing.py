@@ -27,7 +27,7 @@ CPU_ATTENTION_FACTOR = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Demand:
+class MemoryDemand:
     """What a span needs memory for, besides its weights."""
 
     tokens: int
@@ -37,7 +37,7 @@ class Demand:
     snapshots: int = 0
 
     @classmethod
-    def of(cls, layout: MemoryLayout) -> "Demand":
+    def of(cls, layout: MemoryLayout) -> "MemoryDemand":
         return cls(layout.tokens, layout.sessions, layout.pass_rows, layout.snapshots)
 
 
@@ -56,16 +56,16 @@ class Packer:
         self._read_weights = [0, *accumulate(one.weights * parts.runs(layer) for layer, one in enumerate(layers))]
         self._read_experts = [0, *accumulate(one.experts * parts.runs(layer) for layer, one in enumerate(layers))]
         """The same for other weights and for experts, each counted as often as it runs."""
-        self._known_residents: dict[Demand, list[int]] = {}
+        self._known_residents: dict[MemoryDemand, list[int]] = {}
         self._inseparable_layers = parts.inseparable_layers
 
-    def fastest(self, span: range, hardware: Hardware, demand: Demand) -> MemoryLayout | None:
+    def fastest(self, span: range, hardware: Hardware, demand: MemoryDemand) -> MemoryLayout | None:
         """Return the layout that spills least, or None if the span does not fit in any way."""
         packed = self._least_spill(span, hardware, demand) if hardware.gpus else None
         on_gpus = self._layout(span, hardware, demand, *packed) if packed else None
         return on_gpus or self._on_cpu(span, hardware, demand)
 
-    def _least_spill(self, span: range, hardware: Hardware, demand: Demand) -> tuple[int, list[GpuShare]] | None:
+    def _least_spill(self, span: range, hardware: Hardware, demand: MemoryDemand) -> tuple[int, list[GpuShare]] | None:
         """Return the fewest steps of spilling after which the GPUs hold the rest, and their shares."""
         steps = range(len(span) * self._has_cpu_moe(hardware), 2 * len(span) - self._inseparable_layers + 1)
         if shares := self._pack(span, hardware, demand, steps.start):  # No spill is a case apart: it needs no upload buffer.
@@ -75,7 +75,7 @@ class Packer:
                 return step, shares
         return None
 
-    def _pooled_steps(self, span: range, hardware: Hardware, demand: Demand) -> int:
+    def _pooled_steps(self, span: range, hardware: Hardware, demand: MemoryDemand) -> int:
         """Return the steps that a span which spills would need if its GPUs were one. Several need as many, or a few more."""
         if (residents := self._known_residents.get(demand)) is None:
             sums = (self._sum(0, stop) for stop in range(len(self._experts)))
@@ -87,7 +87,7 @@ class Packer:
             return bisect_left(experts, experts[stop] - for_experts, start, stop) - start
         return len(span) + bisect_left(residents, residents[stop] - budget, start, stop) - start
 
-    def like(self, layout: MemoryLayout, hardware: Hardware, demand: Demand) -> MemoryLayout | None:
+    def like(self, layout: MemoryLayout, hardware: Hardware, demand: MemoryDemand) -> MemoryLayout | None:
         """Return a layout for another demand that has the same parts on the host, or None if there is none."""
         span = layout.span
         if not layout.gpus:
@@ -98,12 +98,12 @@ class Packer:
 
     def spare_tokens(self, layout: MemoryLayout, hardware: Hardware) -> int:
         """Estimate by how many tokens a layout's KV cache can grow, from the memory that its devices have left."""
-        held, demand = self._sum(layout.span.start + layout.cpu_layers, layout.span.stop), Demand.of(layout)
+        held, demand = self._sum(layout.span.start + layout.cpu_layers, layout.span.stop), MemoryDemand.of(layout)
         spare = sum(gpu.budget for gpu in hardware.gpus) - sum(gpu.nbytes for gpu in layout.gpus)
         return spare // max(1, held.token_bytes + len(layout.gpus) * self._cell_buffer_bytes(demand))
 
     def _layout(
-        self, span: range, hardware: Hardware, demand: Demand, step: int, shares: list[GpuShare]
+        self, span: range, hardware: Hardware, demand: MemoryDemand, step: int, shares: list[GpuShare]
     ) -> MemoryLayout | None:
         """Return the layout after `step` steps of spilling, or None if the host lacks the memory for it."""
         parts, (cpu_stop, experts_stop) = self.parts, _stops(span, step)
@@ -161,7 +161,7 @@ class Packer:
     def _has_cpu_moe(self, hardware: Hardware) -> bool:
         return hardware.experts_on_host and not self._is_dense
 
-    def _pack(self, span: range, hardware: Hardware, demand: Demand, step: int) -> list[GpuShare] | None:
+    def _pack(self, span: range, hardware: Hardware, demand: MemoryDemand, step: int) -> list[GpuShare] | None:
         """Return the share of each GPU after `step` steps of spilling, or None if they cannot hold the rest."""
         parts, (start, experts_stop) = self.parts, _stops(span, step)
         uploads = start > span.start or self._experts[experts_stop] > self._experts[span.start]
@@ -190,24 +190,24 @@ class Packer:
         parts = self.parts
         return parts.gpu_head if span.stop == len(parts.layers) else parts.idle_gpu_head * (uploads and span.start == 0)
 
-    def _buffer_bytes(self, demand: Demand) -> int:
+    def _buffer_bytes(self, demand: MemoryDemand) -> int:
         """Return the compute buffers of each GPU."""
         parts = self.parts
         activations = demand.pass_rows * parts.row_bytes
         return parts.common_bytes + activations + self.mask_bytes(demand) + demand.tokens * parts.scratch_token_bytes
 
-    def _cell_buffer_bytes(self, demand: Demand) -> int:
+    def _cell_buffer_bytes(self, demand: MemoryDemand) -> int:
         """Return what each cell of the KV cache adds to them."""
         parts = self.parts
         return (parts.full_masks * MASK_BYTES + parts.bias_bytes) * demand.pass_rows + parts.scratch_token_bytes
 
-    def _cache_limit(self, layers: LayerParts, demand: Demand, spare: int) -> int:
+    def _cache_limit(self, layers: LayerParts, demand: MemoryDemand, spare: int) -> int:
         """Return the bytes to which a GPU's KV cache may grow with `spare` more. Each further cell widens its buffers too."""
         cell = min(layers.token_bytes, layers.window_token_bytes) or max(layers.token_bytes, layers.window_token_bytes)
         growth = spare * cell // (cell + self._cell_buffer_bytes(demand)) if cell else spare
         return self._cache(layers, demand) + growth
 
-    def _on_cpu(self, span: range, hardware: Hardware, demand: Demand) -> MemoryLayout | None:
+    def _on_cpu(self, span: range, hardware: Hardware, demand: MemoryDemand) -> MemoryLayout | None:
         parts, held = self.parts, self._sum(span.start, span.stop)
         nbytes = held.weights + held.experts + self._cache(held, demand)
         nbytes += parts.cpu_ends.nbytes(starts=span.start == 0, ends=span.stop == len(parts.layers))
@@ -234,7 +234,7 @@ class Packer:
             snapshots=demand.snapshots,
         )
 
-    def _working_bytes(self, span: range, hardware: Hardware, demand: Demand, allocated_tokens: int) -> int:
+    def _working_bytes(self, span: range, hardware: Hardware, demand: MemoryDemand, allocated_tokens: int) -> int:
         """Return the host memory that a span needs besides weights, activations and KV cache.
 
         A KV cache grows beyond the `allocated_tokens` that it has at the first request by a copy through host memory.
@@ -249,10 +249,10 @@ class Packer:
         queued = QUEUED_PASSES * demand.pass_rows * parts.input_bytes * (len(span) < len(parts.layers))
         return saved + copy + queued + self.mask_bytes(demand) * (parts.row_bytes > 0)
 
-    def cache_bytes(self, span: range, demand: Demand) -> int:
+    def cache_bytes(self, span: range, demand: MemoryDemand) -> int:
         return self._cache(self._sum(span.start, span.stop), demand)
 
-    def mask_bytes(self, demand: Demand) -> int:
+    def mask_bytes(self, demand: MemoryDemand) -> int:
         parts = self.parts
         in_windows = min(demand.tokens, demand.sessions * parts.window_tokens + demand.pass_rows) * (parts.window_tokens > 0)
         cells = demand.tokens + demand.sessions * parts.state_cells * (demand.tokens > 0)
@@ -282,7 +282,7 @@ class Packer:
         experts = self._read_experts[experts_stop] - self._read_experts[experts_start]
         return self._read_weights[stop] - self._read_weights[start] + experts * self.parts.active_share
 
-    def _cache(self, layers: LayerParts, demand: Demand) -> int:
+    def _cache(self, layers: LayerParts, demand: MemoryDemand) -> int:
         return self.parts.cache_bytes(layers, demand.tokens, demand.sessions, demand.pass_rows, demand.snapshots)
 
 

@@ -15,7 +15,7 @@ from dsd_core.planning.partition.gaps import fill_gaps
 from dsd_core.planning.partition.hops import with_traffic
 from dsd_core.planning.partition.members import SpanHolder, among, without_speed_noise
 from dsd_core.planning.partition.recent_minimum import RecentMinimum
-from dsd_core.planning.partition.reliability import Reliability
+from dsd_core.planning.partition.reliability import PeerReliability
 from dsd_core.planning.partition.split_choice import choose_split
 from dsd_core.planning.partition.splits import MAX_SEARCHED, Split, SplitSearch
 
@@ -60,7 +60,7 @@ def candidates(members: Sequence[SpanHolder], layout: DisjointPipelines) -> list
 class FastestPipeline:
     """The view of the node `peer`. Call `outlook` in every round."""
 
-    def __init__(self, peer: str, search: SplitSearch, reliability: Reliability, *, is_public: bool) -> None:
+    def __init__(self, peer: str, search: SplitSearch, reliability: PeerReliability, *, is_public: bool) -> None:
         self._peer = peer
         self._is_public = is_public
         self._search = search

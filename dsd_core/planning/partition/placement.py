@@ -24,7 +24,7 @@ sessions."""
 
 
 @dataclass(frozen=True, slots=True)
-class Resources:
+class OfferedResources:
     """The resources that a machine offers to the swarm."""
 
     peer: str
@@ -62,7 +62,7 @@ def fixed_spans(claims: Iterable[LayerClaim], peer: str, elders: frozenset[str] 
     ]
 
 
-def choose_span(machine: Resources, held: Sequence[HeldSpan]) -> range:
+def choose_span(machine: OfferedResources, held: Sequence[HeldSpan]) -> range:
     """Return the layers that a machine should load. Raises OutOfCapacity if no span fits.
 
     A span that is part of a pipeline comes first, even if it leaves memory for one session only. Spans are then ranked by the
@@ -85,7 +85,7 @@ def choose_span(machine: Resources, held: Sequence[HeldSpan]) -> range:
     return min(list(_adjacent_spans(completable, num_layers, held)) or completable, key=rank)
 
 
-def better_span(machine: Resources, current: HeldSpan, others: Sequence[HeldSpan]) -> range | None:
+def better_span(machine: OfferedResources, current: HeldSpan, others: Sequence[HeldSpan]) -> range | None:
     """Return the span that a serving machine should switch to, or None if it should keep its current one.
 
     A move must leave fewer layers uncovered, or raise throughput by the factor MIN_REBALANCE_GAIN. An undisturbed swarm
@@ -100,7 +100,7 @@ def better_span(machine: Resources, current: HeldSpan, others: Sequence[HeldSpan
     return span if gains else None
 
 
-def spare_span(machine: Resources, others: Sequence[HeldSpan]) -> range | None:
+def spare_span(machine: OfferedResources, others: Sequence[HeldSpan]) -> range | None:
     """Return a span for a machine that is in no pipeline, if it adds throughput or gives some layer its first replica."""
     span, num_layers = choose_span(machine, others), machine.planner.num_layers
     connections = Connections(num_layers, (one.span for one in others))

@@ -33,8 +33,15 @@ from dsd_core.planning.partition.joint_move import JointMove
 from dsd_core.planning.partition.lone_move import REBALANCE_ROUNDS, LoneMove
 from dsd_core.planning.partition.members import SpanHolder, without_speed_noise
 from dsd_core.planning.partition.outlook import SLOWDOWN_ROUNDS, FastestPipeline, Outlook, candidates
-from dsd_core.planning.partition.placement import LayerClaim, Resources, better_span, choose_span, fixed_spans, spare_span
-from dsd_core.planning.partition.reliability import Reliability
+from dsd_core.planning.partition.placement import (
+    LayerClaim,
+    OfferedResources,
+    better_span,
+    choose_span,
+    fixed_spans,
+    spare_span,
+)
+from dsd_core.planning.partition.reliability import PeerReliability
 from dsd_core.planning.partition.splits import MAX_SEARCHED, TEAM_STAGE_SECONDS, Split, SplitSearch
 from dsd_core.planning.partition.teams import TeamPlanner
 
@@ -82,7 +89,7 @@ class Rebalancer:
         self._planner = planner
         self._num_layers = planner.num_layers
         self._search = SplitSearch(self._num_layers, planner.refused, stage_seconds=TEAM_STAGE_SECONDS)
-        self._reliability = Reliability(peer)
+        self._reliability = PeerReliability(peer)
         self._fastest = FastestPipeline(peer, self._search, self._reliability, is_public=is_public)
         self._teams = TeamPlanner(self._search)
         self._members: Sequence[SpanHolder] = ()
@@ -460,8 +467,8 @@ class Rebalancer:
         spans = (range(cut, count) if with_head else range(cut) for cut in cuts)
         return max((span for span in spans if len(span) <= reach[span.start]), key=len, default=None)
 
-    def _machine(self, me: SpanHolder) -> Resources:
-        return Resources(me.peer, self._planner, me.speed.layer_seconds, me.send_seconds)
+    def _machine(self, me: SpanHolder) -> OfferedResources:
+        return OfferedResources(me.peer, self._planner, me.speed.layer_seconds, me.send_seconds)
 
     def _completes_pipeline(self, me: SpanHolder, members: Sequence[SpanHolder]) -> bool:
         """Return whether the spans of other members continue that of `me` to both ends of the model."""

@@ -31,7 +31,7 @@ class _Outage:
     ended: float | None = None
 
 
-class Reliability:
+class PeerReliability:
     """The view of the node `peer`. Call `observe` in every round."""
 
     def __init__(self, peer: str) -> None:

@@ -17,7 +17,7 @@ peer was unreachable."""
 
 
 @dataclass(frozen=True, slots=True)
-class Offer:
+class SwitchOffer:
     """What this machine can do for an ordered model."""
 
     model: OrderedModel
@@ -31,7 +31,7 @@ class Offer:
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class SwitchFailure:
     """This node could not get or load the model of the order `sequence`."""
 
     sequence: int
@@ -41,19 +41,19 @@ class Failure:
 
 
 @dataclass(frozen=True, slots=True)
-class Situation:
+class FollowerInputs:
     """All that a step depends on."""
 
     order: Order | None
     records: Sequence[PeerRecord]
     held: ModelIdentity
-    offer: Offer | None = None
+    offer: SwitchOffer | None = None
     """The result of the last `prepare`, once it is known."""
     downloaded: range | None = None
     """The span of the offer's model that is on the disk."""
     progress: tuple[int, int] = (0, 0)
     """The loaded and the total bytes of the running download."""
-    failure: Failure | None = None
+    failure: SwitchFailure | None = None
     """A failure since the last step."""
 
 
@@ -75,7 +75,7 @@ class SwitchFollower:
 
     def __init__(self, peer: PeerId) -> None:
         self._peer = peer
-        self._failure: Failure | None = None
+        self._failure: SwitchFailure | None = None
         self._retry_at = -math.inf
         self._left_out_of = 0
         """The sequence number of an order for stored layers, of which this node has none."""
@@ -87,7 +87,7 @@ class SwitchFollower:
         self._planned_for: list[SpanHolder] | None = None
         self._layers: range | None = None
 
-    def step(self, situation: Situation, now: float) -> Actions:
+    def step(self, situation: FollowerInputs, now: float) -> Actions:
         """Decide what to do now. This may search all splits of a small swarm. Raises OutOfCapacity if no layer fits."""
         order, offer = situation.order, situation.offer
         if situation.failure:
@@ -120,10 +120,10 @@ class SwitchFollower:
         )
         return Actions(answer, self._model, self._layers, self._layers if is_ready and is_ordered else None)
 
-    def _is_ready(self, situation: Situation) -> bool:
+    def _is_ready(self, situation: FollowerInputs) -> bool:
         return self._layers is not None and situation.downloaded == self._layers
 
-    def _plan(self, records: Sequence[PeerRecord], order: Order, offer: Offer, now: float) -> None:
+    def _plan(self, records: Sequence[PeerRecord], order: Order, offer: SwitchOffer, now: float) -> None:
         """Choose this node's layers once all have answered, and again when the answers change."""
         num_layers = len(offer.size.layers)
         members = prospective_members(records, order, num_layers)

@@ -20,7 +20,7 @@ STRAGGLER_ROUNDS = 60.0
 """How long a host waits for further volunteers once enough of them have the model. A later one follows on its own."""
 
 
-class Turn(Enum):
+class ModelTurn(Enum):
     WAIT = auto()
     ORDER = auto()
     """All nodes have their layers on the disk: order the proposed model."""
@@ -45,7 +45,7 @@ class TooLarge:
     members: Sequence[SpanHolder]
 
 
-Action: TypeAlias = Turn | Downloads | TooLarge | DsdError
+Action: TypeAlias = ModelTurn | Downloads | TooLarge | DsdError
 """What the founder does next. After a refusal or an error it orders the old model again."""
 
 
@@ -80,7 +80,7 @@ class SwitchLeader:
             return failure
         if not switching.have_all_answered(records, order) and now < self._began_at + switching.ANSWER_ROUNDS:
             self._hopeful_at = now
-            return Turn.WAIT
+            return ModelTurn.WAIT
         members = switching.prospective_members(records, order, self._num_layers)
         if order.is_stored_only and not switching.form_pipeline(members, self._num_layers):
             cause = f"the stored layers of {self._name} are incomplete, or no longer fit into the machines' memory"
@@ -104,10 +104,10 @@ class SwitchLeader:
             self._awaited = {record.peer for record in moving if record.switch and record.switch.is_ready}
             self._began_at = self._hopeful_at = now
             self._enough_since = None
-            return Turn.ORDER
+            return ModelTurn.ORDER
         if now > self._hopeful_at + GAP_ROUNDS:
             return OutOfCapacity(f"the machines found no split of {self._name}", "add a machine, or choose a smaller model")
-        return Turn.WAIT
+        return ModelTurn.WAIT
 
     def _leaves_stragglers(self, order: Order, now: float, *, is_enough: bool) -> bool:
         """Return whether a host goes on without the unfinished volunteers, given whether the others suffice."""
@@ -140,7 +140,7 @@ class SwitchLeader:
         pending -= {each.peer for each, answer in switching.answers(awaited, order) if answer.error}
         is_served = switching.form_pipeline(serving, num_layers)
         if self._leaves_stragglers(order, now, is_enough=is_served) or (is_served and pending.isdisjoint(self._awaited)):
-            return Turn.FINISH
+            return ModelTurn.FINISH
         if switching.form_pipeline(held, num_layers):
             self._hopeful_at = now
         elif now > self._hopeful_at + GAP_ROUNDS:
@@ -150,7 +150,7 @@ class SwitchLeader:
             return TimedOut(
                 "the machines have not loaded their layers in time", "`dsd status` shows which, and its log says why"
             )
-        return Turn.WAIT
+        return ModelTurn.WAIT
 
 
 def machine_name(record: PeerRecord) -> str:

@@ -51,7 +51,7 @@ OWN_STAGE = LaneId(0)
 
 
 @dataclass(frozen=True, slots=True)
-class Stream:
+class StreamVerdicts:
     """Send these verdicts to the client. There they are a `VerdictsArrived` with this `run`."""
 
     verdicts: tuple[Verdict, ...]
@@ -59,7 +59,7 @@ class Stream:
 
 
 NodeEvent = VerdictsArrived | HeadDrafted | Drafted | Tick | Grant
-NodeAction = Send | Prune | Draft | Stream
+NodeAction = Send | Prune | Draft | StreamVerdicts
 
 
 class NodeDecoder:
@@ -175,13 +175,13 @@ class NodeDecoder:
             return frame
         return replace(frame, nodes=(replace(first, parent=self.grant.after), *others))
 
-    def _stream(self) -> list[Stream]:
+    def _stream(self) -> list[StreamVerdicts]:
         count = min(len(self._unstreamed), self.grant.tokens - self._streamed)
         tokens = [self._unstreamed.popleft() for _ in range(count)]
         is_last = self._is_finished and not self._unstreamed
         if self.has_ended or not (tokens or is_last):
             return []
-        stream = Stream(tuple(token.verdict for token in tokens), self._progress(tokens, is_last=is_last))
+        stream = StreamVerdicts(tuple(token.verdict for token in tokens), self._progress(tokens, is_last=is_last))
         self._streamed += count
         self.has_ended = is_last
         return [stream]

@@ -29,7 +29,7 @@ DIGEST_BYTES = 32
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
+class CacheFileHeader:
     """The header of a draft cache file: its vocabulary, and the data that it was built from."""
 
     vocabulary: str
@@ -38,7 +38,7 @@ class Origin:
     made_from: str = ""
 
 
-def to_bytes(successors: Successors, origin: Origin) -> bytes:
+def to_bytes(successors: Successors, origin: CacheFileHeader) -> bytes:
     header = {
         "format": FORMAT,
         "vocabulary": origin.vocabulary,

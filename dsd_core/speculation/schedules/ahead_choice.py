@@ -7,7 +7,7 @@ from dsd_core.speculation.schedules.ahead_plan import NODE_ACCEPTANCE, NODE_ROUN
 from dsd_core.speculation.schedules.blocking import PROBE_AFTER
 from dsd_core.speculation.schedules.planner import PROBE_SHARE, Planner
 from dsd_core.speculation.schedules.policy import Verify, View
-from dsd_core.speculation.schedules.schedule import Choice, Reason, Schedule
+from dsd_core.speculation.schedules.schedule import Schedule, ScheduleChoice, ScheduleReason
 
 MIN_AHEAD_SPEEDUP = 1.1
 """The predicted gain that a node needs over a client that drafts. A node lacks the caller's draft cache and the grammar's
@@ -25,7 +25,7 @@ class AheadChoice:
         self._probe = range(0)
         """The positions of the tips that follow the latest run, if that is limited."""
 
-    def choose(self, view: View, own: Choice) -> Choice:
+    def choose(self, view: View, own: ScheduleChoice) -> ScheduleChoice:
         """Return the choice to decode ahead if that is predicted to beat `own`, and otherwise `own`."""
         if view.is_prompt and not view.tip_sent:
             self._probe = range(0)
@@ -34,9 +34,9 @@ class AheadChoice:
         seconds = self._node_seconds(view)
         if self._margin(view, own) * seconds >= self._own_seconds(view, own):
             return own
-        return Choice(Schedule.AHEAD, seconds, Reason.FASTEST)
+        return ScheduleChoice(Schedule.AHEAD, seconds, ScheduleReason.FASTEST)
 
-    def moves(self, view: View, choice: Choice) -> tuple[Verify, ...]:
+    def moves(self, view: View, choice: ScheduleChoice) -> tuple[Verify, ...]:
         """Grant a run with the next tip. Drafts that are in flight have their verdicts first."""
         if view.tip_sent:
             return ()
@@ -62,7 +62,7 @@ class AheadChoice:
         on_node = max(rounds.round_seconds - measured.network_seconds, measured.curve[0]) + NODE_ROUND_SECONDS
         return min(seconds, rounds.token_seconds * on_node / rounds.round_seconds)
 
-    def _own_seconds(self, view: View, own: Choice) -> float:
+    def _own_seconds(self, view: View, own: ScheduleChoice) -> float:
         """The node is predicted in rounds, so the client gets the same credit, or a near one would seem slower than it is.
 
         A drafter that would pay on a slightly easier text goes on drafting.
@@ -70,7 +70,7 @@ class AheadChoice:
         rounds = view.head.rounds if view.head else self._planner.optimistic
         return min(own.token_seconds, rounds.token_seconds) if rounds.lookahead else own.token_seconds
 
-    def _margin(self, view: View, own: Choice) -> float:
+    def _margin(self, view: View, own: ScheduleChoice) -> float:
         has_useless_drafter = view.asks and own.schedule is Schedule.PLAIN and not self._planner.grouped.groups
         return 1.0 if has_useless_drafter else MIN_AHEAD_SPEEDUP
 

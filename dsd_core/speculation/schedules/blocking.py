@@ -18,7 +18,7 @@ from dsd_core.speculation.schedules.loss_limit import LossLimit
 from dsd_core.speculation.schedules.plan import Measurements
 from dsd_core.speculation.schedules.planner import Planner
 from dsd_core.speculation.schedules.policy import Lookahead, Move, Propose, Verify, View
-from dsd_core.speculation.schedules.schedule import Choice, Reason, Schedule
+from dsd_core.speculation.schedules.schedule import Schedule, ScheduleChoice, ScheduleReason
 from dsd_core.speculation.tree import TreeToken
 
 FIRST_DRAFTS = 4
@@ -67,7 +67,7 @@ class BlockingPolicy(Lookahead):
         self.observe(view)
         rounds = view.head.rounds if view.head else self.planner.blocking
         seconds = rounds.token_seconds if self._length is None else 0.0  # No plan describes a fixed length.
-        self.choice = Choice(Schedule.ROUNDS, seconds, Reason.BLOCKING)
+        self.choice = ScheduleChoice(Schedule.ROUNDS, seconds, ScheduleReason.BLOCKING)
         return self.round_moves(view)
 
     def round_moves(self, view: View) -> Sequence[Move]:

@@ -9,7 +9,7 @@ from dsd_core.speculation.schedules.drafter_note import DrafterUse
 from dsd_core.speculation.schedules.drafter_prefill import MAX_CATCH_UP, DrafterPrefill
 from dsd_core.speculation.schedules.estimates import Estimates
 from dsd_core.speculation.schedules.in_flight import InFlight
-from dsd_core.speculation.schedules.plan import Measurements, Plan, Plans, best_blocking, best_turn, make_plans
+from dsd_core.speculation.schedules.plan import Measurements, PipelinePlan, Plans, best_blocking, best_turn, make_plans
 from dsd_core.speculation.schedules.policy import View
 from dsd_core.speculation.schedules.replanning import Replanning
 from dsd_core.speculation.tree import TreeToken
@@ -49,7 +49,7 @@ class Planner:
         self.plans: Plans
         self.measured: Measurements
         self._replan(has_drafter=True)
-        self.plan = Plan(threshold=1.0, first_threshold=0.0, frame_rows=1)  # Until costs are known, send the tip alone.
+        self.plan = PipelinePlan(threshold=1.0, first_threshold=0.0, frame_rows=1)  # Until costs are known, send the tip alone.
         self.plans = self.plans._replace(pipelined=self.plan)
 
     def observe(self, view: View) -> None:

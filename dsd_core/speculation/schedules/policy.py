@@ -13,7 +13,7 @@ from dsd_core.speculation.frames import ComputeTime, HeadDrafts
 from dsd_core.speculation.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.speculation.lane import Lane
 from dsd_core.speculation.schedules.head_plan import HeadPlan
-from dsd_core.speculation.schedules.schedule import Choice, Reason, Schedule
+from dsd_core.speculation.schedules.schedule import Schedule, ScheduleChoice, ScheduleReason
 from dsd_core.speculation.tree import TokenTree, TreeToken
 
 
@@ -145,7 +145,7 @@ class Lookahead:
     """When to call `moves` again if no event comes first."""
     uses_replicas: bool = True
     """False while only the leading lane is to serve. The other replicas then rest, and get no frames."""
-    choice: Choice = Choice(Schedule.PLAIN, 0.0, Reason.OFF)
+    choice: ScheduleChoice = ScheduleChoice(Schedule.PLAIN, 0.0, ScheduleReason.OFF)
     """The schedule of the latest moves."""
 
     def sources(self, lane: LaneId, *, has_drafter: bool) -> Sources:
@@ -192,7 +192,7 @@ class Lookahead:
         return ""
 
 
-PLAIN_ON_NODE = Choice(Schedule.AHEAD, 0.0, Reason.OFF)
+PLAIN_ON_NODE = ScheduleChoice(Schedule.AHEAD, 0.0, ScheduleReason.OFF)
 
 
 class Plain(Lookahead):

@@ -41,7 +41,7 @@ PIPELINED = frozenset({Schedule.TURNS, Schedule.TREES})
 """The schedules with several frames in flight."""
 
 
-class Reason(StrEnum):
+class ScheduleReason(StrEnum):
     """Why a schedule was chosen. A request's statistics show the values."""
 
     FASTEST = "it is predicted to be the fastest"
@@ -58,11 +58,11 @@ class Reason(StrEnum):
     OFF = "speculation is off, or has no source of drafts"
 
 
-class Choice(NamedTuple):
+class ScheduleChoice(NamedTuple):
     schedule: Schedule
     token_seconds: float
     """The predicted time per token; 0 if there is no prediction."""
-    reason: Reason
+    reason: ScheduleReason
 
 
 class Situation(NamedTuple):
@@ -87,46 +87,46 @@ class Situation(NamedTuple):
     win by the clock too, and without that credit a run of the head's hits often ends the trial of a faster drafter."""
 
 
-def choose_schedule(plans: Plans, situation: Situation) -> Choice:
+def choose_schedule(plans: Plans, situation: Situation) -> ScheduleChoice:
     """Return the schedule to follow, its predicted time and the reason. What was measured goes before what is predicted."""
     if situation.is_prompt and not situation.has_device_prefilled and _drafts_while_idle(plans, situation):
-        return _in_rounds(plans, situation, Reason.PREFILL)
+        return _in_rounds(plans, situation, ScheduleReason.PREFILL)
     if situation.is_guard_engaged:
-        return _in_rounds(plans, situation, Reason.GUARD)
+        return _in_rounds(plans, situation, ScheduleReason.GUARD)
     if situation.replicas_pay and situation.serving_lanes > 1:
-        return _pipelined(plans, situation, Reason.REPLICAS)
+        return _pipelined(plans, situation, ScheduleReason.REPLICAS)
     if situation.has_replicas and not situation.replicas_pay:  # On one lane, such drafts would only block the tip.
-        return _in_rounds(plans, situation, Reason.USELESS_DRAFTS)
+        return _in_rounds(plans, situation, ScheduleReason.USELESS_DRAFTS)
     if reason := _reason_for_rounds(plans, situation):
         return _in_rounds(plans, situation, reason)
     if _is_pipelining_faster(plans, situation):
-        return _pipelined(plans, situation, Reason.FASTEST)
-    return _pipelined(plans, situation, Reason.CONFIDENCE if plans.measured.takes_turns else Reason.LOOKUPS)
+        return _pipelined(plans, situation, ScheduleReason.FASTEST)
+    return _pipelined(plans, situation, ScheduleReason.CONFIDENCE if plans.measured.takes_turns else ScheduleReason.LOOKUPS)
 
 
-def force_schedule(schedule: Schedule, plans: Plans, situation: Situation) -> Choice:
+def force_schedule(schedule: Schedule, plans: Plans, situation: Situation) -> ScheduleChoice:
     """Return the choice of `schedule`, which is idle drafting or a pipelined one, whatever is predicted or was measured."""
     if schedule is Schedule.TREES:
-        return _in_trees(plans, situation, Reason.FORCED)
+        return _in_trees(plans, situation, ScheduleReason.FORCED)
     if schedule is Schedule.TURNS:
-        return Choice(schedule, _turn_seconds(plans.measured, situation), Reason.FORCED)
+        return ScheduleChoice(schedule, _turn_seconds(plans.measured, situation), ScheduleReason.FORCED)
     if not situation.has_drafter:
-        return _in_rounds(plans, situation, Reason.NO_DRAFTER)
-    return Choice(schedule, plans.rounds.token_seconds, Reason.FORCED)
+        return _in_rounds(plans, situation, ScheduleReason.NO_DRAFTER)
+    return ScheduleChoice(schedule, plans.rounds.token_seconds, ScheduleReason.FORCED)
 
 
-def _reason_for_rounds(plans: Plans, situation: Situation) -> Reason | None:
+def _reason_for_rounds(plans: Plans, situation: Situation) -> ScheduleReason | None:
     """Return why pipelining on one lane is predicted not to pay, or None if it pays."""
     measured, grouped = plans.measured, plans.grouped
     if grouped.groups * grouped.service(GROUP_FRAME_ROWS) > GROUP_LOAD * grouped.round_trip_seconds:
-        return Reason.CROWD
+        return ScheduleReason.CROWD
     if situation.head is not None:
         pays = situation.head.frame_rows is not None
     elif measured.takes_turns:
         if grouped.groups:
-            return Reason.CROWD
+            return ScheduleReason.CROWD
         if situation.is_prompt and (situation.costs.drafts_on_gpu or not situation.has_device_prefilled):
-            return Reason.PREFILL
+            return ScheduleReason.PREFILL
         if not plans.rounds.lookahead:
             # Turns follow each draft's own confidence, so a low rate is no reason to prefer plain decoding.
             hopeful = replace(measured, acceptance=max(measured.acceptance, PRIOR_ACCEPTANCE))
@@ -136,35 +136,35 @@ def _reason_for_rounds(plans: Plans, situation: Situation) -> Reason | None:
         pays = _is_pipelining_faster(plans, situation)
     else:  # Lookups make many cheap branches, which no prediction credits.
         pays = plans.pipelined.token_seconds < measured.with_graphs(is_steady=True).plain_seconds
-    return None if pays else Reason.FASTEST
+    return None if pays else ScheduleReason.FASTEST
 
 
 def _is_pipelining_faster(plans: Plans, situation: Situation) -> bool:
     """Compare the very predictions that a choice reports."""
-    pipelined = _pipelined(plans, situation, Reason.FASTEST)
-    rounds = _in_rounds(plans, situation, Reason.FASTEST)
+    pipelined = _pipelined(plans, situation, ScheduleReason.FASTEST)
+    rounds = _in_rounds(plans, situation, ScheduleReason.FASTEST)
     return pipelined.token_seconds < rounds.token_seconds
 
 
-def _in_rounds(plans: Plans, situation: Situation, reason: Reason) -> Choice:
+def _in_rounds(plans: Plans, situation: Situation, reason: ScheduleReason) -> ScheduleChoice:
     if _drafts_while_idle(plans, situation):
         # A chain foresees only the round in which all drafts are right.
         rounds = plans.rounds if _has_branches(situation) else plans.blocking
-        return Choice(Schedule.IDLE_DRAFTING, rounds.token_seconds, reason)
+        return ScheduleChoice(Schedule.IDLE_DRAFTING, rounds.token_seconds, reason)
     rounds = situation.head.rounds if situation.head else plans.blocking
-    return Choice(Schedule.ROUNDS if rounds.lookahead else Schedule.PLAIN, rounds.token_seconds, reason)
+    return ScheduleChoice(Schedule.ROUNDS if rounds.lookahead else Schedule.PLAIN, rounds.token_seconds, reason)
 
 
-def _pipelined(plans: Plans, situation: Situation, reason: Reason) -> Choice:
+def _pipelined(plans: Plans, situation: Situation, reason: ScheduleReason) -> ScheduleChoice:
     if situation.head is None and plans.measured.takes_turns and situation.serving_lanes == 1:
-        return Choice(Schedule.TURNS, _turn_seconds(plans.measured, situation), reason)
+        return ScheduleChoice(Schedule.TURNS, _turn_seconds(plans.measured, situation), reason)
     return _in_trees(plans, situation, reason)
 
 
-def _in_trees(plans: Plans, situation: Situation, reason: Reason) -> Choice:
+def _in_trees(plans: Plans, situation: Situation, reason: ScheduleReason) -> ScheduleChoice:
     if situation.head is not None:
-        return Choice(Schedule.TREES, situation.head.token_seconds, reason)
-    return Choice(Schedule.TREES, plans.pipelined.token_seconds / _branch_speedup(plans, situation), reason)
+        return ScheduleChoice(Schedule.TREES, situation.head.token_seconds, reason)
+    return ScheduleChoice(Schedule.TREES, plans.pipelined.token_seconds / _branch_speedup(plans, situation), reason)
 
 
 def _branch_speedup(plans: Plans, situation: Situation) -> float:

@@ -44,7 +44,7 @@ MAX_OPTIMISM = 0.15
 """How much more often than the head an idle model is hoped to be right, by the end of the longest pause."""
 
 
-class Source(Enum):
+class DraftSource(Enum):
     HEAD = auto()
     BOTH = auto()
     MODEL = auto()
@@ -54,12 +54,12 @@ class SourceChoice:
     """The choice of one caller on one pipeline."""
 
     def __init__(self) -> None:
-        self.source = Source.HEAD
+        self.source = DraftSource.HEAD
         self.model_hits = HitRate(PRIOR_ACCEPTANCE, PRIOR_TOKENS)
         """How often the model's first candidate was right since the latest trial began."""
         self._tried_hits = PRIOR_ACCEPTANCE
         """That rate when the trial ended. The head's is from then too, if it has rested since."""
-        self._winner: Source | None = None
+        self._winner: DraftSource | None = None
         self._retry = Retry(MIN_PAUSE_TOKENS, MAX_PAUSE_TOKENS)
         """It restarts whenever `source` changes, so it also counts the tokens of a trial."""
         self._timed_tokens, self._seconds = 0, 0.0
@@ -75,7 +75,7 @@ class SourceChoice:
 
     def try_once(self) -> None:
         """Begin the first trial, whatever is predicted."""
-        if self._winner is None and self.source is Source.HEAD:
+        if self._winner is None and self.source is DraftSource.HEAD:
             self._begin_trial()
 
     def review(self, head_seconds: float, head_hits: float, model_seconds: Callable[[float], float]) -> None:
@@ -83,14 +83,14 @@ class SourceChoice:
         break_even, retry = head_seconds / MIN_LEAD, self._retry
         self.model_hits.prior = _assumed_hits(head_hits)
         match self.source:
-            case Source.BOTH:
+            case DraftSource.BOTH:
                 self._judge(break_even, model_seconds(self.model_hits.value))
-            case Source.HEAD if retry.tokens + LEAD_TOKENS >= retry.pause:
+            case DraftSource.HEAD if retry.tokens + LEAD_TOKENS >= retry.pause:
                 hoped = self.model_hits.prior + MAX_OPTIMISM * min(retry.tokens / MAX_PAUSE_TOKENS, 1.0)
                 self._average_lead(log(break_even / model_seconds(hoped)))
                 if retry.is_over and self._mean_lead * sqrt(1 + retry.tokens) > COST_NOISE:
                     self._begin_trial()
-            case Source.MODEL:
+            case DraftSource.MODEL:
                 self._average_lead(log(head_seconds / model_seconds(self._tried_hits)))
                 if retry.is_over or self._mean_lead < 0:
                     self._begin_trial()
@@ -100,7 +100,9 @@ class SourceChoice:
         self.model_hits.prior = _assumed_hits(head_hits)
         self._tried_hits = min(self.model_hits.prior, self.model_hits.value + MAX_OPTIMISM)
         lead = head_seconds / model_seconds(self._tried_hits)
-        self.source = Source.MODEL if lead > (1.0 if self.source is Source.MODEL else GROUP_LEAD) else Source.HEAD
+        self.source = (
+            DraftSource.MODEL if lead > (1.0 if self.source is DraftSource.MODEL else GROUP_LEAD) else DraftSource.HEAD
+        )
 
     def _average_lead(self, lead: float) -> None:
         tokens = self._retry.tokens
@@ -109,7 +111,7 @@ class SourceChoice:
         self._averaged_tokens = tokens
 
     def _begin_trial(self) -> None:
-        self.source, self._averaged_tokens = Source.BOTH, 0
+        self.source, self._averaged_tokens = DraftSource.BOTH, 0
         self.model_hits.forget(0.0)
         self._retry.restart()
         self._timed_tokens, self._seconds = 0, 0.0
@@ -121,7 +123,7 @@ class SourceChoice:
         noise = TOKEN_NOISE if self._winner else FIRST_TOKEN_NOISE
         if self._retry.tokens < TRIAL_TOKENS and abs(lead) * sqrt(self._retry.tokens) < noise:
             return
-        self.source, self._tried_hits = Source.MODEL if lead > 0 else Source.HEAD, self.model_hits.value
+        self.source, self._tried_hits = DraftSource.MODEL if lead > 0 else DraftSource.HEAD, self.model_hits.value
         if self.source is self._winner:
             self._retry.back_off()
         else:

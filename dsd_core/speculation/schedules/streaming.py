@@ -22,7 +22,14 @@ from dsd_core.speculation.schedules.pipelined_trees import PipelinedTrees
 from dsd_core.speculation.schedules.plan import Plans
 from dsd_core.speculation.schedules.policy import Lookahead, Move, View
 from dsd_core.speculation.schedules.replica_account import ReplicaAccount
-from dsd_core.speculation.schedules.schedule import PIPELINED, Reason, Schedule, Situation, choose_schedule, force_schedule
+from dsd_core.speculation.schedules.schedule import (
+    PIPELINED,
+    Schedule,
+    ScheduleReason,
+    Situation,
+    choose_schedule,
+    force_schedule,
+)
 from dsd_core.speculation.schedules.source_choice import SourceChoice
 from dsd_core.speculation.schedules.taking_turns import TakingTurns
 from dsd_core.speculation.tree import TreeToken
@@ -156,7 +163,7 @@ class Streaming(Lookahead):
         is_right = any(draft.rank == 0 and draft.token == choice for draft in candidates)
         self._state.guard.credit(self._rival.lookahead, is_right=is_right)
         # A token without drafts says nothing about replicas that are still catching up.
-        replicas_serve = self.choice.reason is Reason.REPLICAS
+        replicas_serve = self.choice.reason is ScheduleReason.REPLICAS
         if self._has_replicas and (candidates or replicas_serve or not self._state.replicas.pays):
             had_right_draft = any(draft.token == choice for draft in candidates)
             self._state.replicas.on_committed(self._planner.measured, had_right_draft=had_right_draft)

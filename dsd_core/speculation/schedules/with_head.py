@@ -24,7 +24,7 @@ from dsd_core.speculation.schedules.policy import DRAFTER, LOOKUPS, Lookahead, M
 from dsd_core.speculation.schedules.reliability import MAX_CONFIDENCE, PRIOR_ACCEPTANCE
 from dsd_core.speculation.schedules.replanning import Replanning
 from dsd_core.speculation.schedules.schedule import Situation, choose_schedule
-from dsd_core.speculation.schedules.source_choice import Source
+from dsd_core.speculation.schedules.source_choice import DraftSource
 from dsd_core.speculation.schedules.streaming import WarmState
 from dsd_core.speculation.tree import TreeToken
 
@@ -68,7 +68,7 @@ class WithHead(Lookahead):
 
     def sources(self, lane: LaneId, *, has_drafter: bool) -> Sources:
         self._has_model = has_drafter
-        is_models_turn = lane not in self._costs or self._choice.source is not Source.HEAD
+        is_models_turn = lane not in self._costs or self._choice.source is not DraftSource.HEAD
         if has_drafter and is_models_turn:
             return DRAFTER
         if lane in self._costs and self._depth.best and not self._is_copying:
@@ -168,10 +168,10 @@ class WithHead(Lookahead):
     def _follow_plan(self, view: View) -> None:
         """Set the depth of the next frames."""
         depth, sharing = self._depth.asked, self._estimates.sharing
-        source = self._choice.source if self._has_model else Source.HEAD
-        if source is Source.MODEL:
+        source = self._choice.source if self._has_model else DraftSource.HEAD
+        if source is DraftSource.MODEL:
             depth = int(view.is_prompt)  # The head reads the prompt, or it would lose the next trial.
-        elif source is Source.BOTH and (self._is_model_ready or view.is_prompt):
+        elif source is DraftSource.BOTH and (self._is_model_ready or view.is_prompt):
             depth = min(depth, 1)
         elif self._depth.best and sharing.decoding > 1 and (sharing.wants_chains or self._estimates.costs.prefers_chains):
             depth = min(max(sharing.usual_rows - 1, 1), MAX_HEAD_DEPTH)

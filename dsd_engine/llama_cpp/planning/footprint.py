@@ -11,7 +11,7 @@ from functools import cached_property, lru_cache
 from dsd_core.errors import UsageError
 from dsd_core.planning.memory.layout import PASS_ROWS
 from dsd_core.planning.memory.model_parts import Ends, LayerParts, ModelParts
-from dsd_core.planning.memory.packing import Demand
+from dsd_core.planning.memory.packing import MemoryDemand
 from dsd_engine.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS
 from dsd_engine.llama_cpp.native.devices import CPU, Device
 from dsd_engine.llama_cpp.native.tensor_names import EXPERTS, FEED_FORWARD
@@ -182,7 +182,7 @@ class Footprint:
         in_layers[-1] += weights.total()
         widest = max((features for _, features in self._blas_matrices()), default=0)
         parts = self.parts
-        demand = Demand.of(self._layout) if self._layout else Demand(TYPICAL_TOKENS, 1, PASS_ROWS)
+        demand = MemoryDemand.of(self._layout) if self._layout else MemoryDemand(TYPICAL_TOKENS, 1, PASS_ROWS)
         return replace(
             file,
             weight_bytes=file.weight_bytes - lazy_bytes,

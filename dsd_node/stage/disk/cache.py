@@ -36,7 +36,7 @@ from dsd_core.system.tasks import TaskSet, cancel_all
 from dsd_engine.model.block_files import BlockFile
 from dsd_engine.model.interface import Model, SessionKvCache
 from dsd_engine.model.prefix_archive import Block, Poll, PrefixArchive, SavedPrefix, open_archive
-from dsd_node.stage.disk.entry import Entry, Origin
+from dsd_node.stage.disk.entry import PrefixEntry, PrefixOrigin
 from dsd_node.stage.disk.store import PrefixStore, delete_all
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
 from dsd_node.stage.scheduler import Scheduler
@@ -132,8 +132,8 @@ class DiskPrefixCache:
     def used_within(self, seconds: float) -> tuple[list[HashedTokens], int]:
         """Return the texts of the entries that were used lately, and the number of tokens in those that are still locked."""
         entries = self._store.used_within(seconds)
-        texts = [entry.text for entry in entries if isinstance(entry, Entry)]
-        return texts, sum(entry.length for entry in entries if not isinstance(entry, Entry))
+        texts = [entry.text for entry in entries if isinstance(entry, PrefixEntry)]
+        return texts, sum(entry.length for entry in entries if not isinstance(entry, PrefixEntry))
 
     def save_due(self, now: float, *, is_urgent: bool = False) -> None:
         """Start writing the prefixes in use whose time has come, or all if it `is_urgent`. They stay where they are."""
@@ -407,8 +407,10 @@ def _in_copies(paths: Mapping[Block, str], max_bytes: int) -> Iterator[dict[Bloc
         yield {each: paths[each] for each in reversed(group)}
 
 
-def _origin_of(caller: Caller) -> Origin:
-    return Origin(hashlib.sha256(f"{caller.peer} ".encode() + caller.tag).hexdigest(), caller.chat.id if caller.chat else "")
+def _origin_of(caller: Caller) -> PrefixOrigin:
+    return PrefixOrigin(
+        hashlib.sha256(f"{caller.peer} ".encode() + caller.tag).hexdigest(), caller.chat.id if caller.chat else ""
+    )
 
 
 def _key_of(caller: Caller) -> bytes:

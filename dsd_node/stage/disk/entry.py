@@ -26,7 +26,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from numpy.typing import NDArray
 
-from dsd_core.prefix_cache.eviction import Reuse, Usage
+from dsd_core.prefix_cache.eviction import PrefixUsage, Reuse
 from dsd_core.speculation.prefix_hashes import GENERATION_PROMPT_TOKENS, HashedTokens
 from dsd_engine.model.prefix_archive import CHECKPOINT_LENGTHS, Block, SavedPrefix
 from dsd_engine.model.swapping import LONG_PREFIX_TOKENS
@@ -49,7 +49,7 @@ Keyring = tuple[str, str]
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
+class PrefixOrigin:
     """Whose a prefix is."""
 
     caller: str = ""
@@ -58,7 +58,7 @@ class Origin:
     """The id of its saved chat, if any."""
 
 
-NO_ORIGIN = Origin()
+NO_ORIGIN = PrefixOrigin()
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,7 @@ class Header:
     span: str
     """A hash of the weights, the layers, the cache type and the build."""
     key_hash: str
-    origin: Origin = NO_ORIGIN
+    origin: PrefixOrigin = NO_ORIGIN
     name: str
     length: int
     """The number of its tokens."""
@@ -107,12 +107,12 @@ class Header:
         return self.prompt_tokens - GENERATION_PROMPT_TOKENS if self.prompt_tokens >= LONG_PREFIX_TOKENS else self.length
 
     @property
-    def usage(self) -> Usage:
-        return Usage(self.length, sum(file.nbytes for file in self.files), self.used_at, self.reuse)
+    def usage(self) -> PrefixUsage:
+        return PrefixUsage(self.length, sum(file.nbytes for file in self.files), self.used_at, self.reuse)
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
-class Entry(Header):
+class PrefixEntry(Header):
     """A prefix on disk whose key is known. `files` has the file of each of `saved.blocks`."""
 
     key: bytes = field(repr=False)
@@ -120,7 +120,7 @@ class Entry(Header):
     saved: SavedPrefix
 
     @classmethod
-    def of(cls, span: str, key: bytes, text: HashedTokens, saved: SavedPrefix, files: tuple[StoredBlock, ...]) -> "Entry":
+    def of(cls, span: str, key: bytes, text: HashedTokens, saved: SavedPrefix, files: tuple[StoredBlock, ...]) -> "PrefixEntry":
         name = _name(span, key, b"entry " + _token_bytes(text.tokens))
         outline = _outline(len(text), saved.min_length, saved.fields.get(CHECKPOINT_LENGTHS, (0, 0)))
         marks = b"".join(_mark(key, block) for block in text.blocks)
@@ -163,7 +163,7 @@ def block_names(span: str, key: bytes, tokens: NDArray[np.int64], blocks: Sequen
         yield _name(span, key, f"block {block.kind} {block.start} ".encode() + digests[block.stop])
 
 
-def encode(entry: Entry) -> bytes:
+def encode(entry: PrefixEntry) -> bytes:
     saved = entry.saved
     public = {
         "span": entry.span,
@@ -202,7 +202,7 @@ def decode_header(content: bytes) -> Header | None:
         header = Header(
             span=str(public["span"]),
             key_hash=str(public["key_hash"]),
-            origin=Origin(str(public["caller"]), str(public["chat"])),
+            origin=PrefixOrigin(str(public["caller"]), str(public["chat"])),
             name=str(public["name"]),
             length=length,
             prompt_tokens=min(max(0, int(public["prompt_tokens"])), length),
@@ -217,7 +217,7 @@ def decode_header(content: bytes) -> Header | None:
     return header if header.files and header.length > 0 and is_sound else None
 
 
-def decode(content: bytes, key: bytes) -> Entry | None:
+def decode(content: bytes, key: bytes) -> PrefixEntry | None:
     """Return the entry, or None if the content is damaged, of another format, or encrypted under another key."""
     if (header := decode_header(content)) is None:
         return None
@@ -234,7 +234,7 @@ def decode(content: bytes, key: bytes) -> Entry | None:
         saved = SavedPrefix(len(tokens), blocks, min_length, is_divisible, dict(private["fields"]))
     except (InvalidTag, *_MALFORMED):
         return None
-    entry = Entry.of(header.span, key, HashedTokens(tokens), saved, files)
+    entry = PrefixEntry.of(header.span, key, HashedTokens(tokens), saved, files)
     entry.origin, entry.reuse, entry.prompt_tokens = header.origin, header.reuse, header.prompt_tokens
     return entry if all(0 <= block.start < block.stop <= len(tokens) for block in blocks) else None
 

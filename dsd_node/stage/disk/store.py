@@ -40,11 +40,11 @@ from dsd_node.stage.disk.entry import (
     MARK_BYTES,
     NO_ORIGIN,
     PLAIN_MAGICS,
-    Entry,
     Header,
     Keyring,
-    Origin,
     Owner,
+    PrefixEntry,
+    PrefixOrigin,
     StoredBlock,
     block_names,
     decode,
@@ -81,7 +81,7 @@ _opening = threading.RLock()
 class PendingWrite:
     """An entry that fits on the disk. Its `files` lack the sizes and seals of the blocks that are still to be written."""
 
-    entry: Entry
+    entry: PrefixEntry
     paths: Mapping[Block, str]
     """The path of each of those blocks."""
 
@@ -104,7 +104,7 @@ class PrefixStore:
         self._lock = threading.Lock()
         self._index_lock = threading.Lock()
         """Guards `_trees`, `_locked` and `_order`. The event loop takes it, so it is never held during I/O."""
-        self._trees: dict[Keyring, HashedPrefixTree[Entry]] = {}
+        self._trees: dict[Keyring, HashedPrefixTree[PrefixEntry]] = {}
         """The unlocked entries of each span and key."""
         self._locked: dict[Keyring, dict[Header, None]] = {}
         """The other entries, the least recently used first."""
@@ -156,7 +156,7 @@ class PrefixStore:
                 break
             self._unlock_entry(header, key)
 
-    def match(self, key: bytes, prefix: PrefixHashes) -> tuple[Entry | None, int]:
+    def match(self, key: bytes, prefix: PrefixHashes) -> tuple[PrefixEntry | None, int]:
         """Return the entry with this key from which a session can take the most of `prefix`, and that number of tokens."""
         best, longest = None, 0
         with self._index_lock:
@@ -185,7 +185,7 @@ class PrefixStore:
         """Return the span's entries that were used lately."""
         return [entry for entry in self._entries if entry.span == self._span and time.time() - entry.used_at < seconds]
 
-    def files_of(self, entry: Entry, length: int) -> tuple[SavedPrefix, list[BlockFile]]:
+    def files_of(self, entry: PrefixEntry, length: int) -> tuple[SavedPrefix, list[BlockFile]]:
         """Return the part of an entry that holds its first `length` tokens, with its files, and mark the entry as used."""
         self._touch(entry)
         saved = entry.saved.covering(length)
@@ -195,7 +195,7 @@ class PrefixStore:
 
     def begin(
         self, key: bytes, text: HashedTokens, saved: SavedPrefix, prompt_tokens: int = 0, reuse: Reuse = Reuse.NONE,
-        origin: Origin = NO_ORIGIN,
+        origin: PrefixOrigin = NO_ORIGIN,
     ) -> PendingWrite | None:  # fmt: skip
         """Free disk space for a prefix, or for as much of it as fits. Return None if nothing is to be written.
 
@@ -219,7 +219,9 @@ class PrefixStore:
                 return None
             new = {name: index for index, name in enumerate(names) if name not in self._blocks}
             unwritten = (StoredBlock(name, block.nbytes) for name, block in zip(names, fitting.blocks, strict=True))
-            entry = Entry.of(self._span, key, text, fitting, tuple(self._blocks.get(file.name, file) for file in unwritten))
+            entry = PrefixEntry.of(
+                self._span, key, text, fitting, tuple(self._blocks.get(file.name, file) for file in unwritten)
+            )
             entry.origin, entry.prompt_tokens, entry.used_at = origin, prompt_tokens, time.time()
             entry.reuse = max([reuse, *(older.reuse for older in self._superseded_by(entry))])
             self._users.update(set(names))
@@ -258,7 +260,7 @@ class PrefixStore:
         with self._lock:
             _delete(self._release_blocks(pending.entry), "its prefix was not saved")
 
-    def discard(self, entry: Entry) -> None:
+    def discard(self, entry: PrefixEntry) -> None:
         """Delete an entry that has failed to load, and the others that share its blocks, any of which may be damaged."""
         names = {file.name for file in entry.files}
         with self._lock:
@@ -309,7 +311,7 @@ class PrefixStore:
             self._add(entry)
             self._forget(header)
 
-    def _write_entry(self, entry: Entry) -> None:
+    def _write_entry(self, entry: PrefixEntry) -> None:
         path = self._path(entry.name, ENTRY)
         try:
             with atomic_file.writing(path, is_private=True, sweeps=False) as file:
@@ -334,10 +336,10 @@ class PrefixStore:
     def _is_present(self, file: StoredBlock) -> bool:
         return self._path(file.name, BLOCK).stat().st_size == file.nbytes
 
-    def _own(self, hashed_key: str) -> HashedPrefixTree[Entry]:
+    def _own(self, hashed_key: str) -> HashedPrefixTree[PrefixEntry]:
         return self._trees.get((self._span, hashed_key)) or HashedPrefixTree()
 
-    def _superseded_by(self, entry: Entry) -> list[Entry]:
+    def _superseded_by(self, entry: PrefixEntry) -> list[PrefixEntry]:
         """Return the entries with its key whose text `entry` continues. A conversation does not return to them."""
         with self._index_lock:
             continued = self._own(entry.key_hash).continued_by(entry.text.tokens)
@@ -352,7 +354,7 @@ class PrefixStore:
                 return saved.covering(block.start) if saved.is_divisible and block.start >= max(1, saved.min_length) else None
         return saved
 
-    def _make_room(self, nbytes: int, new: Entry | None = None) -> _Room:
+    def _make_room(self, nbytes: int, new: PrefixEntry | None = None) -> _Room:
         """Evict entries until `nbytes` more fit, or none if they never would.
 
         The entry that `new` continues goes last, since it is all that its conversation has if the write is interrupted.
@@ -376,7 +378,7 @@ class PrefixStore:
             self._remove(victim, "the prefix cache is full")
         return _Room.MADE if self.nbytes + nbytes <= limit else _Room.DISK_FULL
 
-    def _closest(self, new: Entry) -> Entry | None:
+    def _closest(self, new: PrefixEntry) -> PrefixEntry | None:
         """Return the newest of the entries that have the most tokens in common with `new`."""
         with self._index_lock:
             closest = next((entries for _, entries in self._own(new.key_hash).matches(new.text.tokens)), ())
@@ -387,7 +389,7 @@ class PrefixStore:
         self._blocks.update(new)
         self._held[entry.owner] += _entry_bytes(entry) + sum(_on_disk(file.nbytes) for file in new.values())
         with self._index_lock:
-            if isinstance(entry, Entry):
+            if isinstance(entry, PrefixEntry):
                 self._trees.setdefault(entry.keyring, HashedPrefixTree()).add_text(entry, entry.text, entry.stem)
             else:
                 self._locked.setdefault(entry.keyring, {})[entry] = None
@@ -398,7 +400,7 @@ class PrefixStore:
         keyring = entry.keyring
         with self._index_lock:
             self._order.remove(entry)
-            if isinstance(entry, Entry):
+            if isinstance(entry, PrefixEntry):
                 self._trees[keyring].remove(entry)
                 if not self._trees[keyring]:
                     del self._trees[keyring]
@@ -425,7 +427,7 @@ class PrefixStore:
             del self._held[owner]
         return unused
 
-    def _touch(self, entry: Entry) -> None:
+    def _touch(self, entry: PrefixEntry) -> None:
         entry.used_at = time.time()
         with self._index_lock:
             if entry in (own := self._own(entry.key_hash)):  # A write may have evicted it since its match.
@@ -515,7 +517,7 @@ def _sync_directory(directory: Path) -> None:
             os.close(descriptor)
 
 
-def _is_likelier_reused(stored: Header, new: Entry) -> bool:
+def _is_likelier_reused(stored: Header, new: PrefixEntry) -> bool:
     return stored.reuse > new.reuse and stored.usage.protected_until > new.usage.protected_until
 
 

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from dsd_client import NoPeers
-from dsd_core.local_state.home_files import Setup, State
+from dsd_core.local_state.home_files import LauncherState, Setup
 from dsd_core.system import data_dirs
 from dsd_launcher.home import Home
 from dsd_node.directory_lock import DirectoryLock
@@ -16,7 +16,7 @@ async def test_a_client_without_arguments_uses_the_swarm_of_dsd_up_while_that_ru
     monkeypatch.setattr(data_dirs, "default", lambda name: tmp_path / name)
     home = Home()
     home.save_setup(Setup(tuple(two_stages.addresses), str(target)))
-    home.publish(State(pids={"node": os.getpid()}))
+    home.publish(LauncherState(pids={"node": os.getpid()}))
     with DirectoryLock(home.directory) as lock:
         lock.take()
         async with swarm_client(drafter="none") as client:

@@ -15,7 +15,7 @@ import pytest
 
 from dsd_client.gateway.http import accounts
 from dsd_core.network.http_server import listening
-from dsd_core.network.peer_account import Account, Connection, account_by_own_processes, account_by_socket_table, peer_account
+from dsd_core.network.peer_account import Account, SocketEnds, account_by_own_processes, account_by_socket_table, peer_account
 from tests.client.gateway.conftest import OWNER_KEY, served
 from tests.conftest import swarm_of
 from tests.swarm_client import swarm_client
@@ -30,9 +30,9 @@ def test_a_connection_has_an_account_only_while_its_peer_is_open():
     with listening("localhost", 0) as listeners:
         for listener in listeners:
             with socket.create_connection(listener.getsockname()[:2]) as peer, listener.accept()[0] as accepted:
-                connection = Connection(accepted.getsockname()[:2], accepted.getpeername()[:2])
+                connection = SocketEnds(accepted.getsockname()[:2], accepted.getpeername()[:2])
                 assert peer_account(connection) == Account(str(os.geteuid()), getpass.getuser(), is_own=True)
-                assert peer_account(Connection(connection.local, connection.local)) is None, "a listener is no peer"
+                assert peer_account(SocketEnds(connection.local, connection.local)) is None, "a listener is no peer"
                 peer.close()
                 assert peer_account(connection) is None
 
@@ -46,7 +46,7 @@ def test_psutil_recognises_the_owners_process_while_its_connection_is_open(looku
             pytest.skip("this machine has no IPv6")
         dial = f"import socket; kept = socket.create_connection(({host!r}, {listeners[0].getsockname()[1]})); input()"
         with subprocess.Popen([sys.executable, "-c", dial], stdin=subprocess.PIPE) as app, listeners[0].accept()[0] as accepted:
-            connection = Connection(accepted.getsockname(), accepted.getpeername())
+            connection = SocketEnds(accepted.getsockname(), accepted.getpeername())
             assert lookup(connection).is_own
             app.communicate(b"\n")
             assert lookup(connection) is None

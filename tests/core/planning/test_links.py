@@ -9,7 +9,7 @@ from dsd_core.planning.memory.model_parts import ModelSize
 from dsd_core.planning.partition.flow import HeldSpan
 from dsd_core.planning.partition.members import Speed
 from dsd_core.planning.partition.outlook import SLOWDOWN_ROUNDS
-from dsd_core.planning.partition.placement import Resources, choose_span
+from dsd_core.planning.partition.placement import OfferedResources, choose_span
 from dsd_core.planning.partition.rebalancing import Rebalancer
 from tests.core.planning.rounds import Computer, Home, planner_of
 from tests.core.planning.test_rebalancing import CPU, home_of, lie, moves, widths
@@ -110,7 +110,7 @@ def test_a_lan_is_placed_alike_wherever_its_user_is(user):
 
 def test_a_slow_uplink_in_a_large_swarm_takes_the_last_layers():
     held = [HeldSpan(range(12), 50.0), HeldSpan(range(8), 30.0), HeldSpan(range(4, 12), 40.0)]
-    fast, slow = (Resources("a", planner_of(SIZE, 4), 0.004, send_seconds) for send_seconds in (0.0, 0.1))
+    fast, slow = (OfferedResources("a", planner_of(SIZE, 4), 0.004, send_seconds) for send_seconds in (0.0, 0.1))
     assert (choose_span(fast, held), choose_span(slow, held)) == (range(4), range(8, 12))
 
 

@@ -8,7 +8,7 @@ import pytest
 from dsd_core.planning.memory.hardware import Gpu, Hardware
 from dsd_core.planning.memory.memory_plan import MemoryPlanner, first_true
 from dsd_core.planning.memory.model_parts import Ends, LayerParts, ModelParts
-from dsd_core.planning.memory.packing import MAX_PREALLOCATED_CELLS, Demand, Packer
+from dsd_core.planning.memory.packing import MAX_PREALLOCATED_CELLS, MemoryDemand, Packer
 from dsd_core.planning.memory.workload import Workload
 
 MB = 1 << 20
@@ -56,7 +56,7 @@ def test_a_looped_layer_costs_time_for_each_run():
     assert (once.read_bytes, looped.read_bytes) == (20 * MB, 40 * MB)
 
     hardware = Hardware(4000 * MB, (Gpu("gpu", 250 * MB, 1e12),), host_bytes_per_second=1e11)
-    layouts = [Packer(parts).fastest(range(4), hardware, Demand(0, 1, 1)) for parts in (once, looped)]
+    layouts = [Packer(parts).fastest(range(4), hardware, MemoryDemand(0, 1, 1)) for parts in (once, looped)]
     assert [layout.host_experts for layout in layouts] == [3, 3]
     # Of 8 and 16 equal reads, 3 and 7 take ten times as long.
     assert [layout.relative_time for layout in layouts] == [4 * (5 + 30) / 8, 4 * (9 + 70) / 16]
@@ -96,7 +96,7 @@ def test_the_fewest_steps_of_spilling_are_those_that_trying_each_finds():
     spilled = 0
     for seed in range(300):
         parts, hardware, _, span = random_case(seed)
-        packer, demand = Packer(parts), Demand(256 * (1 + seed), 1, 512)
+        packer, demand = Packer(parts), MemoryDemand(256 * (1 + seed), 1, 512)
         if hardware.gpus:
             fewest = next((step for step in range(2 * len(span)) if packer._pack(span, hardware, demand, step)), None)
             found = packer._least_spill(span, hardware, demand)
@@ -118,7 +118,7 @@ def test_a_given_context_is_reached_and_a_longer_one_costs_no_speed():
         given = replace(workload, context_length=8192, min_sessions=1, drafter_bytes=0, is_context_given=True)
         planner = MemoryPlanner(parts, hardware, given)
         if layout := planner.layout(span):
-            exact = Packer(parts).fastest(span, hardware, Demand(given.least_cells, 1, layout.pass_rows))
+            exact = Packer(parts).fastest(span, hardware, MemoryDemand(given.least_cells, 1, layout.pass_rows))
             assert planner.context_tokens(layout) >= 8192, seed
             assert layout.relative_time <= exact.relative_time, seed
             lengthened += layout.tokens > given.least_cells

@@ -16,7 +16,7 @@ from dsd_core.planning.partition import placement
 from dsd_core.planning.partition.flow import HeldSpan
 from dsd_core.planning.partition.placement import (
     LayerClaim,
-    Resources,
+    OfferedResources,
     fixed_spans,
     throughput,
     uncovered_layers,
@@ -39,8 +39,8 @@ class Machine:
 
 
 @lru_cache
-def resources(one: Machine, size: ModelSize) -> Resources:
-    return Resources(one.peer, planner_of(size, one.memory), one.layer_seconds)
+def resources(one: Machine, size: ModelSize) -> OfferedResources:
+    return OfferedResources(one.peer, planner_of(size, one.memory), one.layer_seconds)
 
 
 def choose_span(one: Machine, size: ModelSize, others: Sequence[HeldSpan]) -> range:

@@ -16,19 +16,19 @@ from dsd_core.planning.partition.split_choice import SplitChoice
 from dsd_core.planning.switch.switch_follower import (
     OUTAGE_RETRY_ROUNDS,
     RETRY_ROUNDS,
-    Failure,
-    Offer,
-    Situation,
+    FollowerInputs,
+    SwitchFailure,
     SwitchFollower,
+    SwitchOffer,
 )
 from dsd_core.planning.switch.switch_leader import (
     GAP_ROUNDS,
     LOAD_ROUNDS,
     STRAGGLER_ROUNDS,
     Downloads,
+    ModelTurn,
     SwitchLeader,
     TooLarge,
-    Turn,
 )
 from dsd_core.planning.switch.switching import ANSWER_ROUNDS, prospective_members
 from dsd_core.release import PROTOCOL_VERSION
@@ -59,25 +59,25 @@ def answer(span=range(0), fits=5, sequence=2, **changes):
 def leader_after_order():
     leader = SwitchLeader("new", SIZE, 0.0)
     ready = [node("a", answer(FIRST, is_ready=True)), node("b", answer(LAST, is_ready=True))]
-    assert leader.step(ready, PROPOSED, 1.0) is Turn.ORDER
+    assert leader.step(ready, PROPOSED, 1.0) is ModelTurn.ORDER
     return leader
 
 
 def test_the_model_is_ordered_only_when_all_have_their_layers_and_is_done_when_all_serve():
     leader, ready = SwitchLeader("new", SIZE, 0.0), node("a", answer(FIRST, is_ready=True))
-    assert leader.step([ready, node("b")], PROPOSED, 1.0) is Turn.WAIT
+    assert leader.step([ready, node("b")], PROPOSED, 1.0) is ModelTurn.WAIT
     downloading = node("b", answer(LAST, loaded_bytes=1, bytes_to_load=4))
     assert leader.step([ready, downloading], PROPOSED, 2.0) == Downloads(1, 2, 1, 4)
-    assert leader.step([ready, node("b", answer(LAST, is_ready=True))], PROPOSED, 3.0) is Turn.ORDER
+    assert leader.step([ready, node("b", answer(LAST, is_ready=True))], PROPOSED, 3.0) is ModelTurn.ORDER
     serving = node("a", model=NEW, span=FIRST)
-    assert leader.step([serving, node("b", model=NEW, span=LAST, state=State.JOINING)], ORDERED, 4.0) is Turn.WAIT
-    assert leader.step([serving, node("b", model=NEW, span=LAST)], ORDERED, 5.0) is Turn.FINISH
+    assert leader.step([serving, node("b", model=NEW, span=LAST, state=State.JOINING)], ORDERED, 4.0) is ModelTurn.WAIT
+    assert leader.step([serving, node("b", model=NEW, span=LAST)], ORDERED, 5.0) is ModelTurn.FINISH
 
 
 def test_a_silent_node_is_awaited_only_for_a_while():
     leader, records = SwitchLeader("new", SIZE, 0.0), [node("a", answer(range(8), fits=8, is_ready=True)), node("b")]
-    assert leader.step(records, PROPOSED, ANSWER_ROUNDS - 1) is Turn.WAIT
-    assert leader.step(records, PROPOSED, ANSWER_ROUNDS) is Turn.ORDER
+    assert leader.step(records, PROPOSED, ANSWER_ROUNDS - 1) is ModelTurn.WAIT
+    assert leader.step(records, PROPOSED, ANSWER_ROUNDS) is ModelTurn.ORDER
 
 
 @pytest.mark.parametrize(
@@ -103,14 +103,14 @@ def test_a_switch_fails_if_a_node_fails_or_leaves_or_the_spans_leave_a_gap():
     leader.step([node("a", answer(FIRST)), node("b", answer(LAST))], PROPOSED, 1.0)
     assert isinstance(leader.step([node("a", answer(FIRST))], PROPOSED, 2.0), PeerLost)
     leader, gap = SwitchLeader("new", SIZE, 0.0), [node(name, answer(FIRST, is_ready=True)) for name in "ab"]
-    assert leader.step(gap, PROPOSED, GAP_ROUNDS) is Turn.WAIT
+    assert leader.step(gap, PROPOSED, GAP_ROUNDS) is ModelTurn.WAIT
     assert isinstance(leader.step(gap, PROPOSED, GAP_ROUNDS + 1), OutOfCapacity)
 
 
 def test_a_load_that_loses_a_node_or_never_ends_fails():
     first, loading = node("a", model=NEW, span=FIRST), node("b", model=NEW, span=LAST, state=State.JOINING)
     assert isinstance(leader_after_order().step([first], ORDERED, GAP_ROUNDS + 2), PeerLost)
-    assert leader_after_order().step([first, loading], ORDERED, LOAD_ROUNDS) is Turn.WAIT
+    assert leader_after_order().step([first, loading], ORDERED, LOAD_ROUNDS) is ModelTurn.WAIT
     assert isinstance(leader_after_order().step([first, loading], ORDERED, LOAD_ROUNDS + 1), TimedOut)
 
 
@@ -131,32 +131,32 @@ def test_progress_never_goes_backwards(seed):
     assert 0 < fractions[-1] <= 1
 
 
-OFFER = Offer(NEW, SIZE, answer(sequence=0), first_span=lambda members: LAST)
+OFFER = SwitchOffer(NEW, SIZE, answer(sequence=0), first_span=lambda members: LAST)
 
 
 def test_a_follower_plans_once_all_have_answered_and_loads_only_when_ordered():
     follower, both = SwitchFollower("b" * 52), [node("a", answer()), node("b", answer())]
-    assert follower.step(Situation(PROPOSED, both, OLD), 0.0).prepare == NEW
-    waiting = follower.step(Situation(PROPOSED, [node("a"), both[1]], OLD, OFFER), 1.0)
+    assert follower.step(FollowerInputs(PROPOSED, both, OLD), 0.0).prepare == NEW
+    waiting = follower.step(FollowerInputs(PROPOSED, [node("a"), both[1]], OLD, OFFER), 1.0)
     assert (waiting.answer, waiting.download) == (answer(), None)
-    assert follower.step(Situation(PROPOSED, both, OLD, OFFER), 2.0).download == LAST
-    ready = follower.step(Situation(PROPOSED, both, OLD, OFFER, downloaded=LAST), 3.0)
+    assert follower.step(FollowerInputs(PROPOSED, both, OLD, OFFER), 2.0).download == LAST
+    ready = follower.step(FollowerInputs(PROPOSED, both, OLD, OFFER, downloaded=LAST), 3.0)
     assert (ready.answer, ready.load) == (answer(LAST, is_ready=True), None)
-    assert follower.step(Situation(ORDERED, both, OLD, OFFER, downloaded=LAST), 4.0).load == LAST
-    after = follower.step(Situation(ORDERED, both, NEW, OFFER, downloaded=LAST), 5.0)
+    assert follower.step(FollowerInputs(ORDERED, both, OLD, OFFER, downloaded=LAST), 4.0).load == LAST
+    after = follower.step(FollowerInputs(ORDERED, both, NEW, OFFER, downloaded=LAST), 5.0)
     assert (after.answer, after.prepare, after.load) == (SwitchInfo(), None, None)
 
 
 def test_a_follower_downloads_nothing_for_a_model_that_will_be_refused_and_keeps_spans_from_before():
-    assert SwitchFollower("b" * 52).step(Situation(PROPOSED, [node("b", answer())], OLD, OFFER), 0.0).download is None
+    assert SwitchFollower("b" * 52).step(FollowerInputs(PROPOSED, [node("b", answer())], OLD, OFFER), 0.0).download is None
     earlier = [node("a", answer(range(3, 8))), node("b", answer(range(3)))]
-    assert SwitchFollower("b" * 52).step(Situation(PROPOSED, earlier, OLD, OFFER), 0.0).download == range(3)
+    assert SwitchFollower("b" * 52).step(FollowerInputs(PROPOSED, earlier, OLD, OFFER), 0.0).download == range(3)
 
 
 @pytest.mark.parametrize(("is_outage", "rounds"), [(False, RETRY_ROUNDS), (True, OUTAGE_RETRY_ROUNDS)])
 def test_a_failure_is_reported_until_a_retry_or_a_later_order(is_outage, rounds):
-    follower, situation = SwitchFollower("b" * 52), Situation(PROPOSED, [], OLD)
-    failed = follower.step(replace(situation, failure=Failure(2, "no hub", 19, is_outage)), 0.0)
+    follower, situation = SwitchFollower("b" * 52), FollowerInputs(PROPOSED, [], OLD)
+    failed = follower.step(replace(situation, failure=SwitchFailure(2, "no hub", 19, is_outage)), 0.0)
     assert (failed.answer, failed.prepare) == (SwitchInfo(2, error="no hub", exit_code=19), None)
     assert follower.step(situation, rounds - 1) == failed
     assert follower.step(replace(situation, order=ORDERED), 1.0).prepare == NEW
@@ -179,7 +179,7 @@ FAILED = SwitchInfo(2, error="the hub refuses", exit_code=7)
 
 
 def test_a_volunteers_failure_does_not_veto_the_hosts_switch():
-    assert SwitchLeader("new", SIZE, 0.0).step([*READY_PAIR, node("c", FAILED)], HOST_PROPOSED, 1.0) is Turn.ORDER
+    assert SwitchLeader("new", SIZE, 0.0).step([*READY_PAIR, node("c", FAILED)], HOST_PROPOSED, 1.0) is ModelTurn.ORDER
 
 
 @pytest.mark.parametrize(
@@ -192,7 +192,7 @@ def test_the_failure_of_the_host_or_of_a_needed_volunteer_ends_the_switch_with_i
 
 def test_only_a_host_goes_on_without_a_node_that_never_ends_its_download():
     records = [*READY_PAIR, node("c", answer(LAST))]
-    for order, expected in ((HOST_PROPOSED, Turn.ORDER), (PROPOSED, Downloads(2, 3, 0, 0))):
+    for order, expected in ((HOST_PROPOSED, ModelTurn.ORDER), (PROPOSED, Downloads(2, 3, 0, 0))):
         leader = SwitchLeader("new", SIZE, 0.0)
         assert isinstance(leader.step(records, order, 1.0), Downloads)
         assert leader.step(records, order, 1.0 + STRAGGLER_ROUNDS) == expected
@@ -200,7 +200,7 @@ def test_only_a_host_goes_on_without_a_node_that_never_ends_its_download():
 
 def test_a_hosts_switch_ends_although_a_ready_volunteer_never_loads():
     leader, idler = SwitchLeader("new", SIZE, 0.0), node("c", answer(LAST, is_ready=True))
-    assert leader.step([*READY_PAIR, idler], HOST_PROPOSED, 1.0) is Turn.ORDER
+    assert leader.step([*READY_PAIR, idler], HOST_PROPOSED, 1.0) is ModelTurn.ORDER
     records = [node("a", model=NEW, span=FIRST), node("b", model=NEW, span=LAST), idler]
-    assert leader.step(records, HOST_ORDERED, 2.0) is Turn.WAIT
-    assert leader.step(records, HOST_ORDERED, 2.0 + STRAGGLER_ROUNDS) is Turn.FINISH
+    assert leader.step(records, HOST_ORDERED, 2.0) is ModelTurn.WAIT
+    assert leader.step(records, HOST_ORDERED, 2.0 + STRAGGLER_ROUNDS) is ModelTurn.FINISH

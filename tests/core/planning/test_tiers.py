@@ -14,7 +14,7 @@ from dsd_core.planning.memory.tiers import SpanEstimate, profile_of, span_tables
 from dsd_core.planning.memory.workload import Workload
 from dsd_core.planning.partition.members import SpanHolder, Speed
 from dsd_core.planning.partition.own_speed import OwnSpeed
-from dsd_core.planning.partition.placement import Resources, choose_span
+from dsd_core.planning.partition.placement import OfferedResources, choose_span
 from dsd_core.planning.partition.split_choice import SplitChoice
 from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
 from dsd_core.wire.v1 import peer_pb2
@@ -222,7 +222,7 @@ def test_a_machine_with_a_short_context_shares_its_layers_with_a_newcomer():
 def test_a_node_of_a_large_swarm_spills_only_if_no_span_fits_otherwise(without_spilling, expected):
     hardware = Hardware(30 * 10**9, (Gpu("cuda", without_spilling * 10**9 + 10**8),), counts_transients=False)
     planner = MemoryPlanner(ModelParts((LayerParts(10**9),) * 48, Ends()), hardware, Workload(4096, 1, 1, 4096))
-    assert len(choose_span(Resources("a", planner, 0.001), [])) == expected
+    assert len(choose_span(OfferedResources("a", planner, 0.001), [])) == expected
 
 
 def test_surcharges_keep_their_largest_steps_and_survive_the_wire():

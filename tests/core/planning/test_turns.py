@@ -8,8 +8,8 @@ import pytest
 from dsd_core.errors import NotCovered
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.planning.switch.stored import StoredSpan, stored_models
-from dsd_core.planning.switch.switch_follower import Actions, Situation, SwitchFollower
-from dsd_core.planning.switch.switch_leader import SwitchLeader, Turn
+from dsd_core.planning.switch.switch_follower import Actions, FollowerInputs, SwitchFollower
+from dsd_core.planning.switch.switch_leader import ModelTurn, SwitchLeader
 from dsd_core.planning.switch.turns import FAILURE_ROUNDS, MIN_IDLE_ROUNDS, MIN_TURN_ROUNDS, Turns
 from dsd_core.wire.stored_spans import stored_from_wire, stored_to_wire
 from tests.core.planning.test_switch_steps import FIRST, LAST, NEW, OFFER, OLD, ORDERED, PROPOSED, SIZE, answer, node
@@ -92,17 +92,19 @@ def test_invalid_stored_spans_of_a_peer_are_left_out():
 def test_for_a_request_a_node_takes_its_stored_span_or_none():
     proposed, ordered = replace(PROPOSED, is_stored_only=True), replace(ORDERED, is_stored_only=True)
     both = [node("a", answer()), node("b", answer())]
-    assert SwitchFollower("b" * 52).step(Situation(proposed, both, OLD, replace(OFFER, stored=FIRST)), 0.0).download == FIRST
+    assert (
+        SwitchFollower("b" * 52).step(FollowerInputs(proposed, both, OLD, replace(OFFER, stored=FIRST)), 0.0).download == FIRST
+    )
     without = SwitchFollower("b" * 52)
     for order in (proposed, ordered):
-        assert without.step(Situation(order, both, OLD, OFFER), 0.0) == Actions(SwitchInfo(order.sequence, bytes(8)), NEW)
-    assert without.step(Situation(ordered, both, OLD, OFFER), 1.0) == Actions(SwitchInfo())
+        assert without.step(FollowerInputs(order, both, OLD, OFFER), 0.0) == Actions(SwitchInfo(order.sequence, bytes(8)), NEW)
+    assert without.step(FollowerInputs(ordered, both, OLD, OFFER), 1.0) == Actions(SwitchInfo())
     again = [node("a", model=NEW, span=FIRST), node("b", answer(sequence=4))]
-    assert without.step(Situation(replace(ORDERED, sequence=4), again, OLD, OFFER), 2.0).download == LAST
+    assert without.step(FollowerInputs(replace(ORDERED, sequence=4), again, OLD, OFFER), 2.0).download == LAST
 
 
 def test_the_founder_orders_a_requested_model_only_if_the_stored_spans_suffice():
     proposed, nothing = replace(PROPOSED, is_stored_only=True), node("c", answer(fits=0))
     first, last = node("a", answer(FIRST, fits=8, is_ready=True)), node("b", answer(LAST, is_ready=True))
     assert isinstance(SwitchLeader("new", SIZE, 0.0).step([first, nothing], proposed, 1.0), NotCovered)
-    assert SwitchLeader("new", SIZE, 0.0).step([first, last, nothing], proposed, 1.0) is Turn.ORDER
+    assert SwitchLeader("new", SIZE, 0.0).step([first, last, nothing], proposed, 1.0) is ModelTurn.ORDER

@@ -1,6 +1,6 @@
 """The order in which a prefix cache evicts, within an owner and among owners."""
 
-from dsd_core.prefix_cache.eviction import LIFETIME_SECONDS, EvictionOrder, Reuse, Usage
+from dsd_core.prefix_cache.eviction import LIFETIME_SECONDS, EvictionOrder, PrefixUsage, Reuse
 
 
 def order_of(**usages):
@@ -12,7 +12,7 @@ def order_of(**usages):
 
 
 def used(at, reuse=Reuse.NONE, tokens=1000, state_bytes=0):
-    return Usage(tokens, tokens + state_bytes, at, reuse)
+    return PrefixUsage(tokens, tokens + state_bytes, at, reuse)
 
 
 def drained(order, choose):

@@ -10,7 +10,7 @@ from dsd_core.errors import InvalidSpan, UsageError
 from dsd_core.planning.memory.hardware import Gpu, Hardware
 from dsd_core.planning.memory.memory_plan import MemoryPlanner
 from dsd_core.planning.memory.workload import Workload
-from dsd_core.planning.partition.placement import Resources, choose_span
+from dsd_core.planning.partition.placement import OfferedResources, choose_span
 from dsd_engine.llama_cpp.native.devices import GPU, Device
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import find
@@ -116,9 +116,9 @@ def test_experts_in_host_memory_let_a_small_gpu_serve_a_moe_model(tmp_path: Path
     assert sum(on_card.size(4096).layers) - sum(apart.size(4096).layers) == experts
     with_experts, without = (apart.parts().host_bytes(4096, 1, experts_on_host=each) for each in (True, False))
     assert with_experts - without == experts
-    assert len(choose_span(Resources("a", planner(on_card, 4 * GIB, 32 * GIB), 1.0), [])) < 12
-    assert choose_span(Resources("a", planner(apart, 4 * GIB, 32 * GIB), 1.0), []) == whole
-    assert len(choose_span(Resources("a", planner(apart, 4 * GIB, 8 * GIB), 1.0), [])) <= 24
+    assert len(choose_span(OfferedResources("a", planner(on_card, 4 * GIB, 32 * GIB), 1.0), [])) < 12
+    assert choose_span(OfferedResources("a", planner(apart, 4 * GIB, 32 * GIB), 1.0), []) == whole
+    assert len(choose_span(OfferedResources("a", planner(apart, 4 * GIB, 8 * GIB), 1.0), [])) <= 24
     assert runtime(path, cpu_moe=True).size(4096) == runtime(path).size(4096), "a CPU has only host memory"
 
 

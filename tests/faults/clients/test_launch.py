@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from dsd_core.local_state.home_files import LOCK_FILE, Setup, State
+from dsd_core.local_state.home_files import LOCK_FILE, LauncherState, Setup
 from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.system.file_lock import lock_file
 from dsd_launcher.home import Home
@@ -65,7 +65,7 @@ async def test_a_launched_agent_gets_the_address_key_model_and_context(agent, re
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
     home = Home(tmp_path / "dsd")
-    home.publish(State(url=gateway.url))
+    home.publish(LauncherState(url=gateway.url))
     home.save_setup(Setup((JoinCode.generate().encode(),), options={"api-key": API_KEY}))
     env = {"PATH": f"{request.getfixturevalue(agent).parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT), **OPENCODE_OFFLINE}
     env |= CLOUDS | {"OPENAI_BASE_URL": ELSEWHERE}

@@ -5,7 +5,7 @@ from contextlib import closing
 import numpy as np
 import pytest
 
-from dsd_core.planning.memory.packing import Demand, Packer
+from dsd_core.planning.memory.packing import MemoryDemand, Packer
 from dsd_engine.llama_cpp.kv_cache.occupancy import CacheSize
 from dsd_engine.model.interface import compute_alone
 from dsd_engine.weights.gguf.recurrent import STATES_PER_SESSION
@@ -60,7 +60,7 @@ def test_each_card_holds_what_was_planned(rig, tmp_path, caplog, case):
 
     # The plan gives each card the largest compute buffer. One with only sliding layers needs no mask for global ones.
     buffers = [card.counts().allocations[-1].nbytes for card in machine.cards]
-    largest = Packer(parts).mask_bytes(Demand(layout.tokens, 1, layout.pass_rows)) + layout.pass_rows * parts.row_bytes
+    largest = Packer(parts).mask_bytes(MemoryDemand(layout.tokens, 1, layout.pass_rows)) + layout.pass_rows * parts.row_bytes
     assert largest < 1.6 * min(buffers)
     assert np.subtract(used, buffers) == pytest.approx(np.subtract(planned, largest), rel=0.04)
 

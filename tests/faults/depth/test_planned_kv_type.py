@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from dsd_core.planning.memory.objective import TARGET_CONTEXT
-from dsd_core.planning.memory.packing import Demand
+from dsd_core.planning.memory.packing import MemoryDemand
 from dsd_core.sizes import GIB
 from dsd_engine.llama_cpp.planning import footprint
 from dsd_engine.llama_cpp.source import find
@@ -66,7 +66,7 @@ def unspilled_bytes(path, layers, kv_cache_type):
 def least_unspilled_bytes(path, layers, kv_cache_type):
     """Return the same with the smallest passes and fewest snapshots, which the planner accepts rather than a spill."""
     planner = plan_for(path, None, kv_cache_type).planner
-    demand = Demand(TARGET_CONTEXT, sessions=1, pass_rows=SMALL_PASS_ROWS)
+    demand = MemoryDemand(TARGET_CONTEXT, sessions=1, pass_rows=SMALL_PASS_ROWS)
     return planner.search.packers[0].fastest(layers, planner.hardware, demand).gpus[0].nbytes
 
 

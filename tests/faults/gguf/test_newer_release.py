@@ -12,7 +12,7 @@ import pytest
 
 from dsd_core.errors import UsageError
 from dsd_core.planning.memory.memory_plan import LARGE_PASS_ROWS
-from dsd_core.planning.memory.packing import Demand, Packer
+from dsd_core.planning.memory.packing import MemoryDemand, Packer
 from dsd_engine.llama_cpp.native import library
 from dsd_engine.llama_cpp.planning.footprint import Footprint
 from dsd_engine.llama_cpp.source import find
@@ -169,7 +169,7 @@ def test_the_planned_memory_is_what_llama_cpp_allocates(model):
     further_checkpoints = reserved_states(is_in_host=True) - STATES_PER_SESSION  # They lie outside llama.cpp's buffers.
     planned -= further_checkpoints * sum(model.source.cutter.state_bytes[: len(parts.layers)])
     assert planned == pytest.approx(allocated["KV"] + allocated["RS"], rel=0.005)
-    masks = Packer(parts).mask_bytes(Demand(tokens - parts.state_cells, 1, rows))
+    masks = Packer(parts).mask_bytes(MemoryDemand(tokens - parts.state_cells, 1, rows))
     if parts.bias_bytes:
         assert allocated["compute"] <= masks < 1.5 * allocated["compute"]
     else:  # Plain masks are so small that the activations matter, which are an estimate.
@@ -179,7 +179,7 @@ def test_the_planned_memory_is_what_llama_cpp_allocates(model):
 @pytest.mark.parametrize("family", ["phi3", "gemma3", "llama4", "afmoe", "grok", "glm-dsa", "glm5-next", "hy_v4", "qwen4exp"])
 def test_the_plan_counts_every_buffer_that_grows_with_rows_times_tokens(family, tmp_path):
     source, tokens, rows = find(str(write(family, tmp_path / "model.gguf"))), 65_536, 512
-    planned = Packer(Footprint(source.cutter, PROCESSOR, ALL_TOKENS).parts).mask_bytes(Demand(tokens, 1, rows))
+    planned = Packer(Footprint(source.cutter, PROCESSOR, ALL_TOKENS).parts).mask_bytes(MemoryDemand(tokens, 1, rows))
     assert planned == pytest.approx(allocated_buffers(source, tokens, rows)["compute"], rel=0.1)
 
 

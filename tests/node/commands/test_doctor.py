@@ -17,7 +17,7 @@ import pytest_asyncio
 from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity, ProtocolError, Refused
 from dsd_core.network.identity import Identity
-from dsd_core.network.relaying.origins import Origin, forwarding
+from dsd_core.network.relaying.origins import ConnectionOrigin, forwarding
 from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.transport import Secure
 from dsd_core.system.install_command import install_command
@@ -121,9 +121,7 @@ async def test_reachability_is_only_a_warning_without_peers(config: NodeConfig, 
 
 
 @pytest.mark.faults("commands")
-async def test_too_little_memory_and_a_missing_model_are_errors(
-    config: NodeConfig, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_too_little_memory_and_a_missing_model_are_errors(config: NodeConfig, capsys: pytest.CaptureFixture[str]) -> None:
     assert (await found(replace(config, memory=1000, join=[]), capsys))["memory"][0] == "wrong"
     assert (await found(replace(config, model="/nowhere", join=[]), capsys))["model"][0] == "wrong"
 
@@ -242,7 +240,7 @@ async def test_failed_dial_backs_reveal_nothing_about_the_port(peer: GossipNode)
 
 
 def test_a_relayed_caller_is_not_dialled() -> None:
-    with forwarding("127.0.0.1", 5, Origin("127.0.0.2", relay="127.0.0.3")), pytest.raises(Refused):
+    with forwarding("127.0.0.1", 5, ConnectionOrigin("127.0.0.2", relay="127.0.0.3")), pytest.raises(Refused):
         calling_host("ipv4:127.0.0.1:5")
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from dsd_core.errors import OutOfCapacity, PeerLost, Refused
 from dsd_core.membership.ids import PeerId
-from dsd_core.network.relaying.origins import Origin
+from dsd_core.network.relaying.origins import ConnectionOrigin
 from dsd_node.limits.admission import LEASE_SECONDS, QUIET_SECONDS, RETURN_SECONDS, SessionAdmission
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.stage.kv_waits import KvWaits
@@ -94,8 +94,8 @@ def test_the_owner_goes_first_but_leaves_every_fourth_turn():
 )
 def test_the_owner_is_on_the_nodes_machine_or_lan(host, is_owner):
     interfaces = [ip_interface("192.168.1.5/24"), ip_interface("93.184.216.1/24")]
-    assert Origin(host).is_local(interfaces) == is_owner
-    assert not Origin(host, relay="relay").is_local(interfaces)
+    assert ConnectionOrigin(host).is_local(interfaces) == is_owner
+    assert not ConnectionOrigin(host, relay="relay").is_local(interfaces)
 
 
 def test_a_session_is_resumed_from_the_front_once_and_only_by_its_peer():

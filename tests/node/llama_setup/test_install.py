@@ -413,7 +413,7 @@ def test_an_older_arm_system_downloads_nothing_and_is_told_once_how_to_compile(
     monkeypatch.setattr(release.platform, "machine", lambda: "aarch64")
     machine.vendors, machine.libc = vendors, ("glibc", version)
     with pytest.raises(BuildUnusable) if vendors else nullcontext() as refusal:
-        install.Setup(None, os.environ["DSD_RELEASES"], yes=True, dry_run=False).run()
+        install.SetupRun(None, os.environ["DSD_RELEASES"], yes=True, dry_run=False).run()
     said = capsys.readouterr().out + (str(refusal.value) if refusal else "")
     [advised] = map(shlex.split, re.findall("`(.*?)`", said))
     assert advised == [*settings, *shlex.split(install_command(library.SOURCE_PACKAGE))]

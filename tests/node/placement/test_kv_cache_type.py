@@ -7,7 +7,7 @@ import pytest
 from dsd_core.address import Address
 from dsd_core.membership.record import Role
 from dsd_core.planning.memory.objective import AGENT_CONTEXT, AGENT_SLOWDOWN, TARGET_CONTEXT
-from dsd_core.planning.memory.packing import Demand
+from dsd_core.planning.memory.packing import MemoryDemand
 from dsd_engine.weights.gguf.conversion.numbers import F16
 from dsd_node.node_config import NodeConfig
 from dsd_node.sizing import DEFAULT_OPTIONS, Sizing
@@ -97,7 +97,7 @@ def test_layers_attend_on_the_cpu_for_the_context_of_agents_only_at_its_price(tm
     model = qwen35_27b(tmp_path)
     layout, context = layout_of(model, 9.5)
     plan = plan_of(model, pc(60, ("cuda", 9.5, 300)))
-    demand = replace(Demand.of(layout), tokens=TARGET_CONTEXT)
+    demand = replace(MemoryDemand.of(layout), tokens=TARGET_CONTEXT)
     shorter = plan.planner.packer_of(layout).fastest(layout.span, plan.planner.hardware, demand)
     assert (shorter.cpu_layers, layout.cpu_layers > 0, context >= AGENT_CONTEXT) == (0, True, True)
     assert layout.relative_time <= AGENT_SLOWDOWN * shorter.relative_time

@@ -13,7 +13,7 @@ from dsd_core.address import Address
 from dsd_core.membership.ids import handle_of
 from dsd_core.membership.links import Adapter, Link, LinkKind
 from dsd_core.membership.traffic import Traffic
-from dsd_core.network.relaying.origins import Origin
+from dsd_core.network.relaying.origins import ConnectionOrigin
 from dsd_core.network.transport import Secure
 from dsd_core.speculation.costs import CostCurve
 from dsd_core.system.tasks import in_background
@@ -100,7 +100,12 @@ async def test_a_cache_is_worth_the_time_of_its_prefill(tokens, seconds):
 
 
 @pytest.mark.parametrize(
-    ("origin", "has_user"), [(Origin("127.0.0.1"), True), (Origin("203.0.113.9"), False), (Origin("127.0.0.1", "relay"), False)]
+    ("origin", "has_user"),
+    [
+        (ConnectionOrigin("127.0.0.1"), True),
+        (ConnectionOrigin("203.0.113.9"), False),
+        (ConnectionOrigin("127.0.0.1", "relay"), False),
+    ],
 )
 @simulated
 async def test_only_requests_from_its_own_machine_give_a_node_a_user(origin, has_user):

@@ -16,7 +16,7 @@ from dsd_core.wire.v1.peer_pb2 import DialBackResponse
 from dsd_node.membership.swarm_membership import SwarmMembership
 from dsd_node.node_config import NodeConfig
 from dsd_node.reachability import monitor, port_mapping
-from dsd_node.reachability.dial_back import DialBackClient, Report, consensus
+from dsd_node.reachability.dial_back import DialBackClient, DialBackReport, consensus
 from dsd_node.reachability.hosts import default_listen
 from testbed.simulation.world import simulated
 from tests.conftest import eventually
@@ -189,7 +189,7 @@ async def test_an_unusable_reported_address_is_not_advertised(home, host):
 
 
 def test_consensus_prefers_outside_peers_then_the_majority_then_success():
-    yes, no, neighbour = Report(PUBLIC, True), Report(PUBLIC, False), Report(LAN, True)
+    yes, no, neighbour = DialBackReport(PUBLIC, True), DialBackReport(PUBLIC, False), DialBackReport(LAN, True)
     assert consensus([neighbour, neighbour, no]) == no
     assert consensus([neighbour]) == neighbour
     assert consensus([yes, no, no]) == no

@@ -6,7 +6,7 @@ import pytest
 
 from dsd_client import Client
 from dsd_core.errors import ProtocolError
-from dsd_core.speculation.ahead.node_decoder import Stream
+from dsd_core.speculation.ahead.node_decoder import StreamVerdicts
 from dsd_core.speculation.frames import MAX_AHEAD_TOKENS, Grant
 from dsd_core.wire.ahead import grant_to_wire
 from dsd_node.stage.scheduler import Scheduler
@@ -142,7 +142,7 @@ async def test_a_node_that_repeats_a_streamed_message_is_replaced(
 ) -> None:
     stream, has_repeated = ServedSession._stream, asyncio.Event()
 
-    def repeat_once(session: ServedSession, message: Stream) -> None:
+    def repeat_once(session: ServedSession, message: StreamVerdicts) -> None:
         stream(session, message)
         if message.run.offset == 3 and not has_repeated.is_set():
             has_repeated.set()

@@ -15,7 +15,7 @@ from dsd_core.errors import NoPeers, Refused
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.links.paths import PunchedAddress, RelayAddress
 from dsd_core.network.links.scopes import is_on_lan
-from dsd_core.network.relaying.origins import Origin
+from dsd_core.network.relaying.origins import ConnectionOrigin
 from dsd_core.network.rpc.shared_channels import SharedChannels
 from dsd_core.network.tls.link_keys import new_link_key
 from dsd_core.network.transport import Secure
@@ -225,9 +225,9 @@ async def test_a_port_that_is_closed_on_one_machine_only_is_reported_until_the_o
 @pytest.mark.parametrize(
     ("origin", "host"),
     [
-        (Origin("192.168.1.2", relay="192.168.1.9"), "127.0.0.1"),
-        (Origin("203.0.113.7"), "127.0.0.1"),
-        *((Origin("127.0.0.1"), host) for host in ("0.0.0.0", "::", "", "localhost", "203.0.113.7")),
+        (ConnectionOrigin("192.168.1.2", relay="192.168.1.9"), "127.0.0.1"),
+        (ConnectionOrigin("203.0.113.7"), "127.0.0.1"),
+        *((ConnectionOrigin("127.0.0.1"), host) for host in ("0.0.0.0", "::", "", "localhost", "203.0.113.7")),
     ],
 )
 async def test_a_worker_listens_only_on_a_lan_and_for_a_caller_there(start, origin, host):
@@ -241,7 +241,7 @@ async def test_a_worker_listens_only_on_a_lan_and_for_a_caller_there(start, orig
 async def test_a_container_listens_on_its_own_address_instead_of_the_one_that_was_dialled(start):
     one, other = await start(), await start()
     request = stage_pb2.LinkWorkersRequest(certificate=new_link_key().certificate, host="10.254.253.252")
-    reply = await one.links.answer(request, other.id, Origin("127.0.0.1"))
+    reply = await one.links.answer(request, other.id, ConnectionOrigin("127.0.0.1"))
     socket.create_connection(("127.0.0.1", reply.port)).close()
 
 

@@ -9,7 +9,7 @@ from statistics import median
 import pytest
 
 from dsd_node.uplink.reassembly import NO_LIMIT
-from dsd_node.uplink.schedule import Flow, Schedule
+from dsd_node.uplink.schedule import SessionFlow, UplinkSchedule
 from dsd_node.uplink.striped_link import CONNECTIONS
 
 pytestmark = pytest.mark.quick
@@ -22,7 +22,7 @@ class Home:
 
     def __init__(self, mbit, links=1, loss=0.0, *, is_slow=False):
         self.rate, self.loss, self.round_trip, self.now = mbit * MBIT, loss, ROUND_TRIP, 1.0
-        self.schedules = [Schedule(CONNECTIONS, ROUND_TRIP, is_slow=is_slow) for _ in range(links)]
+        self.schedules = [UplinkSchedule(CONNECTIONS, ROUND_TRIP, is_slow=is_slow) for _ in range(links)]
         for schedule in self.schedules:
             for connection in schedule.connections:
                 connection.is_up = True
@@ -32,7 +32,7 @@ class Home:
 
     def source(self, link, *, is_prompt, pause=0.03):
         """Add an endless prompt, or a session that sends a frame of drafts `pause` after the last was delivered."""
-        self.schedules[link].flows.append(flow := Flow(b"session"))
+        self.schedules[link].flows.append(flow := SessionFlow(b"session"))
         self._sources.append(self._prompt(link, flow) if is_prompt else self._drafts(link, flow, pause))
         return flow
 
@@ -173,8 +173,8 @@ def test_a_prompt_leaves_after_the_link_has_stalled_in_two_epochs():
 
 
 def test_a_session_at_its_limit_asks_again_and_sends_what_was_dropped():
-    schedule = Schedule(1, ROUND_TRIP)
-    (connection,), flow = schedule.connections, Flow(b"session")
+    schedule = UplinkSchedule(1, ROUND_TRIP)
+    (connection,), flow = schedule.connections, SessionFlow(b"session")
     connection.is_up, schedule.flows = True, [flow]
     schedule.add_frame(flow, b"frame", is_prompt=False)
 
@@ -190,7 +190,7 @@ def test_a_session_at_its_limit_asks_again_and_sends_what_was_dropped():
 
 
 def test_the_queue_of_a_very_slow_uplink_stays_far_below_the_deadline_of_a_write():
-    schedule, flow, rate = Schedule(CONNECTIONS, ROUND_TRIP), Flow(b"session"), 20e3
+    schedule, flow, rate = UplinkSchedule(CONNECTIONS, ROUND_TRIP), SessionFlow(b"session"), 20e3
     schedule.flows.append(flow)
     for connection in schedule.connections:
         connection.is_up = True

@@ -19,7 +19,7 @@ from dsd_core.wire.v1 import stage_pb2
 from dsd_node.rpc.stage import StageService
 from dsd_node.stage import inbox
 from dsd_node.uplink import links, reassembly, schedule, striped_link
-from dsd_node.uplink.schedule import Schedule
+from dsd_node.uplink.schedule import UplinkSchedule
 from dsd_node.uplink.striped_link import CONNECTIONS
 from dsd_node.uplink.window import FIRST_WINDOW_BYTES
 from testbed.simulation.world import simulated
@@ -221,7 +221,7 @@ async def test_rejected_drafts_are_dropped_while_they_wait_for_the_link(two_stag
         await session.verdict()
         first, second = (node.service.sessions.running[session.session_id] for node in nodes)
         with monkeypatch.context() as full_link:
-            full_link.setattr(Schedule, "has_room_for_drafts", lambda *_: False)
+            full_link.setattr(UplinkSchedule, "has_room_for_drafts", lambda *_: False)
             good, bad, child = ids = [tip + 1, tip + 2, tip + 3]
             await session.send(nodes=ids, parents=[tip, tip, bad], tokens=[7, 8, 9], wants_verdict=[True] * 3, keep=tip)
             await eventually(lambda: first._computed_to == child)

@@ -24,8 +24,8 @@ from dsd_client.swarm.open_request import OpenRequest
 from dsd_client.swarm.peers.stage import Stage
 from dsd_core.address import Address
 from dsd_core.errors import PeerLost, UsageError
+from dsd_core.local_state.home_files import LauncherState as LauncherState
 from dsd_core.local_state.home_files import Setup
-from dsd_core.local_state.home_files import State as LauncherState
 from dsd_core.membership.record import Capacity, Holding, MachineInfo, PeerRecord, Role, State
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode

@@ -13,7 +13,7 @@ from dsd_client.swarm.drafters.auto import drafter_candidates
 from dsd_client.swarm.drafters.stored import stored_drafter
 from dsd_core.errors import OutOfCapacity, UnsupportedModel, UsageError
 from dsd_core.local_state.fetched_drafter import FetchedDrafter
-from dsd_core.local_state.home_files import HomeFiles, State
+from dsd_core.local_state.home_files import HomeFiles, LauncherState
 from dsd_core.membership.recommendation import recommended_drafter
 from dsd_core.membership.record import Holding, Role
 from dsd_engine.loader import drafter_download, siblings
@@ -104,7 +104,7 @@ def test_looking_for_a_stored_drafter_never_contacts_the_hub_after_a_new_commit(
 async def test_the_drafter_of_a_running_launcher_is_used_only_for_its_target(one_stage, target, drafter, ask, monkeypatch):
     monkeypatch.setattr(HomeFiles, "is_running", lambda _: True)
     for manifest_hash, expected in ((target.source.shape.manifest_hash, "Kelp and ngram"), ("0" * 64, "recall")):
-        state = State(drafter=FetchedDrafter(str(drafter), "Kelp", "", "cpu", manifest_hash).encode())
+        state = LauncherState(drafter=FetchedDrafter(str(drafter), "Kelp", "", "cpu", manifest_hash).encode())
         monkeypatch.setattr(HomeFiles, "read_state", lambda _, state=state: state)
         assert await ask(one_stage.addresses, None) == (expected, [])
 

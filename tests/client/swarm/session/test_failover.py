@@ -252,9 +252,7 @@ async def test_a_drain_waits_for_the_last_session(new_swarm: InProcessSwarm, tar
 
 
 @simulated
-async def test_a_drain_waits_for_a_long_prompt(
-    new_swarm: InProcessSwarm, target: TinyModel
-) -> None:
+async def test_a_drain_waits_for_a_long_prompt(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     node = await new_swarm.start(target, range(LAYERS))
     async with swarm_client(new_swarm.addresses, str(target), "none") as client:
         slow_down(node, 2 * QUIET_SECONDS)
@@ -289,7 +287,7 @@ async def test_a_resting_replica_whose_session_was_preempted_is_reopened_and_tak
 ) -> None:
     monkeypatch.setattr(ReplicaAccount, "pays", False)
     # A slowed node reports no time, and would be flooded.
-    monkeypatch.setattr(schedule, "_reason_for_rounds", lambda *_: schedule.Reason.FASTEST)
+    monkeypatch.setattr(schedule, "_reason_for_rounds", lambda *_: schedule.ScheduleReason.FASTEST)
     for _ in range(2):
         slow_down(await new_swarm.start(target, range(LAYERS)), seconds=0.5)
     idle_seconds: list[float] = []

@@ -8,7 +8,7 @@ import pytest
 from dsd_core.errors import UsageError
 from dsd_core.network.access.control import AccessControl, Right
 from dsd_core.network.access.invitation import Invitation
-from dsd_core.network.access.ledger import Entry, Ledger
+from dsd_core.network.access.ledger import Ledger, LedgerEntry
 from dsd_core.network.access.swarm_secret import code_key, code_signature
 from dsd_core.network.identity import Identity
 from dsd_core.network.joining.join_code import JoinCode
@@ -63,7 +63,7 @@ def test_invited_nodes_and_holders_of_the_code_find_each_other_on_the_lan_but_no
 
 def test_inviting_an_earlier_member_again_gives_the_same_key_without_the_secret_and_remembers_that_it_had_it(tmp_path):
     ledger = Ledger(tmp_path, FOUNDER, PROOF, CODE.secret)
-    ledger._write([Entry(HOST, 0)])
+    ledger._write([LedgerEntry(HOST, 0)])
     again = Invitation.decode(ledger.invite("host", may_serve=True).encode()).grant
     assert (again.key, again.code_key, again.came_with_secret) == (HOST.grant.key, CODE_KEY, False)
     assert [entry.invitation.grant.came_with_secret for entry in ledger.entries()] == [True]

@@ -11,7 +11,7 @@ import pytest
 from dsd_core.errors import ProtocolError
 from dsd_core.speculation.acceptance.acceptance import Adaptive
 from dsd_core.speculation.ahead.granted_run import MIN_WINDOW_TOKENS, window_tokens
-from dsd_core.speculation.ahead.node_decoder import NodeDecoder, Stream
+from dsd_core.speculation.ahead.node_decoder import NodeDecoder, StreamVerdicts
 from dsd_core.speculation.costs import CostCurve, PipelineCosts
 from dsd_core.speculation.drafting.draft_cache import DraftCache, DraftCacheView
 from dsd_core.speculation.events import (
@@ -109,7 +109,7 @@ class Node:
                     self.tree.prune(action.nodes)
                 case Draft():
                     self.world.draft(decoder.session, action, partial(self.step, decoder))
-                case Stream():
+                case StreamVerdicts():
                     self.world.answer(VerdictsArrived(self.lane, action.verdicts, run=action.run))
         if (due := decoder.deadline) is not None and due > self.world.now:
             self.world.at(due, partial(self.step, decoder, Tick()))

@@ -5,7 +5,7 @@ import hashlib
 import pytest
 
 from dsd_core.errors import UsageError, VocabularyMismatch
-from dsd_core.speculation.drafting.cache_file import Origin, from_bytes, to_bytes
+from dsd_core.speculation.drafting.cache_file import CacheFileHeader, from_bytes, to_bytes
 from dsd_core.speculation.drafting.successors import Successors
 from dsd_core.speculation.ids import TokenId
 
@@ -17,7 +17,7 @@ def saved_cache(size: int) -> tuple[Successors, bytes]:
     for token in range(1, 40):
         known = [(TokenId(size - token), -0.25), (TokenId(token), -2.0)]
         successors.learn(TokenId(token - 1), TokenId(size - token), known)
-    return successors, to_bytes(successors, Origin("ours", size, "a test"))
+    return successors, to_bytes(successors, CacheFileHeader("ours", size, "a test"))
 
 
 @pytest.mark.parametrize("size", SIZES)

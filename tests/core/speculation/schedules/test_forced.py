@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from dsd_core.speculation.schedules.schedule import PIPELINED, Reason, Schedule
+from dsd_core.speculation.schedules.schedule import PIPELINED, Schedule, ScheduleReason
 from dsd_core.speculation.schedules.streaming import Streaming
 from testbed.emulation import head_world
 from testbed.emulation.cpu_world import COMPUTE_BOUND, GPU_LIKE, CpuWorld, Machines
@@ -24,7 +24,7 @@ TOKENS = 24
 def test_every_token_is_committed_under_the_forced_schedule(schedule, setup):
     delay, machines = SETUPS[setup]
     counts = CpuWorld(Streaming(forced=schedule), acceptance(0.8), delay, machines).answer(TOKENS).session.counts
-    assert set(counts.scheduled) == {(schedule, Reason.FORCED)}
+    assert set(counts.scheduled) == {(schedule, ScheduleReason.FORCED)}
     assert counts.brought.total() > TOKENS / 8  # One stage leaves its drafter the least time.
 
 
@@ -36,7 +36,7 @@ def test_a_head_alone_follows_a_forced_pipelined_schedule_and_cannot_draft_while
     assert [each.token for each in world.committed] == [RIGHT] * TOKENS
     assert world.session.counts.brought.total() > TOKENS / 4
     choice = world.session.counts.main_choice()
-    assert (choice.schedule is schedule) if schedule in PIPELINED else (choice.reason is Reason.NO_DRAFTER)
+    assert (choice.schedule is schedule) if schedule in PIPELINED else (choice.reason is ScheduleReason.NO_DRAFTER)
 
 
 def test_the_planner_would_not_pipeline_on_one_shared_cpu():

@@ -9,7 +9,7 @@ from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.head_plan import HeadCosts, plan_head
 from dsd_core.speculation.schedules.plan import Measurements, make_plans
 from dsd_core.speculation.schedules.policy import Plain
-from dsd_core.speculation.schedules.schedule import Reason, Schedule, Situation, _in_rounds, _pipelined, choose_schedule
+from dsd_core.speculation.schedules.schedule import Schedule, ScheduleReason, Situation, _in_rounds, _pipelined, choose_schedule
 from dsd_core.speculation.schedules.streaming import Streaming
 from testbed.emulation.cpu_world import MEMORY_BOUND, REAL_PAIR, CpuWorld, Machines
 from testbed.emulation.gpu_profiles import PROFILES
@@ -32,20 +32,20 @@ def choose(measured, costs=ON_GPUS, groups=0, **situation):
 @pytest.mark.parametrize(
     ("measured", "options", "schedule", "reason"),
     [
-        (LAN, {}, Schedule.IDLE_DRAFTING, Reason.FASTEST),
-        (HOMES, {}, Schedule.TREES, Reason.FASTEST),
-        (CPUS, {"costs": ON_CPUS}, Schedule.TURNS, Reason.FASTEST),
-        (replace(CPUS, acceptance=0.05, draft_seconds=0.008), {"costs": ON_CPUS}, Schedule.TURNS, Reason.CONFIDENCE),
-        (replace(LAN, draft_seconds=0.2), {}, Schedule.PLAIN, Reason.FASTEST),
-        (replace(HOMES, draft_seconds=0.0, device_share=0.0), {"has_drafter": False}, Schedule.TREES, Reason.LOOKUPS),
-        (HOMES, {"is_guard_engaged": True}, Schedule.IDLE_DRAFTING, Reason.GUARD),
-        (HOMES, {"groups": 6}, Schedule.ROUNDS, Reason.CROWD),
-        (HOMES, {"is_prompt": True}, Schedule.IDLE_DRAFTING, Reason.PREFILL),
-        (HOMES, {"is_prompt": True, "has_device_prefilled": True}, Schedule.TREES, Reason.FASTEST),
-        (CPUS, {"costs": ON_CPUS, "is_prompt": True}, Schedule.PLAIN, Reason.PREFILL),
-        (CPUS, {"costs": ON_CPUS, "serving_lanes": 2, "has_replicas": True}, Schedule.TREES, Reason.REPLICAS),
-        (HOMES, {"has_replicas": True, "replicas_pay": False}, Schedule.IDLE_DRAFTING, Reason.USELESS_DRAFTS),
-        (HOMES, {"replicas_pay": False}, Schedule.TREES, Reason.FASTEST),
+        (LAN, {}, Schedule.IDLE_DRAFTING, ScheduleReason.FASTEST),
+        (HOMES, {}, Schedule.TREES, ScheduleReason.FASTEST),
+        (CPUS, {"costs": ON_CPUS}, Schedule.TURNS, ScheduleReason.FASTEST),
+        (replace(CPUS, acceptance=0.05, draft_seconds=0.008), {"costs": ON_CPUS}, Schedule.TURNS, ScheduleReason.CONFIDENCE),
+        (replace(LAN, draft_seconds=0.2), {}, Schedule.PLAIN, ScheduleReason.FASTEST),
+        (replace(HOMES, draft_seconds=0.0, device_share=0.0), {"has_drafter": False}, Schedule.TREES, ScheduleReason.LOOKUPS),
+        (HOMES, {"is_guard_engaged": True}, Schedule.IDLE_DRAFTING, ScheduleReason.GUARD),
+        (HOMES, {"groups": 6}, Schedule.ROUNDS, ScheduleReason.CROWD),
+        (HOMES, {"is_prompt": True}, Schedule.IDLE_DRAFTING, ScheduleReason.PREFILL),
+        (HOMES, {"is_prompt": True, "has_device_prefilled": True}, Schedule.TREES, ScheduleReason.FASTEST),
+        (CPUS, {"costs": ON_CPUS, "is_prompt": True}, Schedule.PLAIN, ScheduleReason.PREFILL),
+        (CPUS, {"costs": ON_CPUS, "serving_lanes": 2, "has_replicas": True}, Schedule.TREES, ScheduleReason.REPLICAS),
+        (HOMES, {"has_replicas": True, "replicas_pay": False}, Schedule.IDLE_DRAFTING, ScheduleReason.USELESS_DRAFTS),
+        (HOMES, {"replicas_pay": False}, Schedule.TREES, ScheduleReason.FASTEST),
     ],
 )
 def test_each_situation_gets_its_schedule_and_reason(measured, options, schedule, reason):
@@ -60,7 +60,7 @@ def test_a_schedule_that_is_called_the_fastest_has_the_lowest_prediction(measure
     for milliseconds in range(0, 150, 5):
         distant = replace(measured, network_seconds=milliseconds / 1000)
         plans = make_plans(distant, distant, drafts_on_gpu=costs.drafts_on_gpu)
-        rivals = _in_rounds(plans, situation, Reason.FASTEST), _pipelined(plans, situation, Reason.FASTEST)
+        rivals = _in_rounds(plans, situation, ScheduleReason.FASTEST), _pipelined(plans, situation, ScheduleReason.FASTEST)
         assert choose_schedule(plans, situation) == min(rivals, key=lambda choice: choice.token_seconds)
 
 
@@ -71,7 +71,7 @@ def test_plain_decoding_is_predicted_to_take_a_round_trip_per_token():
 @pytest.mark.parametrize(("measured", "schedule"), [(SLOW_HOST, Schedule.ROUNDS), (CPUS, Schedule.TREES)])
 def test_a_head_is_predicted_by_its_own_plan(measured, schedule):
     head = plan_head(measured, HeadCosts(0.001), present_depth=3)
-    assert choose(measured, has_drafter=False, head=head) == (schedule, head.token_seconds, Reason.FASTEST)
+    assert choose(measured, has_drafter=False, head=head) == (schedule, head.token_seconds, ScheduleReason.FASTEST)
 
 
 def on_cpus(policy, delay, machines, text=None):
@@ -102,7 +102,9 @@ def test_a_session_counts_its_schedule_and_a_prediction_near_its_measured_time(s
     assert 1000 * choice.token_seconds == pytest.approx(milliseconds, rel=0.35)
 
 
-@pytest.mark.parametrize(("policy", "reason"), [(Plain, Reason.OFF), (lambda: BlockingPolicy(3), Reason.BLOCKING)])
+@pytest.mark.parametrize(
+    ("policy", "reason"), [(Plain, ScheduleReason.OFF), (lambda: BlockingPolicy(3), ScheduleReason.BLOCKING)]
+)
 def test_nothing_is_predicted_where_nothing_is_planned(policy, reason):
     choice = CpuWorld(policy(), acceptance(0.8), 1, Machines()).answer(8).session.counts.main_choice()
     assert (choice.token_seconds, choice.reason) == (0.0, reason)

@@ -11,7 +11,7 @@ from dsd_core.speculation.ids import LaneId
 from dsd_core.speculation.schedules.blocking import FIRST_DRAFTS
 from dsd_core.speculation.schedules.estimates import Estimates
 from dsd_core.speculation.schedules.guard import SlowdownGuard
-from dsd_core.speculation.schedules.plan import Plan
+from dsd_core.speculation.schedules.plan import PipelinePlan
 from dsd_core.speculation.schedules.policy import Lookahead, Move, Propose, Verify, View
 from dsd_core.speculation.schedules.streaming import Streaming, WarmState
 from dsd_core.speculation.session import Session, SessionConfig
@@ -30,9 +30,7 @@ def run(cell: Cell, p: float, *, candidates: int = 4, tokens: int = 300, weather
 # -- moves -------------------------------------------------------------------------------------------------------------
 
 
-def begun(
-    candidates: int = 4, remaining: int = 20, state: WarmState | None = None
-) -> tuple[Session, list[object]]:
+def begun(candidates: int = 4, remaining: int = 20, state: WarmState | None = None) -> tuple[Session, list[object]]:
     """A session that was asked for something and got its prompt's verdict."""
     session = Session(Streaming(candidates, state=state), SessionConfig(200, draft_slack=100))
     session.step(Ask((5, 6, 7), remaining), 0.0)
@@ -264,7 +262,7 @@ def test_streaming_beats_blocking_despite_noise(weather: Weather) -> None:
 def test_the_guard_falls_back_from_a_flooding_plan(monkeypatch: pytest.MonkeyPatch) -> None:
     """Unpaced frames of one row flood the stages, so blocking takes over."""
     monkeypatch.setattr("dsd_core.speculation.schedules.estimates.Estimates.service", lambda estimates, rows: 0.0)
-    monkeypatch.setattr("dsd_core.speculation.schedules.plan.plan", lambda measured: Plan(0.01, 0.003, frame_rows=1))
+    monkeypatch.setattr("dsd_core.speculation.schedules.plan.plan", lambda measured: PipelinePlan(0.01, 0.003, frame_rows=1))
     spoilt = run(ALONE, 0.7, candidates=1, tokens=300)
     assert spoilt.session.report()["guard_engagements"] >= 1
     assert spoilt.milliseconds < plain(ALONE)

@@ -23,14 +23,14 @@ from dsd_engine.weights.gguf.weights import Weights
 from dsd_node.sharing import gateway_drafter
 from dsd_node.sharing.drafter_cancellation import cancel_drafter_download
 from dsd_node.sharing.drafter_sizes import SIZING_POLLS, Sizes
-from dsd_node.sharing.gateway_drafter import Candidate, Request, next_candidate
+from dsd_node.sharing.gateway_drafter import DrafterCandidate, DrafterRequest, next_candidate
 from tests.conftest import eventually
 from tests.core.membership.conftest import HOLDING, record_of
 from tests.engine.weights.gguf.hub import REPOSITORY, serving
 from tests.engine.weights.gguf.small_model import VOCABULARY, write_model
 from tests.engine.weights.sharing.machines import runtime_of, sharing_swarm
 
-OWN, OFFERED = Candidate("org/sibling"), Candidate("small.gguf", "ab" * 32)
+OWN, OFFERED = DrafterCandidate("org/sibling"), DrafterCandidate("small.gguf", "ab" * 32)
 EVENTS = {"json": True, "wait": True}
 
 
@@ -66,7 +66,7 @@ async def swarm(tmp_path, monkeypatch):
 async def outcome(capsys, machine, choice, lacking_bytes=0):
     """Ask a machine for a drafter, and return its events up to the first that ends an attempt."""
     await machine.run(lambda: None)  # selects its cache
-    machine.sharing.drafter.follow(Request(machine.model, choice, "cpu", lacking_bytes))
+    machine.sharing.drafter.follow(DrafterRequest(machine.model, choice, "cpu", lacking_bytes))
     events = []
     async with asyncio.timeout(20):
         while not events or events[-1]["state"] not in ("ready", "failed"):
@@ -161,7 +161,7 @@ async def test_a_cancelled_download_is_not_retried_until_the_next_start(hub, swa
 @pytest.mark.faults("gguf")
 @pytest.mark.parametrize(("of_target", "of_drafter"), [("cpu", "cpu"), ("xpu", "auto")])
 def test_a_gguf_drafter_chooses_its_own_device_if_only_pytorch_knows_the_targets(target, tmp_path, of_target, of_drafter):
-    request = Request(siblings.find_model(str(target)), "auto", of_target, 0)
+    request = DrafterRequest(siblings.find_model(str(target)), "auto", of_target, 0)
     assert gateway_drafter._device_for(siblings.find_model(str(write_model(tmp_path / "small.gguf"))), request) == of_drafter
 
 
@@ -237,7 +237,7 @@ async def test_a_drafter_beyond_the_nodes_plan_gives_way_to_the_sibling(swarm, t
     model = find_model(str(sibling))
     memory = model.runtime().size(model.shape.max_positions).span_bytes(range(model.shape.num_layers))
     await joined.run(lambda: None)  # selects its cache
-    joined.sharing.drafter.follow(Request(joined.model, "auto", "cpu", 0, memory))
+    joined.sharing.drafter.follow(DrafterRequest(joined.model, "auto", "cpu", 0, memory))
 
     def is_ready():
         events.extend(map(json.loads, capsys.readouterr().out.splitlines()))
@@ -272,7 +272,9 @@ def sized(hub, swarm, capsys, monkeypatch):
 
     async def start(choice="auto", memory=2 << 30):
         await founder.run(lambda: None)  # selects its cache
-        founder.sharing.drafter.follow(Request(founder.model, choice, "cpu", 0, memory, sizes=Sizes(FAMILY, 300e9, round_in)))
+        founder.sharing.drafter.follow(
+            DrafterRequest(founder.model, choice, "cpu", 0, memory, sizes=Sizes(FAMILY, 300e9, round_in))
+        )
         await eventually(titles)
 
     state.titles, state.start = titles, start

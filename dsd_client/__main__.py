@@ -281,7 +281,7 @@ def serve(
     from asyncio import CancelledError
 
     from dsd_client.cli.commands.serve import serve
-    from dsd_client.gateway.engine.admission import AdmissionConfig
+    from dsd_client.gateway.config import AdmissionConfig
     from dsd_core.cli import command
 
     with suppress(CancelledError):  # SIGTERM is the normal way to stop a gateway.

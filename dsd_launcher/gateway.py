@@ -26,7 +26,7 @@ from dsd_node.sharing.drafter_cancellation import cancel_drafter_download
 from dsd_node.switching.requests import CANCELLED_EXIT_CODE, Step, SwitchReport, cancel, read_report
 
 if TYPE_CHECKING:
-    from dsd_client.gateway.web.controls import Choice, Choices, Invitation, Machine, Pairing, PairingLink, Plan, Switch
+    from dsd_client.gateway.controls.machine import Choice, Choices, Invitation, Machine, Pairing, PairingLink, Plan, Switch
     from dsd_node.switching.choices import ModelChoice
 
 PLANNING_SECONDS = 3.0

@@ -15,7 +15,7 @@ from dsd_launcher.saved_setup import chosen
 from dsd_node.__main__ import cli as node_cli
 
 if TYPE_CHECKING:
-    from dsd_client.gateway.web.controls import Invitation
+    from dsd_client.gateway.controls.machine import Invitation
 
 
 def invitation(home: Home, setup: Setup, listen: str | None) -> "Invitation":

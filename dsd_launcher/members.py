@@ -8,7 +8,7 @@ from dsd_launcher.saved_setup import chosen
 from dsd_node.__main__ import cli as node_cli
 
 if TYPE_CHECKING:
-    from dsd_client.gateway.web.members import Invited, Revoked
+    from dsd_client.gateway.controls.members import Invited, Revoked
     from dsd_node.commands.invitations import Invitations
 
 

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import segno
 
-from dsd_client.gateway.web.controls import Pairing, PairingLink
+from dsd_client.gateway.controls.machine import Pairing, PairingLink
 from dsd_core.errors import AddressInUse, UsageError
 from dsd_core.network import private_file
 from dsd_core.network.links.interfaces import hosts_for_devices

@@ -1,6 +1,7 @@
 """The allowed imports between packages, and the purity of the decision-making core."""
 
 import ast
+import re
 import sys
 import tomllib
 from functools import cache
@@ -200,4 +201,30 @@ def test_there_is_no_import_cycle(imports: dict[str, set[str]], depth: int | Non
             if user != used:
                 graph.add(user, used)
     order = list(graph.static_order())  # raises CycleError
-    assert order.index("dsd_core.errors") < order.index("dsd_client.swarm.client")
+    assert order.index("dsd_core.errors") < order.index("dsd_client.swarm" if depth else "dsd_client.swarm.client")
+
+
+def stated_levels(package: str) -> dict[str, int]:
+    """Return the line of each part in the table of a package's docstring. The first line is 0."""
+    source = (ROOT / package.replace(".", "/") / "__init__.py").read_text("utf-8")
+    rows = re.findall(r"^    ((?:\w+(?:/|\.py)(?:, )?)+)  ", ast.get_docstring(ast.parse(source)), re.MULTILINE)
+    return {part: level for level, row in enumerate(rows) for part in re.findall(r"(\w+)(?:/|\.py)", row)}
+
+
+def part_of(name: str, package: str) -> str | None:
+    """Return the folder or module directly in `package` that the dotted `name` belongs to."""
+    return name.removeprefix(f"{package}.").partition(".")[0] if name.startswith(f"{package}.") else None
+
+
+@pytest.mark.parametrize("package", ["dsd_client.gateway"])
+def test_a_part_imports_only_the_parts_that_its_package_lists_below_it(imports: dict[str, set[str]], package: str) -> None:
+    levels = stated_levels(package)
+    assert levels.keys() == {part_of(module, package) for module in imports} - {None, "__init__", "__main__"}
+    wrong = []
+    for module, names in imports.items():
+        user = part_of(module, package)
+        for name in names if user in levels else ():
+            used = part_of(name, package)
+            if used in levels and used != user and levels[used] <= levels[user]:
+                wrong.append(f"{module} imports {name}")
+    assert wrong == []

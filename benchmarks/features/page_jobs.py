@@ -4,7 +4,7 @@ from typing import Any
 
 from benchmarks.features.dialects import Json
 from benchmarks.features.rig import Run, Server, require, require_output
-from dsd_client.gateway.chats.people import PAGE_HEADER
+from dsd_client.gateway.auth.owner import PAGE_HEADER
 
 CHATS = "/v1/dsd/chats"
 ANSWER_WORDS = 300

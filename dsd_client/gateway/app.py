@@ -13,18 +13,22 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
 from dsd_client.gateway.anthropic.routes import anthropic_routes
+from dsd_client.gateway.auth.accounts import account_caller
+from dsd_client.gateway.auth.keys import WRONG_KEY, Keys
+from dsd_client.gateway.auth.origins import Cors, Origins
+from dsd_client.gateway.auth.owner import OwnerKey
+from dsd_client.gateway.chats.deleted_chats import DeletedChats
+from dsd_client.gateway.chats.person_chats import PageChats
 from dsd_client.gateway.chats.routes import chat_routes
-from dsd_client.gateway.embeddings.admission import EmbeddingAdmission
+from dsd_client.gateway.controls import machine
+from dsd_client.gateway.controls.access import NotOwner, controls_access
 from dsd_client.gateway.embeddings.routes import embedding_routes
 from dsd_client.gateway.gateway import Gateway
-from dsd_client.gateway.http.accounts import account_caller
 from dsd_client.gateway.http.backlog import RequestBacklog
-from dsd_client.gateway.http.callers import Cors, Origins
 from dsd_client.gateway.http.edge import Edge, respond
+from dsd_client.gateway.http.embedding_memory import EmbeddingAdmission, MemoryBudget
 from dsd_client.gateway.http.endpoint import error_responses
-from dsd_client.gateway.http.keys import WRONG_KEY, Keys
 from dsd_client.gateway.http.large_bodies import LargeBodies
-from dsd_client.gateway.http.owner import OwnerKey
 from dsd_client.gateway.http.owners_apps import OwnersApps
 from dsd_client.gateway.llama_cpp.routes import llama_cpp_routes
 from dsd_client.gateway.llama_cpp.tokenization import tokenization_routes
@@ -33,9 +37,9 @@ from dsd_client.gateway.monitoring.swarm_view import SwarmView, swarm_view
 from dsd_client.gateway.ollama.routes import ollama_routes
 from dsd_client.gateway.openai.routes import openai_routes
 from dsd_client.gateway.openai_responses.routes import responses_routes
+from dsd_client.gateway.openai_responses.store import ResponseStore
 from dsd_client.gateway.protocol.errors import ErrorBody, Failure, Unauthorised, failure, failure_of, invalid_body
-from dsd_client.gateway.web import controls, page
-from dsd_client.gateway.web.control_access import NotOwner, controls_access
+from dsd_client.gateway.web import page
 from dsd_client.gateway.web.documents import document_routes
 from dsd_client.gateway.web.expulsion import require_admitted
 from dsd_core.errors import DsdError
@@ -51,32 +55,44 @@ ALTERNATIVES = {
 """The advice for each unsupported route of other servers, by path prefix."""
 
 
-def create_app(gateway: Gateway, paired_key: str | None = None) -> FastAPI:
+class AppState:
+    """The state that the applications on a gateway's two ports share. `server.serve` opens and closes it."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self.gateway = gateway
+        self.responses = ResponseStore()
+        self.embedding_memory = MemoryBudget()
+        self.deleted_chats = DeletedChats(gateway.router.pool)
+        self.chats = PageChats(gateway.config.data_dir, self.deleted_chats.add)
+
+
+def create_app(state: AppState, paired_key: str | None = None) -> FastAPI:
     """Create the ASGI application. The gateway's client must stay open, on the same event loop, while it serves.
 
     With `paired_key` it is the one for paired devices, which takes only that key, and lacks the owner's controls.
     """
     # The server's URL is relative to the schema's, so that it holds under a proxy's sub-path.
     app = FastAPI(title="DSD gateway", servers=[{"url": "."}], docs_url=None, redoc_url=None, responses=ERRORS)
-    readiness = Readiness(gateway)
-    app.include_router(_open_routes(readiness))
+    gateway = state.gateway
+    app.include_router(_open_routes(Readiness(gateway)))
     app.include_router(page.routes())
     keys, large_bodies = Keys([paired_key]) if paired_key else gateway.config.keys, Depends(LargeBodies(gateway))
     authentication = _key_required(keys) if keys else _account_identified(gateway.config.owner_key)
     authentication.append(_admitted(gateway))
     if not paired_key:
         authentication.append(Depends(OwnersApps(gateway.config.owner_key, gateway.config.api_key)))
-    backlog = RequestBacklog(gateway.admission, gateway.remembered)
-    apis = (openai_routes, responses_routes, anthropic_routes, ollama_routes, llama_cpp_routes, tokenization_routes)
+    backlog = RequestBacklog(gateway.admission)
+    responses = partial(responses_routes, store=state.responses)
+    apis = (openai_routes, responses, anthropic_routes, ollama_routes, llama_cpp_routes, tokenization_routes)
     for routes in (*apis, embedding_routes, document_routes, partial(_monitoring_routes, is_owner=not paired_key)):
         app.include_router(routes(gateway), dependencies=[*authentication, Depends(backlog), large_bodies])
     app.state.guests = WeakSet()
-    app.include_router(chat_routes(gateway, backlog, app.state.guests), dependencies=authentication)
-    app.add_middleware(EmbeddingAdmission, budget=gateway.embedding_memory, keys=keys)
+    app.include_router(chat_routes(gateway, state.chats, backlog, app.state.guests), dependencies=authentication)
+    app.add_middleware(EmbeddingAdmission, budget=state.embedding_memory, keys=keys)
     if not paired_key:
         app.include_router(control_routes(gateway))
     origins = Origins(gateway.config.cors_origins)
-    app.add_middleware(Cors, origins=origins, closed_prefix=controls.PREFIX)
+    app.add_middleware(Cors, origins=origins, closed_prefix=machine.PREFIX)
     app.add_middleware(Edge, metrics=gateway.metrics, only_loopback_names=not keys, keys=keys, origins=origins)
     _add_error_handlers(app)
     return app
@@ -129,7 +145,7 @@ def control_routes(gateway: Gateway) -> APIRouter:
     if config.controls is None:
         return APIRouter()
     access = controls_access(config.owner_key, config.api_key, config.keys)
-    return controls.routes(config.controls, access, config.owner_key, lambda: gateway.router.records)
+    return machine.routes(config.controls, access, config.owner_key, lambda: gateway.router.records)
 
 
 # -- authentication --------------------------------------------------------------------------------------------------------

@@ -5,11 +5,22 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from dsd_client.gateway.engine.admission import AdmissionConfig
-from dsd_client.gateway.http.keys import Keys
-from dsd_client.gateway.http.owner import OwnerKey
-from dsd_client.gateway.web.controls import Controls
+from dsd_client.gateway.auth.keys import Keys
+from dsd_client.gateway.auth.owner import OwnerKey
+from dsd_client.gateway.controls.machine import Controls
 from dsd_client.swarm.conversation_options import ConversationOptions
+
+
+@dataclass(frozen=True, slots=True)
+class AdmissionConfig:
+    """The maximum numbers of running and of queued completions."""
+
+    running: int = 32
+    waiting: int = 1024
+
+
+MAX_ADMITTED = AdmissionConfig().running + AdmissionConfig().waiting
+"""The most requests that a gateway with the default limits admits. The queues before admission take as many."""
 
 
 @dataclass(frozen=True, slots=True)

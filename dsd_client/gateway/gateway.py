@@ -1,4 +1,4 @@
-"""The gateway's core: runs the internal requests of all APIs through the SDK, with admission control and metrics."""
+"""The gateway's core: runs the internal requests of all APIs, with admission control and metrics."""
 
 import asyncio
 import logging
@@ -11,20 +11,17 @@ from dsd_client.chat.document_parts import has_documents, with_document_texts
 from dsd_client.chat.documents.extractor import Extractor
 from dsd_client.chat.messages import InvalidRequest
 from dsd_client.embeddings.embedder import Embedder
-from dsd_client.gateway.chats.deleted_chats import DeletedChats
-from dsd_client.gateway.chats.person_chats import PageChats
-from dsd_client.gateway.config import GatewayConfig as GatewayConfig
-from dsd_client.gateway.embeddings.admission import MemoryBudget
+from dsd_client.gateway.config import GatewayConfig
 from dsd_client.gateway.engine.admission import Admission
 from dsd_client.gateway.engine.generation import CompletionGroup, GenerationRequest
 from dsd_client.gateway.engine.long_requests import Queues
+from dsd_client.gateway.engine.metrics import Metrics
 from dsd_client.gateway.engine.preprocessor import Preprocessor
 from dsd_client.gateway.engine.request_size import add_request_bytes
+from dsd_client.gateway.models.model_cards import ModelCards
 from dsd_client.gateway.models.model_picker import ModelPicker
 from dsd_client.gateway.models.model_router import ModelRouter
 from dsd_client.gateway.models.served_model import ServedModel, served_name
-from dsd_client.gateway.monitoring.metrics import Metrics
-from dsd_client.gateway.openai_responses.store import ResponseStore
 from dsd_client.gateway.protocol.errors import Failure, failure, failure_of
 from dsd_client.gateway.protocol.events import ChunkEvent, Finished, ResponseWriter
 from dsd_client.gateway.protocol.inference import Chat, InferenceRequest
@@ -38,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 class Gateway:
-    """Serves requests through one open `Client` for each model. Until it has one, whatever needs a model raises NotReady."""
+    """Serves requests through one `SwarmClient` for each model. Until it has one, whatever needs a model raises NotReady."""
 
     def __init__(
         self, client: SwarmClient | None, config: GatewayConfig, client_options: Mapping[str, Any] | None = None
@@ -48,15 +45,10 @@ class Gateway:
         self.admission = Admission(config.admission)
         self.metrics = Metrics(self.admission)
         self.embedder = Embedder(config.embedding_models)
-        self.embedding_memory = MemoryBudget()
         self.documents = Extractor()
-        self.remembered = ResponseStore()
         self.router = ModelRouter(config.aliases, client_options or {}, self._interrupt_unstarted)
-        self.deleted_chats = DeletedChats(self.router.pool, client_options or {})
-        self.chats = PageChats(config.data_dir, self.deleted_chats.add)
         self.picker = ModelPicker(self.router)
-        self.abilities: dict[str, tuple[bool, bool, bool]] = {}
-        """Whether each model that was described while loaded takes images, reasons and infills. It is kept for stored ones."""
+        self.cards = ModelCards(self.picker, self.embedder, config.sampling)
         self.expulsion = ""
         """Why the swarm no longer admits this machine, or ""."""
         self._queues = Queues()
@@ -86,15 +78,6 @@ class Gateway:
     def model(self) -> str:
         """The default model's name."""
         return self.router.default.name
-
-    @property
-    def models(self) -> Sequence[str]:
-        """The default model's name, followed by its aliases and the other models."""
-        return self.router.names
-
-    def require_model(self, name: str | None) -> None:
-        """Raise ModelNotFound unless `name` is absent, blank as editors' placeholders are, or a name of a served model."""
-        self.router.resolve(name)
 
     # -- requests ----------------------------------------------------------------------------------------------------
 

@@ -7,10 +7,9 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any
 
-from dsd_client.gateway.app import create_app
-from dsd_client.gateway.gateway import Gateway
-from dsd_client.gateway.http.callers import is_loopback
-from dsd_client.gateway.http.keys import Keys
+from dsd_client.gateway.app import AppState, create_app
+from dsd_client.gateway.auth.keys import Keys
+from dsd_client.gateway.auth.origins import is_loopback
 from dsd_core.cli.stop_signals import DRAIN_SECONDS
 from dsd_core.errors import UsageError
 from dsd_core.network.http_server import HttpServer
@@ -41,10 +40,10 @@ def require_origins(origins: Sequence[str]) -> None:
 
 
 async def serve(
-    gateway: Gateway,
+    state: AppState,
     listener: socket.socket,
     *others: socket.socket,
-    before_stop: Callable[[Gateway], Coroutine[Any, Any, None]] | None = None,
+    before_stop: Callable[[], Coroutine[Any, Any, None]] | None = None,
 ) -> None:
     """Serve HTTP until cancelled, then await `before_stop`, and shut down gracefully.
 
@@ -52,12 +51,13 @@ async def serve(
     ends them immediately.
     """
     allow_open_files(OPEN_FILES)
+    gateway = state.gateway
     loop, seconds = asyncio.get_running_loop(), int(DRAIN_SECONDS) if gateway.config.controls else GRACE_SECONDS
-    server = HttpServer(create_app(gateway), grace_seconds=seconds + GRACE_SECONDS)
+    server = HttpServer(create_app(state), grace_seconds=seconds + GRACE_SECONDS)
     deadline = 0.0
 
     async def run() -> None:
-        await gateway.chats.open()
+        await state.chats.open()
         await server.serve([listener, *others])
         admission = gateway.admission  # It also counts the requests of paired devices, which have their own server.
         while (admission.running or admission.waiting) and loop.time() < deadline:  # noqa: ASYNC110
@@ -69,7 +69,7 @@ async def serve(
     finally:
         if before_stop:
             with suppress(asyncio.CancelledError):
-                await before_stop(gateway)
+                await before_stop()
         server.should_exit, deadline = True, loop.time() + seconds
         stopping = loop.call_later(seconds, gateway.stop)
         while not serving.done():
@@ -78,6 +78,6 @@ async def serve(
             except asyncio.CancelledError:
                 gateway.stop()
         stopping.cancel()
-        await run_shielded(gateway.chats.close())
-        await run_shielded(gateway.deleted_chats.close())
+        await run_shielded(state.chats.close())
+        await run_shielded(state.deleted_chats.close())
         await run_shielded(gateway.embedder.close())

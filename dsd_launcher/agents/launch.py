@@ -20,7 +20,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 import click
 
 from dsd_client.__main__ import cli as client_cli
-from dsd_client.gateway.http.keys import read_keys
+from dsd_client.gateway.auth.keys import read_keys
 from dsd_core.cli.command import users_environment
 from dsd_core.errors import DsdError, ErrorText, ModelNotFound, NoPeers, Refused, UsageError
 from dsd_launcher.agents.settings import AGENTS, Endpoint

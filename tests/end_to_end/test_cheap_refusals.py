@@ -10,7 +10,7 @@ import httpx
 import psutil
 import pytest
 
-from dsd_client.gateway.chats.people import PAGE_HEADER
+from dsd_client.gateway.auth.owner import PAGE_HEADER
 from dsd_client.gateway.protocol.bounds import MAX_DEPTH
 from tests.end_to_end.test_serve import started  # noqa: F401 (a fixture)
 

@@ -63,7 +63,7 @@ async def test_the_terminal_the_page_and_a_gateway_without_a_model_each_remove_o
             (tmp_path / "node-1" / name).touch()
         await eventually(lambda: "paused" in (tmp_path / "node-1" / "node-state.json").read_text(), SAVE_SECONDS)
         options = {"join": swarm.joins, "data_dir": data_dir, "insecure_loopback": False}
-        deleted = DeletedChats(ModelPool(options), options)
+        deleted = DeletedChats(ModelPool(options))
         [key] = (data_dir / "chat-keys").iterdir()
         deleted.add(key.name)
         await deleted.close()

@@ -12,8 +12,9 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from dsd_client.__main__ import cli as client_cli
-from dsd_client.gateway.engine.admission import Admission, AdmissionConfig
-from dsd_client.gateway.monitoring.metrics import Metrics as GatewayMetrics
+from dsd_client.gateway.config import AdmissionConfig
+from dsd_client.gateway.engine.admission import Admission
+from dsd_client.gateway.engine.metrics import Metrics as GatewayMetrics
 from dsd_core.errors import ModelNotFound, ModelUnavailable, NoPeers, StorageFull, UsageError
 from dsd_core.system import data_dirs
 from dsd_node.__main__ import cli

@@ -11,17 +11,18 @@ from pathlib import Path
 from typing import Any, cast
 
 from dsd_client.cli.commands.options import GenerationOptions
-from dsd_client.gateway.engine.admission import AdmissionConfig
-from dsd_client.gateway.gateway import Gateway, GatewayConfig
-from dsd_client.gateway.http.keys import read_keys
+from dsd_client.gateway.app import AppState
+from dsd_client.gateway.auth.keys import read_keys
+from dsd_client.gateway.config import AdmissionConfig, GatewayConfig
+from dsd_client.gateway.controls.machine import Controls
+from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.models.drafter_choice import follow_drafter
 from dsd_client.gateway.models.waiting import ClientOpener, follow_models, follows_swarm, is_public, open_default
 from dsd_client.gateway.monitoring.home_report import HomeReport
+from dsd_client.gateway.pairing import serve_paired_devices
 from dsd_client.gateway.server import require_key_beyond_loopback, require_origins
 from dsd_client.gateway.server import serve as serve_gateway
-from dsd_client.gateway.web.controls import Controls
 from dsd_client.gateway.web.expulsion import announce_expulsion
-from dsd_client.gateway.web.pairing import serve_paired_devices
 from dsd_client.gateway.web.public_status import entry_addresses, published_address
 from dsd_client.gateway.web.status_page import StatusPage
 from dsd_client.swarm.client import SwarmClient
@@ -86,6 +87,7 @@ async def serve(
         reasoning=lambda: (controls.reasoning() if controls else None) or options.reasoning,
     )
     gateway, events = Gateway(None, config, options.client), Events(as_json=as_json)
+    state = AppState(gateway)
     await gateway.embedder.check_offered()
     if wait:
         SwarmClient(ClientConfig(**options.client))  # Invalid options are not worth waiting for.
@@ -110,10 +112,11 @@ async def serve(
             await cleanup.enter_async_context(in_background(HomeReport(gateway, events).run()))
             drafters = follow_drafter(gateway.router.pool, options.client["drafter"], controls.drafter)
             await cleanup.enter_async_context(in_background(drafters))
-            await cleanup.enter_async_context(in_background(serve_paired_devices(gateway, controls.pairing, events)))
+            await cleanup.enter_async_context(in_background(serve_paired_devices(state, controls.pairing, events)))
             await cleanup.enter_async_context(in_background(stay_awake_while(lambda: gateway.admission.running > 0)))
+        before_stop = partial(announce_expulsion, gateway, state.chats) if controls else None
         with _when_interrupted_again(gateway.stop):
-            await serve_gateway(gateway, *listeners, before_stop=announce_expulsion if controls else None)
+            await serve_gateway(state, *listeners, before_stop=before_stop)
 
 
 async def _show_status(

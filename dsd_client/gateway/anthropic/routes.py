@@ -4,13 +4,13 @@ import asyncio
 
 from fastapi import APIRouter, Request, Response
 
-from dsd_client.gateway.anthropic.errors import AnthropicError
 from dsd_client.gateway.anthropic.requests import CountTokensRequest, MessagesRequest
 from dsd_client.gateway.anthropic.schemas import MessageBody, TokenCount
 from dsd_client.gateway.anthropic.writer import MessageWriter
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.endpoint import STREAM, StreamForm, caller_of, error_responses, generate
+from dsd_client.gateway.protocol.anthropic_errors import AnthropicError
 
 
 def anthropic_routes(gateway: Gateway) -> APIRouter:

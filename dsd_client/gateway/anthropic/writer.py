@@ -4,11 +4,11 @@ import uuid
 from collections.abc import Sequence
 from typing import Any
 
-from dsd_client.gateway.anthropic.errors import error_body
 from dsd_client.gateway.anthropic.requests import MessagesRequest
 from dsd_client.gateway.anthropic.schemas import MessageUsage, StopReason
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.http.sse import encode_typed_event
+from dsd_client.gateway.protocol.anthropic_errors import error_body
 from dsd_client.gateway.protocol.errors import Failure
 from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling, Stalled
 from dsd_client.gateway.protocol.telemetry import Json, telemetry

@@ -3,8 +3,6 @@
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Mapping
-from typing import Any
 
 from dsd_client.gateway.models.model_pool import ModelPool
 from dsd_client.swarm.peers.forgetting import forget_chats
@@ -20,9 +18,8 @@ MAX_WAITING = 4096
 class DeletedChats:
     """Reports deleted chats in batches, one at a time, through the gateway's clients."""
 
-    def __init__(self, pool: ModelPool, client_options: Mapping[str, Any]) -> None:
+    def __init__(self, pool: ModelPool) -> None:
         self._pool = pool
-        self._options = client_options
         self._waiting = deque[str](maxlen=MAX_WAITING)
         self._reporting: asyncio.Task[None] | None = None
 
@@ -51,8 +48,8 @@ class DeletedChats:
             if not model.is_retired:  # It may have been closed during another's turn.
                 with model.in_use():
                     await model.client.forget_chats(names)
-        if self._options and not models:  # The swarm is paused or incomplete, but some of its nodes may be on.
-            options = self._options
+        if self._pool.options and not models:  # The swarm is paused or incomplete, but some of its nodes may be on.
+            options = self._pool.options
             choice = SwarmChoice(options["join"], None, options["data_dir"], options["insecure_loopback"], None)
             swarm = choice.connect()
             try:

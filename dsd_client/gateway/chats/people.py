@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from fastapi import Request, Response
 
-from dsd_client.gateway.http.owner import OwnerKey, bears_owner_key
+from dsd_client.gateway.auth.owner import PAGE_HEADER, OwnerKey, bears_owner_key
 from dsd_core.errors import DsdError, Fault
 
 COOKIE = re.compile(r"(?:^|;\s*)(dsd_chats_1_[0-9]{1,12}_[0-9a-f]{8})=([0-9a-f]{64})(?=;|$)")
@@ -21,8 +21,6 @@ SETTLE_SECONDS = 60
 """The age at which a cookie survives a crash of the browser. Chromium writes new ones to its disk every 30 s."""
 COOKIE_SECONDS = 400 * 86400
 """The longest life that browsers grant a cookie. Every visit renews it."""
-PAGE_HEADER = "x-dsd-page"
-"""Another origin can send this header only after a preflight, and the gateway's CORS policy allows it no cookies."""
 
 
 class NoIdentity(DsdError):

@@ -11,18 +11,18 @@ from fastapi import APIRouter, Depends, Request, Response
 from fastapi.responses import JSONResponse
 
 from dsd_client.chat_store.export import as_json, as_markdown
+from dsd_client.gateway.auth.accounts import lasting_id
+from dsd_client.gateway.auth.owner import bears_owner_key
 from dsd_client.gateway.chats import bodies
 from dsd_client.gateway.chats.browser_import import OldConversation, import_conversation
 from dsd_client.gateway.chats.completions import Completions
 from dsd_client.gateway.chats.people import OWNER, guest_of, person_of, renew_cookie, require_page
-from dsd_client.gateway.chats.person_chats import PersonChats
+from dsd_client.gateway.chats.person_chats import PageChats, PersonChats
 from dsd_client.gateway.chats.watching import list_chats, watch_chat
 from dsd_client.gateway.gateway import Gateway
-from dsd_client.gateway.http.accounts import lasting_id
 from dsd_client.gateway.http.backlog import RequestBacklog
 from dsd_client.gateway.http.edge import while_connected
 from dsd_client.gateway.http.endpoint import EventStream, caller_of, sender_of
-from dsd_client.gateway.http.owner import bears_owner_key
 from dsd_core.errors import StorageFull
 
 PRIVATE = {"Cache-Control": "no-store"}
@@ -43,7 +43,7 @@ class Visit:
         return self.completions(options.model_dump(exclude_none=True), options.may_switch)
 
 
-def chat_routes(gateway: Gateway, backlog: RequestBacklog, guests: WeakSet[PersonChats]) -> APIRouter:
+def chat_routes(gateway: Gateway, page_chats: PageChats, backlog: RequestBacklog, guests: WeakSet[PersonChats]) -> APIRouter:
     """Return the routes of one port. `guests` collects the chats of everyone but the owner who uses them."""
     routes = APIRouter(prefix="/v1/dsd/chats", include_in_schema=False, dependencies=[Depends(require_page)])
     uploads = bodies.Uploads()
@@ -51,7 +51,7 @@ def chat_routes(gateway: Gateway, backlog: RequestBacklog, guests: WeakSet[Perso
     async def identify(request: Request) -> Visit:
         person = await person_of(request, gateway.config.owner_key)
         completions = partial(Completions, gateway, backlog, person.caller(lasting_id(caller_of(request))), sender_of(request))
-        chats = gateway.chats.of(person)
+        chats = page_chats.of(person)
         if person != OWNER:
             guests.add(chats)
         return Visit(chats, person == OWNER, completions)
@@ -70,7 +70,7 @@ def chat_routes(gateway: Gateway, backlog: RequestBacklog, guests: WeakSet[Perso
         is_owner = await bears_owner_key(request, gateway.config.owner_key)
         if is_owner and (guest := guest_of(request)):
             try:
-                await gateway.chats.of(guest).move_to(gateway.chats.of(OWNER))
+                await page_chats.of(guest).move_to(page_chats.of(OWNER))
             except StorageFull as error:
                 problem = f"Some of this browser's own conversations cannot be shown yet: {error}. A reload tries again."
         unsettled_seconds = renew_cookie(request, response, time.time())

@@ -8,7 +8,6 @@ from fastapi import APIRouter, Request, Response
 
 from dsd_client.chat.messages import InvalidRequest
 from dsd_client.embeddings.results import Ranking
-from dsd_client.gateway.embeddings.admission import reserve_for
 from dsd_client.gateway.embeddings.schemas import (
     EmbeddingList,
     EmbeddingRequest,
@@ -20,6 +19,7 @@ from dsd_client.gateway.embeddings.schemas import (
 from dsd_client.gateway.embeddings.vectors import vector_base64, vector_json, vectors_response
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.edge import while_connected
+from dsd_client.gateway.http.embedding_memory import reserve_for
 
 
 def embedding_routes(gateway: Gateway) -> APIRouter:

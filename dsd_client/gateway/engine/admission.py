@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from itertools import chain, zip_longest
 
+from dsd_client.gateway.config import AdmissionConfig
 from dsd_core.errors import OutOfCapacity, UsageError
 
 MAX_RETRY_SECONDS = 60.0
@@ -30,18 +31,6 @@ SLOTS_PER_SENDER = 4
 and a chat app sends a few at once."""
 MAX_REQUEST_CONCURRENCY = 16
 """Maximum number of one request's completions that run at a time. The rest of a batch follow as these finish."""
-
-
-@dataclass(frozen=True, slots=True)
-class AdmissionConfig:
-    """The maximum numbers of running and of queued completions."""
-
-    running: int = 32
-    waiting: int = 1024
-
-
-MAX_ADMITTED = AdmissionConfig().running + AdmissionConfig().waiting
-"""The most requests that a gateway with the default limits admits. The queues before admission take as many."""
 
 
 @dataclass(frozen=True, slots=True)

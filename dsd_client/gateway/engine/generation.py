@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from dsd_client.gateway.engine.admission import Admission, Turn
-from dsd_client.gateway.engine.score_cache import ScoreCache
+from dsd_client.gateway.models.score_cache import ScoreCache
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.protocol.events import (
     ChunkEvent,

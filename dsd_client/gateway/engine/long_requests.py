@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import NoReturn, TypeVar
 
-from dsd_client.gateway.engine.admission import MAX_ADMITTED
+from dsd_client.gateway.config import MAX_ADMITTED
 from dsd_client.gateway.protocol.inference import Chat, InferenceRequest, Infill, RawPrompts
 from dsd_core.errors import DsdError, ErrorText, OutOfCapacity
 from dsd_core.system.tasks import first_of

@@ -15,13 +15,14 @@ from dsd_client.chat.reasoning_setting import with_default
 from dsd_client.chat.request import PreparedChat, ToolChoice, prepare_chat
 from dsd_client.chat.truncation import truncated_length
 from dsd_client.gateway.config import GatewayConfig
-from dsd_client.gateway.engine.fim import detect_fim_tokens
+from dsd_client.gateway.engine.fim import fim_prompt
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.engine.line_stops import LineStops
 from dsd_client.gateway.engine.long_requests import MAX_SHORT_CHARACTERS, Queues, has_images, is_likely_oversized
 from dsd_client.gateway.engine.prompt_cuts import after_preceding, cut_around_cursor, cut_infill, cut_preceding
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.protocol.inference import MAX_BATCH, Chat, InferenceRequest, Infill, RawPrompts
+from dsd_client.processing.fim_tokens import detect_fim_tokens
 from dsd_client.processing.output.output_structure import OutputStructure
 from dsd_client.processing.prompt_length import Encode, refuse_oversized
 from dsd_client.swarm.capacity import prompt_too_long
@@ -185,7 +186,7 @@ class Preprocessor:
             )
         with _blaming("prompt"):
             built = await asyncio.to_thread(
-                lambda: [fim.prompt(target, prefix, infill.suffix, infill.files, length, most) for prefix in infill.prefixes]
+                lambda: [fim_prompt(fim, target, each, infill.suffix, infill.files, length, most) for each in infill.prefixes]
             )
         prompts, dropped = [prompt for prompt, _ in built], Counter(files=max(files for _, files in built))
         if infill.keeps_nearest:

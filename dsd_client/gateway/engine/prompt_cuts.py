@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from dsd_client.chat.history import added_prefix
 from dsd_client.chat.truncation import MIN_COMPLETION_DIVISOR
-from dsd_client.gateway.engine.fim import FimTokens
+from dsd_client.processing.fim_tokens import FimTokens
 from dsd_client.processing.images.prompt import ImagePrompt, tiles_of
 from dsd_client.processing.target_model import TargetModel
 

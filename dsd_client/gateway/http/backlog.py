@@ -2,15 +2,12 @@
 
 import re
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 from fastapi import Request
 
 from dsd_client.gateway.engine.admission import Admission
 from dsd_client.gateway.engine.request_size import add_request_bytes
-from dsd_client.gateway.http.endpoint import caller_of
-from dsd_client.gateway.openai_responses.store import ResponseStore
-from dsd_client.gateway.protocol.errors import NotRemembered
 from dsd_core.errors import OutOfCapacity
 
 MAX_BACKLOG_BYTES = 64 << 20
@@ -25,8 +22,7 @@ GENERATION_PATH = re.compile(
 class RequestBacklog:
     """A dependency of the APIs' routes, which lasts until the response has been sent. Raises OutOfCapacity."""
 
-    def __init__(self, admission: Admission, responses: ResponseStore) -> None:
-        self._responses = responses
+    def __init__(self, admission: Admission) -> None:
         self._admission = admission
         self._requests = 0
         self._bytes = 0
@@ -35,7 +31,7 @@ class RequestBacklog:
         if request.method != "POST" or not GENERATION_PATH.match(request.scope["path"]):
             yield
             return
-        with self.holding(len(await request.body()) + await self._continued_bytes(request)):
+        with self.holding(len(await request.body())):
             yield
 
     @contextmanager
@@ -59,12 +55,3 @@ class RequestBacklog:
         if other_requests >= MIN_BACKLOG_REQUESTS and self._bytes + nbytes > MAX_BACKLOG_BYTES:
             message = f"{other_requests} requests of {self._bytes >> 20} MiB are open, which is this gateway's limit"
             raise OutOfCapacity(message, "try again later", retry_after=self._admission.retry_seconds)
-
-    async def _continued_bytes(self, request: Request) -> int:
-        """Return the size of the stored conversation that a request continues, which becomes part of its prompt."""
-        if request.scope["path"].startswith("/v1/responses"):
-            with suppress(ValueError, RecursionError, NotRemembered):  # The route reports these.
-                match await request.json():
-                    case {"previous_response_id": str(previous)}:
-                        return self._responses.find(caller_of(request), previous).characters
-        return 0

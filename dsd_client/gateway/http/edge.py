@@ -15,15 +15,14 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from dsd_client.gateway.anthropic.errors import error_body, is_anthropic_request
-from dsd_client.gateway.embeddings.admission import EMBEDDING_PATHS, MAX_HELD_BYTES
-from dsd_client.gateway.http.callers import Origins, has_local_host
-from dsd_client.gateway.http.callers import is_loopback as is_loopback
-from dsd_client.gateway.http.keys import WRONG_KEY, Keys
+from dsd_client.gateway.auth.keys import WRONG_KEY, Keys
+from dsd_client.gateway.auth.origins import Origins, has_local_host
+from dsd_client.gateway.engine.metrics import Metrics
+from dsd_client.gateway.http.embedding_memory import EMBEDDING_PATHS, MAX_HELD_BYTES
 from dsd_client.gateway.http.media import MediaExtractor
-from dsd_client.gateway.monitoring.metrics import Metrics
-from dsd_client.gateway.ollama.errors import is_ollama_request, ollama_error
+from dsd_client.gateway.protocol.anthropic_errors import error_body, is_anthropic_request
 from dsd_client.gateway.protocol.errors import Failure, NotReady, failure
+from dsd_client.gateway.protocol.ollama_errors import is_ollama_request, ollama_error
 
 log = logging.getLogger(__name__)
 

@@ -12,10 +12,10 @@ from fastapi.responses import JSONResponse
 from starlette.requests import ClientDisconnect
 from starlette.types import Receive, Scope, Send
 
+from dsd_client.gateway.auth.accounts import lasting_id
 from dsd_client.gateway.engine import generation
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.gateway import Gateway, stream_failure
-from dsd_client.gateway.http.accounts import lasting_id
 from dsd_client.gateway.http.edge import while_connected
 from dsd_client.gateway.http.sse import KEEP_ALIVE, encode_event, encode_stall
 from dsd_client.gateway.protocol.errors import Failure

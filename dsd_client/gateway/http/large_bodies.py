@@ -9,9 +9,9 @@ from fastapi import Request
 from fastapi.exceptions import RequestValidationError
 from pydantic import BaseModel, ValidationError
 
-from dsd_client.gateway.embeddings.admission import EMBEDDING_PATHS
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.edge import MEDIA
+from dsd_client.gateway.http.embedding_memory import EMBEDDING_PATHS
 from dsd_client.gateway.protocol.bounds import MAX_INLINE_BYTES, require_bounded
 from dsd_core.errors import PromptTooLong
 

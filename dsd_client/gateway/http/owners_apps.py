@@ -2,10 +2,9 @@
 
 from fastapi import Request
 
-from dsd_client.gateway.chats.people import PAGE_HEADER
+from dsd_client.gateway.auth.keys import Keys
+from dsd_client.gateway.auth.owner import OWNER, PAGE_HEADER, OwnerKey, bears_owner_key
 from dsd_client.gateway.http.endpoint import caller_of
-from dsd_client.gateway.http.keys import Keys
-from dsd_client.gateway.http.owner import OWNER, OwnerKey, bears_owner_key
 from dsd_client.gateway.models.switch_consent import owners_app
 
 MAX_APP_CHARACTERS = 24

@@ -4,11 +4,11 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 
-from dsd_client.gateway.engine.fim import FORMATS, detect_fim_tokens
 from dsd_client.gateway.models.model_pool import MAX_LOADED_MODELS
 from dsd_client.gateway.models.model_router import ModelRouter, absence_of
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.protocol.inference import InferenceRequest, Infill, RawPrompts
+from dsd_client.processing.fim_tokens import FORMATS, detect_fim_tokens
 from dsd_core.errors import DsdError
 
 

@@ -59,7 +59,7 @@ class ModelPool:
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         """`options` are the keyword arguments of the clients."""
-        self._options = options
+        self.options = options
         self._open: list[ServedModel] = []
         self._loads: dict[tuple[str, str], asyncio.Task[ServedModel]] = {}
         """The running and the recently failed loads, by the model's hashes."""
@@ -111,7 +111,7 @@ class ModelPool:
             return model
 
     def _options_for(self, wanted: SwarmModel) -> dict[str, Any]:
-        options = {**self._options, "model": wanted}
+        options = {**self.options, "model": wanted}
         if options.get("mmproj") != "none" and not (self._first and is_same_model(self._first, wanted)):
             options.pop("mmproj", None)
         return options

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from dsd_client.gateway.engine.admission import MAX_ADMITTED
+from dsd_client.gateway.config import MAX_ADMITTED
 from dsd_client.gateway.models.model_pool import ModelPool
 from dsd_client.gateway.models.served_model import ServedModel, advertised_name, is_name_of
 from dsd_client.gateway.protocol.errors import NotReady

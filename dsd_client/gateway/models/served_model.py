@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path, PurePosixPath, PureWindowsPath
 
-from dsd_client.gateway.engine.score_cache import ScoreCache
+from dsd_client.gateway.models.score_cache import ScoreCache
 from dsd_client.gateway.protocol.errors import NotReady
 from dsd_client.swarm.client import SwarmClient
 from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS

@@ -4,11 +4,11 @@ import time
 
 from fastapi import APIRouter, Request, Response
 
-from dsd_client.gateway.embeddings.admission import reserve_for
 from dsd_client.gateway.embeddings.schemas import truncated_inputs
 from dsd_client.gateway.embeddings.vectors import vector_json, vectors_response
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.edge import while_connected
+from dsd_client.gateway.http.embedding_memory import reserve_for
 from dsd_client.gateway.ollama.requests import EmbedRequest, SingleEmbedRequest
 from dsd_client.gateway.ollama.schemas import EmbedResponse, SingleEmbedResponse
 from dsd_client.gateway.ollama.writer import nanoseconds

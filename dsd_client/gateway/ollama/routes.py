@@ -12,15 +12,14 @@ from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.edge import while_connected
 from dsd_client.gateway.http.endpoint import StreamForm, caller_of, error_responses, generate
-from dsd_client.gateway.models.embedding_cards import DEFAULT_IN_OLLAMA, embedding_cards, find_any_card
-from dsd_client.gateway.models.model_cards import ModelCard, list_cards
+from dsd_client.gateway.models.model_cards import DEFAULT_IN_OLLAMA, ModelCard
 from dsd_client.gateway.ollama.embeddings import embed_routes
-from dsd_client.gateway.ollama.errors import OllamaError
 from dsd_client.gateway.ollama.models import listed_model, running_model, shown_model, with_ollama_names
 from dsd_client.gateway.ollama.requests import GenerateRequest, OllamaChatRequest, PullRequest, ShowRequest
 from dsd_client.gateway.ollama.schemas import ChatResponse, GenerateResponse, ModelList, OllamaVersion, PullResponse, ShownModel
 from dsd_client.gateway.ollama.writer import NDJSON, OllamaWriter, empty_response, encode_line, shown_name
 from dsd_client.gateway.protocol.errors import NotReady
+from dsd_client.gateway.protocol.ollama_errors import OllamaError
 from dsd_core.errors import ErrorText, ModelNotFound, UsageError
 
 VERSION = "0.13.4"
@@ -73,13 +72,13 @@ def ollama_routes(gateway: Gateway) -> APIRouter:
     @routes.post("/show")
     async def ollama_show(body: ShowRequest) -> ShownModel:
         """Describe a model, without a switch to it."""
-        return shown_model(await find_any_card(gateway, body.model or body.name))
+        return shown_model(await gateway.cards.find(body.model or body.name))
 
     @routes.post("/pull", response_model=PullResponse, responses=LINES)
     async def ollama_pull(body: PullRequest) -> Response:
         """Succeed if a request can name the model. Nothing is downloaded, and the swarm does not switch."""
         try:
-            await find_any_card(gateway, body.model or body.name)
+            await gateway.cards.find(body.model or body.name)
         except ModelNotFound:
             raise UsageError(NO_DOWNLOAD) from None
         return Response(encode_line({"status": "success"}), media_type="application/json" if body.stream is False else NDJSON)
@@ -94,8 +93,8 @@ async def _all_cards(gateway: Gateway) -> list[ModelCard]:
     """Describe the chat models, and then the embedding models, which also work while the swarm is not ready."""
     chat_models: list[ModelCard] = []
     with suppress(NotReady):
-        chat_models = await list_cards(gateway)
-    return [*chat_models, *await embedding_cards(gateway)]
+        chat_models = await gateway.cards.chat_models()
+    return [*chat_models, *await gateway.cards.embedding_models()]
 
 
 async def _generate(gateway: Gateway, body: OllamaChatRequest | GenerateRequest, request: Request) -> Response:
@@ -116,7 +115,7 @@ async def _generate(gateway: Gateway, body: OllamaChatRequest | GenerateRequest,
 async def _load(gateway: Gateway, body: OllamaChatRequest | GenerateRequest) -> dict[str, Any]:
     """Answer a request without input, with which Ollama's apps load a model ahead of time, or unload it."""
     if body.asks_to_unload:  # Others may be using the swarm's model.
-        card = await find_any_card(gateway, body.model)
+        card = await gateway.cards.find(body.model)
         return empty_response(body, body.model or card.name) | {"done": True, "done_reason": "unload"}
     async with gateway.using(body.model) as model:
         return empty_response(body, shown_name(body, model)) | {"done": True, "done_reason": "load"}

@@ -9,11 +9,11 @@ from datetime import UTC, datetime
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.engine.prompt_cuts import without_bos
 from dsd_client.gateway.models.served_model import ServedModel
-from dsd_client.gateway.ollama.errors import ollama_error
 from dsd_client.gateway.ollama.requests import GenerateRequest, GenerationFields, OllamaChatRequest
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities
 from dsd_client.gateway.protocol.errors import Failure
 from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling, Stalled
+from dsd_client.gateway.protocol.ollama_errors import ollama_error
 from dsd_client.gateway.protocol.telemetry import Json, telemetry
 from dsd_client.processing.images.prompt import without_images
 from dsd_client.processing.output.output_parser import OutputPart, reasoning_in, text_in

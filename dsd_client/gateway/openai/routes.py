@@ -8,16 +8,15 @@ from typing import Any
 
 from fastapi import APIRouter, Request, Response
 
-from dsd_client.gateway.anthropic.errors import is_anthropic_request
 from dsd_client.gateway.engine.generation import GenerationRequest
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.endpoint import STREAM, caller_of, generate
-from dsd_client.gateway.models.embedding_cards import embedding_cards, find_any_card
-from dsd_client.gateway.models.model_cards import ModelCard, list_cards
+from dsd_client.gateway.models.model_cards import ModelCard
 from dsd_client.gateway.openai.choices import ChatFormatter, CompletionFormatter, Envelope
 from dsd_client.gateway.openai.requests import ChatRequest, CompletionRequest
 from dsd_client.gateway.openai.schemas import ChatCompletion, Completion, Model, Models
 from dsd_client.gateway.openai.writer import ChoicesWriter
+from dsd_client.gateway.protocol.anthropic_errors import is_anthropic_request
 
 
 def openai_routes(gateway: Gateway) -> APIRouter:
@@ -36,15 +35,15 @@ def openai_routes(gateway: Gateway) -> APIRouter:
     @routes.get("/v1/models")
     async def models(request: Request) -> Models:
         """List the default model, its aliases, the swarm's other models, the stored ones, and the embedding models."""
-        cards = await list_cards(gateway)
+        cards = await gateway.cards.chat_models()
         if not is_anthropic_request(request.scope):  # That API has no embeddings.
-            cards += await embedding_cards(gateway)
+            cards += await gateway.cards.embedding_models()
         reasoning = await asyncio.to_thread(gateway.config.reasoning)
         return {"object": "list", "data": [model_entry(card, reasoning) for card in cards], "has_more": False}
 
     @routes.get("/v1/models/{name:path}")
     async def one_model(name: str) -> Model:
-        return model_entry(await find_any_card(gateway, name), await asyncio.to_thread(gateway.config.reasoning))
+        return model_entry(await gateway.cards.find(name), await asyncio.to_thread(gateway.config.reasoning))
 
     return routes
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any
 
-from dsd_client.gateway.http.accounts import UNKNOWN, lasting_id
+from dsd_client.gateway.auth.accounts import UNKNOWN, lasting_id
 from dsd_client.gateway.openai_responses.items import Item, Reference, media_of, without_media
 from dsd_client.gateway.protocol.errors import NotRemembered
 

@@ -2,6 +2,7 @@
 
 import asyncio
 
+from dsd_client.gateway.chats.person_chats import PageChats
 from dsd_client.gateway.gateway import Gateway
 from dsd_core.errors import DsdError, Fault
 
@@ -20,10 +21,10 @@ def require_admitted(gateway: Gateway) -> None:
         raise Expelled(gateway.expulsion)
 
 
-async def announce_expulsion(gateway: Gateway) -> None:
+async def announce_expulsion(gateway: Gateway, chats: PageChats) -> None:
     """If this machine has been excluded, refuse all requests with the reason for a moment. Call it before the server stops."""
     if not gateway.expulsion and (controls := gateway.config.controls):
         gateway.expulsion = await asyncio.to_thread(controls.expulsion)
     if gateway.expulsion:
-        gateway.chats.wake_pages()
+        chats.wake_pages()
         await asyncio.sleep(NOTICE_SECONDS)

@@ -10,7 +10,7 @@ import pytest_asyncio
 from openai import AsyncOpenAI
 
 from dsd_client import PromptTooLong
-from dsd_client.gateway.embeddings import admission
+from dsd_client.gateway.http import embedding_memory
 from dsd_engine.llama_cpp.embeddings.client import Encoder
 from testbed.burst import post_at_once
 from tests.client.embeddings.tiny_encoders import CONTEXT, TEXTS, WIDTH, assert_same_vectors
@@ -205,9 +205,9 @@ async def test_cancelled_and_refused_requests_leave_the_others_alone(gateway, en
 
 @pytest.mark.parametrize("path", VALID)
 async def test_past_the_memory_bound_a_request_is_refused_while_the_others_wait(http, gateway, monkeypatch, path):
-    budget = gateway.gateway.embedding_memory
+    budget = gateway.state.embedding_memory
     await post(http, EMBED)
-    monkeypatch.setattr(admission, "MAX_HELD_BYTES", 4 * admission.REQUEST_BYTES)
+    monkeypatch.setattr(embedding_memory, "MAX_HELD_BYTES", 4 * embedding_memory.REQUEST_BYTES)
     async with gateway.gateway.embedder._using("tiny-encoder", "") as model, model._turn:
         waiting = asyncio.gather(*(post(http, EMBED) for _ in range(3)))
         await eventually(lambda: model.requests == 4)
@@ -219,7 +219,7 @@ async def test_past_the_memory_bound_a_request_is_refused_while_the_others_wait(
 
 @pytest.mark.parametrize("texts", [["a" * 70_000], ["a"] * 5000, ["a"] * 1500], ids=["bytes", "texts", "vectors"])
 async def test_a_request_that_could_never_fit_gets_413_before_any_pass(http, monkeypatch, passes, texts):
-    monkeypatch.setattr(admission, "MAX_HELD_BYTES", 1 << 20)
+    monkeypatch.setattr(embedding_memory, "MAX_HELD_BYTES", 1 << 20)
     assert "1 MiB for embeddings; send its texts in several" in (await post(http, OLLAMA, 413, input=texts))["error"]
     assert passes == []
 

@@ -10,7 +10,9 @@ import pytest
 import pytest_asyncio
 from openai import AsyncOpenAI
 
-from dsd_client.gateway.gateway import Gateway, GatewayConfig
+from dsd_client.gateway.app import AppState
+from dsd_client.gateway.config import GatewayConfig
+from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.server import serve
 from dsd_client.swarm.client import SwarmClient
 from dsd_core.network.http_server import listen
@@ -24,10 +26,11 @@ OWNER_KEY = "0123456789abcdef"
 class ServedGateway:
     """Where a gateway listens, and what it is."""
 
-    def __init__(self, gateway: Gateway, url: str) -> None:
-        self.gateway = gateway
+    def __init__(self, state: AppState, url: str) -> None:
+        self.state = state
+        self.gateway = state.gateway
         self.url = url
-        self.page_url = f"{url}/#owner={OWNER_KEY}" if gateway.config.controls else url
+        self.page_url = f"{url}/#owner={OWNER_KEY}" if self.gateway.config.controls else url
 
     @property
     def model(self) -> str:
@@ -43,11 +46,11 @@ Serving = Callable[..., AbstractAsyncContextManager[ServedGateway]]
 @asynccontextmanager
 async def served(client: SwarmClient, **config: Any) -> AsyncIterator[ServedGateway]:
     """A gateway that serves until the block ends."""
-    gateway = Gateway(client, GatewayConfig(**{"owner_key": lambda: OWNER_KEY} | config))
+    state = AppState(Gateway(client, GatewayConfig(**{"owner_key": lambda: OWNER_KEY} | config)))
     with listen("127.0.0.1", 0) as listener:
-        serving = asyncio.create_task(serve(gateway, listener))
+        serving = asyncio.create_task(serve(state, listener))
         try:
-            yield ServedGateway(gateway, f"http://127.0.0.1:{listener.getsockname()[1]}")
+            yield ServedGateway(state, f"http://127.0.0.1:{listener.getsockname()[1]}")
         finally:
             serving.cancel()
             await asyncio.gather(serving, return_exceptions=True)

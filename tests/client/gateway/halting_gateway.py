@@ -7,8 +7,10 @@ import asyncio
 import sys
 from pathlib import Path
 
+from dsd_client.gateway.app import AppState
 from dsd_client.gateway.chats.completions import Completions
-from dsd_client.gateway.gateway import Gateway, GatewayConfig
+from dsd_client.gateway.config import GatewayConfig
+from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.sse import encode_event
 from dsd_client.gateway.server import serve
 from dsd_core.network.http_server import listen
@@ -28,7 +30,7 @@ async def main(data_dir, port):
     Completions.stream = stream
     with listen("127.0.0.1", port) as listener:
         print(listener.getsockname()[1], flush=True)
-        await serve(Gateway(None, GatewayConfig(data_dir=data_dir, owner_key=lambda: OWNER_KEY)), listener)
+        await serve(AppState(Gateway(None, GatewayConfig(data_dir=data_dir, owner_key=lambda: OWNER_KEY))), listener)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from http.client import HTTPConnection
 import httpx
 import pytest
 
-from dsd_client.gateway.http import accounts
+from dsd_client.gateway.auth import accounts
 from dsd_core.network.http_server import listening
 from dsd_core.network.peer_account import Account, SocketEnds, account_by_own_processes, account_by_socket_table, peer_account
 from tests.client.gateway.conftest import OWNER_KEY, served

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from dsd_client.gateway.engine.admission import MAX_LENT_SLOTS, SLOTS_PER_SENDER, Admission, AdmissionConfig
+from dsd_client.gateway.config import AdmissionConfig
+from dsd_client.gateway.engine.admission import MAX_LENT_SLOTS, SLOTS_PER_SENDER, Admission
 from dsd_core.errors import OutOfCapacity
 from dsd_core.system.tasks import cancel_all
 from testbed.simulation.world import simulated

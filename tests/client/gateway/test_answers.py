@@ -9,7 +9,7 @@ from openai.types.chat import ChatCompletionChunk
 
 from dsd_client import SamplingParams
 from dsd_client.chat.history import ChatHistory
-from dsd_client.gateway.engine.admission import AdmissionConfig
+from dsd_client.gateway.config import AdmissionConfig
 from dsd_client.gateway.protocol.telemetry import _json_safe
 from dsd_client.swarm.client import SwarmClient
 from tests.client.gateway.conftest import ServedGateway, served

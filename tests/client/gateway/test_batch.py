@@ -4,9 +4,10 @@ import asyncio
 
 import pytest
 
-from dsd_client.gateway.engine.admission import Admission, AdmissionConfig
+from dsd_client.gateway.config import AdmissionConfig
+from dsd_client.gateway.engine.admission import Admission
 from dsd_client.gateway.engine.generation import CompletionGroup, GenerationRequest
-from dsd_client.gateway.engine.score_cache import ScoreCache
+from dsd_client.gateway.models.score_cache import ScoreCache
 from dsd_client.swarm.peers.stage import Stage
 from dsd_core.system.tasks import cancel_all
 from testbed.simulation.model import MIB, SMALL, FakeModel

@@ -5,15 +5,16 @@ from functools import cache
 import httpx
 import pytest
 
-from dsd_client.gateway.app import create_app
-from dsd_client.gateway.gateway import Gateway, GatewayConfig
+from dsd_client.gateway.app import AppState, create_app
+from dsd_client.gateway.config import GatewayConfig
+from dsd_client.gateway.gateway import Gateway
 
 pytestmark = pytest.mark.quick
 
 
 @cache
 def app():
-    return create_app(Gateway(None, GatewayConfig(cors_origins=["moz-extension://*", "https://*.example.org"])))
+    return create_app(AppState(Gateway(None, GatewayConfig(cors_origins=["moz-extension://*", "https://*.example.org"]))))
 
 
 async def send(headers, method="GET", path="/api/version"):

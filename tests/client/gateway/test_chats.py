@@ -21,7 +21,7 @@ from dsd_client.chat_store.writers import Writer
 from dsd_client.gateway.app import create_app
 from dsd_client.gateway.chats import bodies, running_answer, watching
 from dsd_client.gateway.chats.person_chats import MAX_RUNNING
-from dsd_client.gateway.engine.admission import AdmissionConfig
+from dsd_client.gateway.config import AdmissionConfig
 from dsd_client.gateway.http import backlog
 from dsd_core.errors import StorageFull
 from tests.client.gateway.answer_script import FAILURE, scripted_answers, thought
@@ -219,7 +219,7 @@ async def test_a_chat_goes_on_between_the_page_and_the_terminals_store(owner, sc
 @slow
 async def test_a_paired_device_and_the_first_port_share_a_persons_bound_and_answers(gateway, guest, script):
     chat = await guest.send("first")
-    transport = httpx.ASGITransport(create_app(gateway.gateway, "paired"))
+    transport = httpx.ASGITransport(create_app(gateway.state, "paired"))
     headers = {"Authorization": "Bearer paired", "X-DSD-Page": "1"}
     async with httpx.AsyncClient(
         transport=transport, base_url=guest.http.base_url, headers=headers, cookies=guest.http.cookies

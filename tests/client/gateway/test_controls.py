@@ -5,8 +5,9 @@ from functools import cache
 import httpx
 import pytest
 
-from dsd_client.gateway.app import create_app
-from dsd_client.gateway.gateway import Gateway, GatewayConfig
+from dsd_client.gateway.app import AppState, create_app
+from dsd_client.gateway.config import GatewayConfig
+from dsd_client.gateway.gateway import Gateway
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -75,7 +76,7 @@ def app_of(client, api_key):
     """Return an application whose API is open to every origin, and its controls."""
     controls = RecordingControls()
     keys = {"api_key": api_key, "api_keys": ["user"] if api_key else [], "owner_key": lambda: "owner"}
-    return create_app(Gateway(client, GatewayConfig(**keys, cors_origins=["*"], controls=controls))), controls
+    return create_app(AppState(Gateway(client, GatewayConfig(**keys, cors_origins=["*"], controls=controls)))), controls
 
 
 async def call_all(client, headers, *, caller="127.0.0.1", api_key=None, routes=ROUTES):
@@ -168,7 +169,7 @@ async def test_the_api_key_does_not_suffice_to_manage_members(client):
 async def test_the_members_routes_are_in_the_schema_but_not_on_the_port_of_paired_devices(client):
     paths = app_of(client, None)[0].openapi()["paths"]
     paired = httpx.ASGITransport(
-        create_app(Gateway(client, GatewayConfig(controls=RecordingControls(), owner_key=lambda: "owner")), "key")
+        create_app(AppState(Gateway(client, GatewayConfig(controls=RecordingControls(), owner_key=lambda: "owner"))), "key")
     )
     async with httpx.AsyncClient(transport=paired, base_url="http://127.0.0.1:4280", headers=KEY | OWNER) as http:
         for method, path in MEMBER_ROUTES:

@@ -11,6 +11,7 @@ from dsd_client.gateway.openai.requests import ChatRequest, CompletionRequest
 from dsd_client.gateway.openai.routes import translate_chat, translate_completion
 from dsd_client.gateway.openai_responses.requests import ResponseRequest
 from dsd_client.gateway.openai_responses.routes import translate_response
+from dsd_client.gateway.openai_responses.store import ResponseStore
 from dsd_client.gateway.protocol.unsupported import NEUTRAL_VALUES
 from tests.client.gateway.conftest import served
 from tests.conftest import build_model, build_tokenizer, save, swarm_of
@@ -48,8 +49,11 @@ class Api:
 
     async def question(self, path, **fields):
         """Return what the gateway would ask of the swarm."""
-        translate = {CHAT: translate_chat, COMPLETIONS: translate_completion, RESPONSES: translate_response}[path]
-        return (await translate(self.gateway, REQUESTS[path].model_validate(BODIES[path] | fields)))[0]
+        body = REQUESTS[path].model_validate(BODIES[path] | fields)
+        if path == RESPONSES:
+            return (await translate_response(self.gateway, ResponseStore(), body))[0]
+        translate = translate_chat if path == CHAT else translate_completion
+        return (await translate(self.gateway, body))[0]
 
     async def prompt(self, path, messages=HELLO, **fields):
         question = await self.question(path, **{"messages" if path == CHAT else "input": messages}, **fields)

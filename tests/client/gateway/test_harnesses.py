@@ -7,9 +7,10 @@ import httpx
 import pytest
 import torch
 
-from dsd_client.gateway.engine import preprocessor, score_cache
-from dsd_client.gateway.engine.admission import AdmissionConfig
-from dsd_client.gateway.engine.score_cache import ScoreCache
+from dsd_client.gateway.config import AdmissionConfig
+from dsd_client.gateway.engine import preprocessor
+from dsd_client.gateway.models import score_cache
+from dsd_client.gateway.models.score_cache import ScoreCache
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities, prompt_offsets
 from dsd_client.processing.results import PromptToken
 from dsd_core.errors import OutOfCapacity, PromptTooLong, UsageError

@@ -5,9 +5,10 @@ from types import SimpleNamespace
 import httpx
 import pytest
 
-from dsd_client.gateway.engine.fim import detect_fim_tokens
+from dsd_client.gateway.engine.fim import fim_prompt
 from dsd_client.gateway.engine.line_stops import LineStops
 from dsd_client.gateway.engine.prompt_cuts import cut_infill
+from dsd_client.processing.fim_tokens import detect_fim_tokens
 from tests.client.gateway.model_lists import chat_models
 from tests.client.gateway.scripted import CONTEXT, FIM_TOKENS
 from tests.conftest import END
@@ -101,8 +102,9 @@ def test_each_family_orders_its_tokens_after_one_bos(names, expected):
     tokenizer = Tokenizer()
     target = SimpleNamespace(tokenizer=tokenizer, encode=tokenizer.encode)
     target.encode_each = lambda texts: [tokenizer.encode(text, add_special_tokens=False) for text in texts]
-    assert detect_fim_tokens(tokenizer).prompt(target, "a", "b", (), 99) == (expected, 0)
-    long, _ = (fim := detect_fim_tokens(tokenizer)).prompt(target, "xxxxaaa", "byyyy", (), 99)
+    fim = detect_fim_tokens(tokenizer)
+    assert fim_prompt(fim, target, "a", "b", (), 99) == (expected, 0)
+    long, _ = fim_prompt(fim, target, "xxxxaaa", "byyyy", (), 99)
     assert bytes(cut_infill(long, fim, len(expected) + 2, len(long))) == bytes(expected).replace(b"a", b"aaa")
 
 

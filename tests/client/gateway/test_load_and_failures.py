@@ -12,8 +12,9 @@ import pytest
 import pytest_asyncio
 from openai import AsyncOpenAI
 
+from dsd_client.gateway.config import AdmissionConfig
 from dsd_client.gateway.engine import generation
-from dsd_client.gateway.engine.admission import Admission, AdmissionConfig
+from dsd_client.gateway.engine.admission import Admission
 from dsd_client.gateway.engine.generation import CompletionGroup, GenerationRequest
 from dsd_client.gateway.monitoring import readiness
 from dsd_client.swarm.client import SwarmClient

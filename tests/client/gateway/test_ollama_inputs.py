@@ -6,7 +6,8 @@ import re
 import httpx
 import pytest
 
-from dsd_client.gateway.engine.admission import Admission, AdmissionConfig
+from dsd_client.gateway.config import AdmissionConfig
+from dsd_client.gateway.engine.admission import Admission
 from dsd_client.gateway.http import backlog
 from dsd_client.gateway.ollama.requests import GenerateRequest, OllamaChatRequest
 from tests.client.gateway.scripted import CONTEXT

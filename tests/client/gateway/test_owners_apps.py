@@ -3,7 +3,7 @@
 import httpx
 import pytest
 
-from dsd_client.gateway.http import accounts
+from dsd_client.gateway.auth import accounts
 from dsd_client.gateway.models.model_picker import ModelPicker
 from dsd_client.gateway.models.switch_consent import owners_app
 from dsd_core.network.peer_account import Account

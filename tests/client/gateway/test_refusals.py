@@ -13,8 +13,8 @@ import pytest_asyncio
 from openai import AsyncOpenAI
 
 from dsd_client.gateway import server
+from dsd_client.gateway.auth.keys import read_keys
 from dsd_client.gateway.http.edge import MAX_BODY_BYTES
-from dsd_client.gateway.http.keys import read_keys
 from dsd_client.swarm.client import SwarmClient
 from dsd_core.errors import AddressInUse, UsageError
 from dsd_core.network import http_server

@@ -32,6 +32,6 @@ async def test_requests_that_violate_the_openapi_schema_are_refused(
 @pytest.mark.faults("sessions")
 async def test_no_schema_is_named_by_its_module_path(served_gateway: ServedGateway) -> None:
     """Two classes of one name get such names, which changes the types of generated clients."""
-    schemas = create_app(served_gateway.gateway).openapi()["components"]["schemas"]
+    schemas = create_app(served_gateway.state).openapi()["components"]["schemas"]
     assert "Thinking" in schemas
     assert [name for name in schemas if "__" in name] == []

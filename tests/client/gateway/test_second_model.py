@@ -9,7 +9,7 @@ import pytest
 
 from dsd_client.gateway.models import model_picker, model_pool, model_router
 from dsd_client.gateway.models.infill_model import with_infill_model
-from dsd_client.gateway.models.model_cards import _describe_other
+from dsd_client.gateway.models.model_cards import ModelCards
 from dsd_client.gateway.models.model_picker import ModelPicker
 from dsd_client.gateway.models.model_router import ModelRouter
 from dsd_client.gateway.models.served_model import ServedModel
@@ -196,7 +196,8 @@ async def test_a_model_is_listed_as_loading_until_it_takes_requests(gateway, loa
     if was_loaded:
         await gateway.router.load(gateway.router.others["small"], "small")
     await gateway.router.update(replace(BOTH, records=(FIRST, replace(loading, state=State.JOINING))))
-    card = await _describe_other(gateway, "small", gateway.router.others["small"], may_load=True)
+    cards = ModelCards(gateway.picker, embedder=None, sampling={})
+    card = await cards._describe_other("small", gateway.router.others["small"], may_load=True)
     assert (card.is_served, model_entry(card)["status"]) == (False, {"value": "loading"})
 
 

@@ -12,7 +12,8 @@ from unittest.mock import AsyncMock, Mock
 import httpx
 import pytest
 
-from dsd_client.gateway.gateway import Gateway, GatewayConfig
+from dsd_client.gateway.config import GatewayConfig
+from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.web import status_page
 from dsd_client.gateway.web.public_status import MAX_LISTED_MACHINES, entry_addresses, public_status, published_address
 from dsd_client.gateway.web.repository import Repository

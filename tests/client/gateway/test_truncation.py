@@ -6,7 +6,8 @@ from itertools import accumulate, pairwise
 import pytest
 
 from dsd_client.chat.truncation import stable_cut
-from dsd_client.gateway.engine.fim import detect_fim_tokens
+from dsd_client.gateway.engine.fim import fim_prompt
+from dsd_client.processing.fim_tokens import detect_fim_tokens
 from tests.client.gateway.scripted import CONTEXT
 
 CHAT, RESPONSES = "/v1/chat/completions", "/v1/responses"
@@ -62,6 +63,6 @@ def test_a_long_document_that_fits_is_not_dropped_to_reach_a_cut():
 def test_an_infills_files_rarely_change_while_the_text_at_the_cursor_grows(scripted):
     target = scripted.client.target
     fim, files = detect_fim_tokens(target.tokenizer), [(f"{number}.py", "7" * 10) for number in range(100)]
-    prompts = [fim.prompt(target, "7" * length, "", files, 1000)[0] for length in range(0, 200, 10)]
+    prompts = [fim_prompt(fim, target, "7" * length, "", files, 1000)[0] for length in range(0, 200, 10)]
     assert all(500 < len(prompt) <= 1000 for prompt in prompts)
     assert len({tuple(prompt[:30]) for prompt in prompts}) <= 3

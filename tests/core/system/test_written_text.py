@@ -11,7 +11,7 @@ import pytest
 from dsd_client.chat.documents.extractor import decode_text
 from dsd_client.cli.bench.questions import read_questions
 from dsd_client.cli.commands.generate import read_schema
-from dsd_client.gateway.http.keys import read_keys
+from dsd_client.gateway.auth.keys import read_keys
 from dsd_core.cli.settings import read_table
 from dsd_core.errors import DsdError
 from dsd_core.system.written_text import NotText, decode

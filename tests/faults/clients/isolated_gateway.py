@@ -12,7 +12,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
 from dsd_client.cli.emulation.local_swarm import LocalSwarm, spans
-from dsd_client.gateway.gateway import Gateway, GatewayConfig
+from dsd_client.gateway.app import AppState
+from dsd_client.gateway.config import GatewayConfig
+from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.server import serve
 from tests.faults.clients.namespace import Namespace, loopback_namespace
 from tests.faults.clients.scripted_model import CHAT_TEMPLATE, CONTEXT_TOKENS, LAYERS, Step, save_scripted_model
@@ -61,7 +63,7 @@ async def isolated_gateway(model: str, layers: int, **config: Any) -> AsyncItera
             swarm_client(swarm.joins, model) as client,
         ):
             gateway = Gateway(client, GatewayConfig(**{"api_key": API_KEY} | config))
-            serving = asyncio.create_task(serve(gateway, namespace.listener))
+            serving = asyncio.create_task(serve(AppState(gateway), namespace.listener))
             try:
                 yield IsolatedGateway(gateway, namespace)
             finally:

@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from dsd_client.gateway.engine.admission import AdmissionConfig
+from dsd_client.gateway.config import AdmissionConfig
 from tests.faults.clients.interactive_agents import AGENTS, CLAUDE, DELEGATE, REPORTED, TITLES, launched
 from tests.faults.clients.isolated_gateway import scripted_gateway
 from tests.faults.clients.scripted_model import answer

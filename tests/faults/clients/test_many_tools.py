@@ -28,7 +28,7 @@ async def test_the_last_of_many_tools_is_called(is_qwen: bool, tmp_path: Path, p
     # The prompt has only the tools' names. Their descriptions would take minutes to prefill.
     template = template.replace("tool | tojson", "tool.function.name")
     async with scripted_gateway([step], tmp_path, template) as gateway:
-        transport = httpx.ASGITransport(create_app(gateway.gateway))
+        transport = httpx.ASGITransport(create_app(gateway.state))
         async with httpx.AsyncClient(transport=transport, base_url="http://localhost", headers={"x-api-key": API_KEY}) as http:
 
             async def ask(count: int) -> None:

@@ -10,8 +10,9 @@ import httpx
 import pytest
 import pytest_asyncio
 
+from dsd_client.gateway.auth import accounts
 from dsd_client.gateway.gateway import Gateway
-from dsd_client.gateway.http import accounts, edge
+from dsd_client.gateway.http import edge
 from dsd_client.gateway.http.edge import MAX_CHAT_BODY_BYTES
 from dsd_core.network.peer_account import Account
 from tests.client.gateway.browser import CHROMIUM, Browser

@@ -8,7 +8,9 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from dsd_client.gateway.gateway import Gateway, GatewayConfig
+from dsd_client.gateway.app import AppState
+from dsd_client.gateway.config import GatewayConfig
+from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.models import model_pool, model_router, waiting
 from dsd_client.gateway.server import serve
 from dsd_core.address import Address
@@ -96,7 +98,7 @@ class Nodes:
                 await cleanup.enter_async_context(in_background(waiting.follow_models(options, gateway.picker, lambda: None)))
                 await eventually(lambda: bool(gateway.router.listing.records))
             listener = cleanup.enter_context(listen("127.0.0.1", 0))
-            await cleanup.enter_async_context(in_background(serve(gateway, listener)))
+            await cleanup.enter_async_context(in_background(serve(AppState(gateway), listener)))
             url = f"http://127.0.0.1:{listener.getsockname()[1]}"
             yield gateway, await cleanup.enter_async_context(httpx.AsyncClient(base_url=url, timeout=60))
 
@@ -201,7 +203,7 @@ async def test_without_a_founder_the_default_moves_only_when_no_node_holds_it(no
     async with nodes.gateway() as (gateway, http):
         await nodes.start("beta")
         nodes.announce("alpha", "alpha", State.JOINING)
-        await eventually(lambda: gateway.models == ("alpha", "beta") and State.JOINING in states(gateway))
+        await eventually(lambda: gateway.router.names == ("alpha", "beta") and State.JOINING in states(gateway))
         assert gateway.model == "alpha"
         await nodes.members.kill(nodes.by_model["alpha"])  # It was the gateway's only seed.
         await eventually(lambda: not gateway.waiting and gateway.model == "beta", seconds=30)

@@ -8,9 +8,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import httpx
 
-from dsd_client.gateway.app import create_app
-from dsd_client.gateway.engine.admission import AdmissionConfig
-from dsd_client.gateway.gateway import Gateway, GatewayConfig
+from dsd_client.gateway.app import AppState, create_app
+from dsd_client.gateway.config import AdmissionConfig, GatewayConfig
+from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.models import model_picker, waiting
 from dsd_client.gateway.server import serve
 from dsd_core.errors import OutOfCapacity, UsageError
@@ -51,9 +51,10 @@ async def gateway_of(swarm, paired=None, **config):
         await cleanup.enter_async_context(in_background(waiting.follow_models(options, gateway.picker, lambda: None)))
         await eventually(lambda: gateway.router.listing.order is not None)
         listener = cleanup.enter_context(listen("127.0.0.1", 0))
-        await cleanup.enter_async_context(in_background(serve(gateway, listener)))
+        state = AppState(gateway)
+        await cleanup.enter_async_context(in_background(serve(state, listener)))
         if paired:
-            server = HttpServer(create_app(gateway, "paired"), grace_seconds=1)
+            server = HttpServer(create_app(state, "paired"), grace_seconds=1)
             cleanup.push_async_callback(asyncio.wait, [asyncio.create_task(server.serve([paired]))])
             cleanup.callback(setattr, server, "should_exit", True)
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"

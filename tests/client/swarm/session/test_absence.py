@@ -9,7 +9,8 @@ from functools import partial
 
 import pytest
 
-from dsd_client.gateway.gateway import Gateway, GatewayConfig
+from dsd_client.gateway.config import GatewayConfig
+from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.models.waiting import ClientOpener
 from dsd_client.gateway.protocol.errors import NotReady
 from dsd_client.swarm.failover.health import Status

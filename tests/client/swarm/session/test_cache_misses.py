@@ -6,8 +6,9 @@ import numpy as np
 import pytest
 
 from dsd_client.cli.commands.generate import summary
-from dsd_client.gateway.engine.admission import Admission, AdmissionConfig
-from dsd_client.gateway.monitoring.metrics import Metrics
+from dsd_client.gateway.config import AdmissionConfig
+from dsd_client.gateway.engine.admission import Admission
+from dsd_client.gateway.engine.metrics import Metrics
 from dsd_client.gateway.protocol.events import Finished
 from dsd_client.gateway.protocol.telemetry import telemetry
 from tests.conftest import LAYERS, swarm_of

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsd_client.gateway.gateway import Gateway, GatewayConfig
+from dsd_client.gateway.config import GatewayConfig
+from dsd_client.gateway.gateway import Gateway
 from dsd_core.errors import ModelNotFound
 from dsd_engine.loader.find import find_model
 from dsd_engine.weights.gguf.choice import choose
@@ -74,11 +75,11 @@ def test_the_gateway_lists_the_last_part_of_a_path(tmp_path, path, listed, bare)
     shape, tokenizer = SimpleNamespace(max_positions=512), SimpleNamespace(chat_template="{{ messages }}")
     target = SimpleNamespace(name=f"{tmp_path}/{path}", shape=shape, tokenizer=tokenizer)
     gateway = Gateway(SimpleNamespace(target=target), GatewayConfig())
-    assert gateway.models == (listed,)
+    assert gateway.router.names == (listed,)
     for name in (listed, bare, f"{tmp_path}/{path}"):
-        gateway.require_model(name)
+        gateway.router.resolve(name)
     with pytest.raises(ModelNotFound):
-        gateway.require_model("other")
+        gateway.router.resolve("other")
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="runs the printed command in sh")

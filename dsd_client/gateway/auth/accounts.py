@@ -13,8 +13,8 @@ from functools import lru_cache
 
 from fastapi import HTTPException, Request
 
-from dsd_client.gateway.http.callers import PROXY_HEADERS
-from dsd_client.gateway.http.owner import OWNER, OwnerKey, bears_owner_key
+from dsd_client.gateway.auth.origins import PROXY_HEADERS
+from dsd_client.gateway.auth.owner import OWNER, OwnerKey, bears_owner_key
 from dsd_core.network.http_server import connection_of
 from dsd_core.network.peer_account import Account, SocketEnds, peer_account
 

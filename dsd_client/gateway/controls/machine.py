@@ -1,7 +1,7 @@
 """The owner's controls of this machine: its state, pause, resume, the swarm's model, and adding a machine or a phone.
 
 They exist only in a gateway that `dsd up` started. The join code admits anyone to the swarm, so the rules are stricter than for
-the rest of the API: `--cors-origin` does not apply, and every request needs a key, even on loopback (`control_access.py`).
+the rest of the API: `--cors-origin` does not apply, and every request needs a key, even on loopback (`access.py`).
 """
 
 import threading
@@ -14,9 +14,9 @@ from pydantic import Field
 from typing_extensions import TypedDict
 
 from dsd_client.chat.messages import Body, Text
-from dsd_client.gateway.http.owner import OwnerKey
-from dsd_client.gateway.web.control_access import owner_only
-from dsd_client.gateway.web.members import MemberControls, member_routes
+from dsd_client.gateway.auth.owner import OwnerKey
+from dsd_client.gateway.controls.access import owner_only
+from dsd_client.gateway.controls.members import MemberControls, member_routes
 from dsd_core.membership.record import PeerRecord
 
 PREFIX = "/v1/dsd/machine"

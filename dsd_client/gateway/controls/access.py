@@ -6,8 +6,8 @@ from urllib.parse import urlsplit
 from fastapi import Depends, HTTPException, Request
 from fastapi.security import APIKeyHeader, HTTPBearer
 
-from dsd_client.gateway.http.keys import WRONG_KEY, Keys
-from dsd_client.gateway.http.owner import OWNER_HEADER, OwnerKey, bears_owner_key
+from dsd_client.gateway.auth.keys import WRONG_KEY, Keys
+from dsd_client.gateway.auth.owner import OWNER_HEADER, OwnerKey, bears_owner_key
 from dsd_client.gateway.protocol.errors import Unauthorised
 
 NO_OWNER_KEY = "this needs the owner's key of this machine; run `dsd up` there, and open the link that it prints"

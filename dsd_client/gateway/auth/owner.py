@@ -9,6 +9,8 @@ from fastapi import Request
 from dsd_core.errors import DsdError
 
 OWNER_HEADER = "x-dsd-owner-key"
+PAGE_HEADER = "x-dsd-page"
+"""Marks the web page's requests. Another origin can send it only after a preflight, and CORS allows that no cookies."""
 OWNER = ""
 """The owner's caller id. `dsd chat` and the SDK have the same, so they share their caches with the owner's page."""
 

@@ -8,10 +8,9 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 
-from dsd_client.gateway.app import create_app
-from dsd_client.gateway.gateway import Gateway
+from dsd_client.gateway.app import AppState, create_app
+from dsd_client.gateway.controls.machine import Pairing
 from dsd_client.gateway.server import GRACE_SECONDS
-from dsd_client.gateway.web.controls import Pairing
 from dsd_core.cli.events import Events
 from dsd_core.errors import AddressInUse, DsdError
 from dsd_core.network.http_server import HttpServer, listen
@@ -23,7 +22,7 @@ CLOSING_SECONDS = 0.25
 """uvicorn accepts connections for up to 0.1 s after it is told to exit."""
 
 
-async def serve_paired_devices(gateway: Gateway, saved: Callable[[], Pairing | None], events: Events) -> None:
+async def serve_paired_devices(state: AppState, saved: Callable[[], Pairing | None], events: Events) -> None:
     """Listen on all addresses for as long as a pairing is `saved`, which may block. Runs until cancelled."""
 
     async def current() -> Pairing | None:
@@ -46,7 +45,7 @@ async def serve_paired_devices(gateway: Gateway, saved: Callable[[], Pairing | N
             await asyncio.sleep(POLL_SECONDS)
             continue
         with listener:
-            app = await asyncio.to_thread(create_app, gateway, pairing.key)
+            app = await asyncio.to_thread(create_app, state, pairing.key)
             server = HttpServer(app, grace_seconds=2 * GRACE_SECONDS)
             serving = asyncio.create_task(server.serve([listener]))
             events.emit("paired", port=pairing.port)

@@ -6,7 +6,7 @@ from fastapi import HTTPException, Request
 from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from dsd_client.gateway.http.keys import WRONG_KEY, Keys
+from dsd_client.gateway.auth.keys import WRONG_KEY, Keys
 
 EMBEDDING_PATHS = ("/v1/embeddings", "/v1/rerank", "/v2/rerank", "/api/embed", "/api/embeddings")
 MAX_HELD_BYTES = 1 << 30

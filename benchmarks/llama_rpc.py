@@ -16,9 +16,12 @@ SERVER = "ggml-rpc-server"
 START_SECONDS = 30.0
 POLL_SECONDS = 0.05
 OPENMP = {"GOMP_SPINCOUNT": "100000"}
-"""As for DSD's workers. By default an idle server's threads would spin on the cores that the next server needs."""
+"""The OpenMP setting of DSD's workers.
+
+By default an idle server's threads would spin on the cores that the next server needs.
+"""
 REJECTION_SAMPLING = "--spec-draft-sampling", "probabilistic"
-"""Above temperature 0, this gets more drafts accepted than the default, which drafts greedily."""
+"""This option gets more drafts accepted above temperature 0 than the default, which drafts greedily."""
 
 
 @asynccontextmanager

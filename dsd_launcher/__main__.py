@@ -33,7 +33,7 @@ OTHER_NAMES = {
     "update": "`dsd upgrade` installs the latest version",
     "stop": "`dsd pause` frees the memory, and `dsd down` stops everything",
 }
-"""What to type instead of Ollama's commands."""
+"""The advice for a user who types one of Ollama's commands."""
 SECTIONS = {
     "Common commands": "up chat status use models launch down",
     "People and devices": "invite invitations revoke pair relay",
@@ -452,8 +452,9 @@ def show_config(origin: bool) -> None:
     from dsd_client.__main__ import cli as client_cli
     from dsd_node.__main__ import cli as node_cli
 
+    flags = ["--origin"] if origin else []
     for program in (node_cli, client_cli):
-        program.main(["config", "show", *["--origin"] * origin], prog_name=PROGRAM, standalone_mode=False)
+        program.main(["config", "show", *flags], prog_name=PROGRAM, standalone_mode=False)
 
 
 @cli.command()

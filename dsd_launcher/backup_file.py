@@ -1,4 +1,4 @@
-"""What a founder's backup holds, and its file: JSON with a version and a checksum."""
+"""The contents of a founder's backup, and its file: JSON with a version and a checksum."""
 
 import hashlib
 import json

@@ -1,4 +1,4 @@
-"""What `dsd launch` and `dsd up --context-length` say of the running swarm's context. Each remedy is planned first.
+"""The advice of `dsd launch` and `dsd up --context-length` on the running swarm's context. Each remedy is planned first.
 
 `python -m dsd_launcher.context_advice DIR` prints the swarm's faster setting as an event for `speed_advice.py`, if it has one.
 """

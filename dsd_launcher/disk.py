@@ -42,4 +42,4 @@ def _use_of(model: dict[str, Any]) -> str:
     days = int((time.time() - model["last_used"]) // DAY_SECONDS)
     if model["is_in_use"]:
         return "in use"
-    return "used today" if days < 1 else f"unused for {days} day{'s' * (days != 1)}"
+    return "used today" if days < 1 else f"unused for {days} day{'' if days == 1 else 's'}"

@@ -49,7 +49,7 @@ class Home(HomeFiles, Instance):
         return create_swarm(Identity.load_or_create(self.node_dir).peer_id, self.node_dir)[0]
 
     def wait_for_launch(self) -> None:
-        """On a machine without a swarm, wait briefly for a `dsd up` that may have been started at the same moment."""
+        """Wait briefly for a `dsd up` that may have been started at the same moment, if this machine has no swarm."""
         deadline = time.monotonic() + LAUNCH_SECONDS
         while not (self.setup_file.exists() or self.is_running()) and time.monotonic() < deadline:
             time.sleep(START_POLL_SECONDS)
@@ -88,7 +88,10 @@ class Home(HomeFiles, Instance):
                 self.save_setup(setup, self.swarm_file(setup))
 
     def _keep_previous_setup_file(self) -> None:
-        """Up to 0.12.0 it was the only copy of its code. It is not parsed, since a damaged one may still show the code."""
+        """Keep the previous setup file, which up to 0.12.0 was the only copy of its code.
+
+        It is not parsed, since a damaged one may still show the code.
+        """
         folder = self.directory / SWARMS_FOLDER
         try:
             content = self.previous_setup_file.read_bytes()

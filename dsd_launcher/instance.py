@@ -51,7 +51,7 @@ class Instance(ABC):
 
     @property
     def environment_file(self) -> Path:
-        """It exists while the service starts this instance."""
+        """The file of the service's environment. It exists while the service starts this instance."""
         return self.directory / SERVICE_ENVIRONMENT_FILE
 
     def set_paused(self, is_paused: bool, seconds: float | None = None) -> None:

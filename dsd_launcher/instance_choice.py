@@ -1,4 +1,4 @@
-"""Which of this user's instances a command means."""
+"""Decides which of this user's instances a command means."""
 
 import os
 from contextlib import suppress

@@ -56,7 +56,8 @@ def change_settings(home: Home, setup: Setup, previous: Setup | None) -> None:
     if "auto-switch" in changed:  # The node looks it up for each request. It comes last, since the others may be refused.
         apply_auto_switch(home, setup)
         _save_options(home, setup.options, ["auto-switch"])
-        show(f"applied; requests {'no longer ' * (setup.options.get('auto-switch') == 'off')}switch the model")
+        is_off = setup.options.get("auto-switch") == "off"
+        show(f"applied; requests {'no longer switch' if is_off else 'switch'} the model")
     if "also" in changed and "also" in setup.options and home.read_state().phase == Phase.SERVING:
         _wait_for_second_model(home)
 

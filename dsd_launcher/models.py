@@ -75,7 +75,8 @@ def _fit(choice: ModelChoice) -> str:
 
 def _line(choice: ModelChoice, width: int, drafts_width: int, *, knows_memory: bool) -> str:
     size = format_bytes(choice.size_bytes) if choice.size_bytes else "?"
-    fit = _fit(choice) * knows_memory if choice.is_supported else "unsupported"
+    known_fit = _fit(choice) if knows_memory and choice.is_supported else ""
+    fit = known_fit if choice.is_supported else "unsupported"
     title = choice.title if choice.name in CATALOGUE else choice.missing_library
     rest = f"{_drafts(choice):{drafts_width}}  {title}" if choice.is_supported else title
     return f"{'*' if choice.is_current else ' '} {choice.name:{width}}  {size:>9}  {fit:{FIT_WIDTH}}  {rest}".rstrip()

@@ -22,7 +22,8 @@ class PlainNode(Instance):
     def __init__(self, directory: Path) -> None:
         self.directory = directory.absolute()
         is_default = self.directory == data_dirs.default(f"node-{DEFAULT_PORT}")
-        self.start_command = f"`{command_line(['dsd-node', 'start', *['--data-dir', str(self.directory)] * (not is_default)])}`"
+        flags = [] if is_default else ["--data-dir", str(self.directory)]
+        self.start_command = f"`{command_line(['dsd-node', 'start', *flags])}`"
 
     def is_running(self) -> bool:
         return HomeFiles(self.directory).is_running()

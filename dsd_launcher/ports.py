@@ -24,7 +24,7 @@ class Ports:
     gateway: str
     """The gateway's --port."""
     replaced: Mapping[int, int]
-    """For each usual port that is taken, the one that is used instead."""
+    """The port that is used instead of each usual one that is taken."""
 
 
 def choose_ports(setup: Setup) -> Ports:

@@ -17,7 +17,7 @@ from dsd_node.__main__ import cli as node_cli
 
 MODEL_CHECK_SECONDS = 20.0
 SETTINGS_CHECK_SECONDS = 120.0
-"""That check may read the headers of three models from the hub, and time each device."""
+"""The check of the settings may read the headers of three models from the hub, and time each device."""
 MEMORY_FLAGS = ("memory", "device", "context-length")
 
 

@@ -34,7 +34,10 @@ def node_program(home: Home, setup: Setup, ports: Ports, new_options: Sequence[s
 
 
 def second_program(home: Home, setup: Setup, ports: Ports, reserve: Reserve) -> Program:
-    """It joins as this machine's clients do, so on the founder it is still admitted once the shared code is retired."""
+    """Return the second node's program.
+
+    It joins as this machine's clients do, so on the founder it is still admitted once the shared code is retired.
+    """
     values = {
         **{flag: value for flag, value in setup.options.items() if flag in LIMIT_FLAGS},
         "listen": str(second_listen(ports)),

@@ -1,4 +1,4 @@
-"""How the arguments of `dsd up` change a machine's saved setup."""
+"""Applies the arguments of `dsd up` to a machine's saved setup."""
 
 import re
 from collections.abc import Callable, Mapping, Sequence

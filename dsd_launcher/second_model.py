@@ -14,7 +14,7 @@ LABEL, PRICE_LABEL = "second model", "price of --also"
 
 @dataclass(frozen=True, slots=True)
 class Reserve:
-    """What the first node has planned for."""
+    """The room that the first node has planned for the second model."""
 
     model: str
     layers: int

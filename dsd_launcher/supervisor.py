@@ -48,7 +48,7 @@ class Supervisor:
         self._progress = progress
         self._stop = asyncio.Event()
         self._stop_node = asyncio.Event()
-        """Set while the node is told to restart, and at the end."""
+        """The event is set while the node is told to restart, and at the end."""
         self._published: LauncherState | None = None
 
     async def run(self) -> None:

@@ -44,7 +44,7 @@ SECRETS = (
         "--api-key", "KEY", "Key that the page and API require.", OptionKind.LIMIT, checks.key, shown_default="$DSD_API_KEY"
     ),
 )  # fmt: skip
-"""They reach the gateway in its environment, since other users can read a command line."""
+"""These options reach the gateway in its environment, since other users can read a command line."""
 FOR_LAUNCHER = (
     Option(
         "--drafter", "MODEL|none", "Draft model for speculation.",

@@ -58,8 +58,8 @@ def _exposed(home: Home, setup: Setup, listen: Address) -> list[str]:
         "to other volunteers: all that you send through the page, the API or `dsd chat`. Send nothing private",
     ]
     if not listen.is_loopback:
-        ports = f"TCP port {listen.port}{' and that of the relay' * _relays(setup, listen)}"
-        mapping = ", which the router is asked to open by UPnP (--no-port-mapping)" * (not _is_on(setup, "no-port-mapping"))
+        ports = f"TCP port {listen.port}{' and that of the relay' if _relays(setup, listen) else ''}"
+        mapping = "" if _is_on(setup, "no-port-mapping") else ", which the router is asked to open by UPnP (--no-port-mapping)"
         exposed.append(f"to the network: {ports}{mapping}")
     host = chosen(setup, client_cli, "host") or "localhost"
     if not Address(host.strip("[]"), 0).is_loopback:

@@ -1,4 +1,4 @@
-"""What tests and benchmarks both run on: emulated stages, GPUs and networks, and whole swarms on a virtual clock.
+"""The test bed of tests and benchmarks: emulated stages, GPUs and networks, and whole swarms on a virtual clock.
 
 It imports neither of them, and is not installed with DSD.
 

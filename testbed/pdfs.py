@@ -69,7 +69,7 @@ def compressed_pdf(
     """
     resources = b"/Resources << /Font << /Font 3 0 R >> /XObject << /Picture 4 0 R >> >>"
     first_annotation, first_page = 7, 7 + len(annotations)
-    listed = b" ".join(b"%d 0 R" % number for number in [*[5] * bool(field), *range(first_annotation, first_page)])
+    listed = b" ".join(b"%d 0 R" % number for number in [*([5] if field else []), *range(first_annotation, first_page)])
     form = b"/AcroForm << /Fields [%b] >>" % listed if listed else b""
     size = b"/MediaBox [0 0 %d %d]" % (inherited_size or (595, 842))
     own_size, shared_size = (b"", size) if inherited_size else (size, b"")

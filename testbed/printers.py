@@ -19,7 +19,8 @@ def printed(source: Path, writer: str) -> bytes:
         profile, output = Path(folder, "profile"), Path(folder, f"{source.stem}.pdf")
         if writer == "chromium":
             arguments = ["--disable-gpu", "--disable-background-networking", f"--user-data-dir={profile}"]
-            arguments += ["--no-sandbox"] * (os.geteuid() == 0)  # Its sandbox refuses to run as root.
+            if os.geteuid() == 0:  # Its sandbox refuses to run as root.
+                arguments.append("--no-sandbox")
             arguments += ["--no-pdf-header-footer", f"--print-to-pdf={output}"]
         else:
             arguments = [f"-env:UserInstallation={profile.as_uri()}", "--infilter=HTML (StarWriter)"]

@@ -15,13 +15,13 @@ from typing import Any, Self
 from dsd_core.errors import DsdError
 
 KILL = getattr(signal, "SIGKILL", signal.SIGTERM)
-"""On Windows, SIGTERM kills."""
+"""The signal that kills, which on Windows is SIGTERM."""
 ENDS_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
-"""Before a command, this lets Linux kill it when the thread that has started it ends, even by SIGKILL."""
+"""This prefix lets Linux kill a command when the thread that has started it ends, even by SIGKILL."""
 STOP_SECONDS = 120.0
 """A process that has not ended this long after `stop` is killed, and its block fails. A node may drain for 100 s."""
 LAST_LINES = 3
-"""Of a log, in an error."""
+"""The number of a log's last lines that an error shows."""
 
 
 @contextmanager

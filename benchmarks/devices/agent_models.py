@@ -24,13 +24,13 @@ from testbed.emulation.wide_model import Q4_K_M
 TARGET_LAYERS, TARGET_CONTEXT = 48, 131_072
 DRAFTER_LAYERS, DRAFTER_CONTEXT = 16, 8192
 ATTENTION_INTERVAL = 4
-"""Of a hybrid's layers, every fourth attends, and the others are recurrent."""
+"""Every fourth layer of a hybrid attends, and the others are recurrent."""
 Q1_0 = 41
 BLOCK_VALUES, BLOCK_BYTES = TENSOR_TYPES[Q1_0].elements, TENSOR_TYPES[Q1_0].nbytes
 """The embedding has one bit per value, which keeps it small. A width is rounded up to whole blocks."""
 SCALE_BYTES = 2
 HEAD_SIZE = 8
-"""Of the one attention head. The target's KV cache then has 1.5 kB per token."""
+"""The size of the one attention head. The target's KV cache then has 1.5 kB per token."""
 QUANTISABLE_HEAD_SIZE = 64
 """The smallest head whose keys llama.cpp rotates and stores in q8_0, as it does a real model's."""
 CHANNELS, COMPUTED_LOGITS = 32, 4096
@@ -59,7 +59,7 @@ class AgentModels:
 
     @property
     def recurrent_layers(self) -> int:
-        return self.is_hybrid * (TARGET_LAYERS - TARGET_LAYERS // ATTENTION_INTERVAL)
+        return TARGET_LAYERS - TARGET_LAYERS // ATTENTION_INTERVAL if self.is_hybrid else 0
 
 
 @dataclass(frozen=True, slots=True)

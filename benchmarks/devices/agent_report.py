@@ -25,7 +25,7 @@ TIMES: dict[str, Callable[[Turn, Run, int], float]] = {
     "whole turn": lambda turn, run, stages: turn.ttft_ms + sum(turn.gaps_ms),
     "host per round": lambda turn, run, stages: host_ms_per_round(turn, run.pieces, stages),
 }
-"""Each gives a turn's milliseconds."""
+"""Each function gives a turn's milliseconds."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,12 +24,12 @@ MAX_PAID_DEPTH = 4096
 MIN_GROWTH_TOKENS, GROWTH_SHARE = 1500, 0.1
 """A conversation starts again once it has grown by both, so that a long race stays near its depth."""
 DEPTH_EXCESS, PREAMBLE_TOKENS = 1.03, 1000
-"""With the published files, tags lengthen a conversation by this factor, and the tools and the untimed turns add so much."""
+"""The factor by which the published files' tags lengthen a conversation, and the tokens of the tools and untimed turns."""
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """What each agent does in a run."""
+    """The work of each agent in a run."""
 
     turns: int
     result_tokens: int
@@ -63,7 +63,7 @@ class Contender:
     agents: Sequence[Agent]
     runs: list[Run] = field(default_factory=list)
     titles: Titles | None = None
-    """If given, another conversation makes an untimed request before each run."""
+    """Another conversation, if any, which makes an untimed request before each run."""
 
     async def fill(self, *, is_free: bool = True) -> None:
         """Prefill the conversations. If that `is_free`, it takes none of the GPUs' time, which may be minutes."""

@@ -38,7 +38,7 @@ class Bed:
     count: int
     uplink: Uplink
     cards: Cards | None = None
-    """Without them, the GPUs' memory has no limit."""
+    """The planned cards. Without them, the GPUs' memory has no limit."""
 
     @contextmanager
     def machines(self) -> Iterator[Machines]:

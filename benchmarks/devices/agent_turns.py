@@ -166,7 +166,9 @@ async def _start_gateways(name: str, bed: Bed, given: argparse.Namespace, stack:
     variants = [True, False] if given.without_late_inputs else [True]
     gateways = {}
     for has_late_inputs in variants:
-        label = "DSD" + f", {name}" * (given.targets != ["llama"]) + ", no late inputs" * (not has_late_inputs)
+        label = "DSD" if given.targets == ["llama"] else f"DSD, {name}"
+        if not has_late_inputs:
+            label += ", no late inputs"
         machines = stack.enter_context(bed.machines())
         gateways[label] = await stack.enter_async_context(start(machines, has_late_inputs=has_late_inputs))
     return gateways

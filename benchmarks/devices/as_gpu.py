@@ -16,9 +16,9 @@ from dsd_core.cli import command
 from dsd_core.network import cpu_tag
 
 CACHE_VARIABLE = "PLANNED_CACHE"
-"""If it is set, a node's stage is held to this `PlannedCache`, as a JSON list."""
+"""This variable holds a node's stage to a `PlannedCache`, given as a JSON list."""
 NO_LATE_INPUTS_VARIABLE = "NO_LATE_INPUTS"
-"""If it is set, a client sends no frame ahead of its inputs."""
+"""This variable keeps a client from sending a frame ahead of its inputs."""
 
 
 class PlannedCache(NamedTuple):

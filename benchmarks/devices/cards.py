@@ -27,24 +27,24 @@ UNLIMITED = "unlimited"
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """What a race needs of its cards."""
+    """A race's demands on its cards."""
 
     stages: int
     agents: int
     tokens: int
-    """Of all agents' conversations together."""
+    """The tokens of all agents' conversations together."""
     has_drafter: bool
     has_head: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Cards:
-    """What the planner makes of MODEL on some cards."""
+    """The planner's result for MODEL on some cards."""
 
     name: str
-    """As `dsd plan --machines` takes it."""
+    """The cards' name, as `dsd plan --machines` takes it."""
     caches: Sequence[PlannedCache]
-    """Those of the stages, in their order."""
+    """The stages' KV caches, in their order."""
 
     @classmethod
     def planned(cls, name: str, demand: Demand) -> "Cards":

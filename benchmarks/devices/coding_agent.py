@@ -37,9 +37,9 @@ class Turn:
     prompt_tokens: int
     uncached_tokens: int
     tokens: int
-    """Of the answer."""
+    """The number of tokens in the answer."""
     accepted_drafts: int
-    """As llama-server reports them, or else 0."""
+    """The accepted drafts as llama-server reports them, or else 0."""
     ttft_ms: float
     gaps_ms: Sequence[float]
     """The waits between the pieces of the answer."""
@@ -47,7 +47,7 @@ class Turn:
     """A reading of `time.monotonic`."""
     frames: int = 0
     late_frames: int = 0
-    """As in DSD's statistics, or else 0."""
+    """The frames with late inputs as in DSD's statistics, or else 0."""
 
     @property
     def tpot_ms(self) -> float:

@@ -29,7 +29,7 @@ from testbed.processes import ENDS_WITH_PARENT
 
 RPC_PORT = 50052
 PROBE = Work(turns=1, result_tokens=0, answer_tokens=48)
-"""Enough to time a round of drafts, and to warm a server up."""
+"""The least work that is enough to time a round of drafts, and to warm a server up."""
 SPARE_TOKENS = 8192
 """A slot's context beyond the filled depth, for the timed turns."""
 

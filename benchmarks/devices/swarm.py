@@ -78,7 +78,7 @@ async def swarm(machines: Machines, model: str, *, all_options: Sequence[str] = 
     """
     join, is_private = f"{machines.all[0].host.ip}:{PORT}", machines.internet.is_lan
     options = [["--layers", layers] for layers in spans(find_model(model).shape.num_layers, len(machines.all))]
-    options[0] += "--listen", f"0.0.0.0:{PORT}", *["--private"] * is_private
+    options[0] += "--listen", f"0.0.0.0:{PORT}", *(["--private"] if is_private else [])
     async with AsyncExitStack() as stack:
         nodes: list[Program] = []
         for machine, own in zip(machines.all, options, strict=True):

@@ -61,16 +61,16 @@ async def main(arguments: Sequence[str] | None = None) -> None:
 
 def follow(trace: Trace, cache: DraftCache, rule: ChoiceRule) -> None:
     """Look up the candidates for each token of a completion and commit it, as a session does."""
-    recall, tree = DraftCacheView(cache, rule), TokenTree()
+    view, tree = DraftCacheView(cache, rule), TokenTree()
     for token in trace.prompt:
         tree.commit(tree.add(tree.tip.id, token))
-    recall.read(tree.tokens)
+    view.read(tree.tokens)
     for verdict in trace.verdicts:
-        recall.after(tree, tree.tip)
-        recall.learn(tree, tree.tip, verdict)
-        recall.decide(tree.tip, verdict.choice)
+        view.after(tree, tree.tip)
+        view.learn(tree, tree.tip, verdict)
+        view.decide(tree.tip, verdict.choice)
         tree.commit(tree.add(tree.tip.id, verdict.choice))
-    recall.end(tree.tokens)
+    view.end(tree.tokens)
 
 
 def fit(samples: Sequence[tuple[Evidence, TokenId]]) -> dict[str, float]:

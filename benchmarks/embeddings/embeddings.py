@@ -38,7 +38,7 @@ WORDS = """the a of and in on with from ship harbour sailor storm lighthouse tid
 carries waits repairs crosses measures reaches quickly northern wooden heavy seventeen navigation provisions"""
 PASSAGE_WORDS = (12, 36)
 AT_ONCE = 0
-"""In place of a request's size: each passage has its own request, and all are sent at once."""
+"""This request size means that each passage has its own request, and that all are sent at once."""
 START_SECONDS = 60
 
 

@@ -29,7 +29,7 @@ from dsd_core.prefix_cache.history import PromptHistory
 from dsd_node.stage.prefix_cache import MAX_CACHED_PREFIXES
 
 CACHE_TOKENS = 145_000
-"""What the default of 20 GiB on disk holds of Qwen3-8B."""
+"""The tokens of Qwen3-8B that the default of 20 GiB on disk holds."""
 HYBRID_STATE_TOKENS = 2400
 """The tokens whose KV cache takes as much memory as a hybrid's recurrent state: 150 MB, at 64 kB each."""
 HISTORY_SECONDS = 1800.0

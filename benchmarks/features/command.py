@@ -95,7 +95,7 @@ async def _run(rig: Rig, row: Row, size: int, *, is_rival: bool = False) -> Run:
         await row.job(run)
     except Exception as error:  # A timeout or an answer of another shape must not lose the later rows.
         cause = error if isinstance(error, WrongResult) else repr(error)
-        raise WrongResult(f"at {size} {row.unit}{' of llama-server' * is_rival}: {cause}") from None
+        raise WrongResult(f"at {size} {row.unit}{' of llama-server' if is_rival else ''}: {cause}") from None
     return run
 
 

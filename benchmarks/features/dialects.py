@@ -1,4 +1,4 @@
-"""How each HTTP API spells the same chat."""
+"""The same chat in the format of each HTTP API."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -12,7 +12,7 @@ from dsd_client.processing.output.answer_reserve import answer_reserve
 MESSAGE_WORDS = 15
 TEXT = {"type": "string"}
 CALL_TOKENS = 64
-"""More than the model needs for a call, besides its argument."""
+"""An upper bound on the tokens of a call, besides its argument."""
 ARGUMENT_TYPES: tuple[Json, ...] = (
     TEXT, {"type": "integer", "minimum": 1, "maximum": 100}, {"enum": ["open", "closed"]}, {"type": "array", "items": TEXT},
 )  # fmt: skip
@@ -49,7 +49,7 @@ def token_limit(kind: str, tokens: int) -> int:
     """Return the limit under which the model writes so many tokens of `text`, of `reasoning` or of a `call`'s argument."""
     if kind == "reasoning":
         return next(limit for limit in itertools.count(tokens) if limit - answer_reserve(limit) >= tokens)
-    return tokens + CALL_TOKENS * (kind == "call")
+    return tokens + CALL_TOKENS if kind == "call" else tokens
 
 
 def record(members: Json) -> Json:
@@ -70,7 +70,7 @@ SCHEMAS: dict[str, Callable[[str, int], Json]] = {
     "anyOf": lambda name, count: record({name: {"anyOf": _tagged(name, count)}}),
     "oneOf": lambda name, count: record({name: {"oneOf": _tagged(name, count)}}),
 }
-"""Each takes a name that makes the schema new to the caches, and a size."""
+"""Each function takes a name that makes the schema new to the caches, and a size."""
 SCRIPTS: dict[str, Callable[[Run], str]] = {
     "english": lambda run: run.prose(run.size // 4)[: run.size],
     "chinese": lambda run: "".join(run.random.choices("的一是不了人我在有他这中大来上，。", k=run.size)),

@@ -12,7 +12,7 @@ from benchmarks.features.rig import Run
 
 STREAMED = 100, "tokens"
 TEXTS = 20, "texts"
-"""Enough for the warm-up to include an encoder's one speed test, which its first large pass starts."""
+"""So many texts are enough for the warm-up to include an encoder's one speed test, which its first large pass starts."""
 ONCE = 0, ""
 """The size of a job that has none."""
 

@@ -15,7 +15,7 @@ COPIES = 20
 
 class Card(Protocol):
     device: str
-    """Its name for `--device`."""
+    """The card's name for `--device`."""
     name: str
     total_bytes: int
 

@@ -80,7 +80,7 @@ async def _run(names: Sequence[str], given: argparse.Namespace) -> list[Section]
 
 
 async def _run_step(name: str, given: argparse.Namespace) -> list[Check]:
-    """Each step has a process of its own, which takes its memory of the card and any crash with it."""
+    """Run a step in a process of its own, which takes its memory of the card and any crash with it."""
     logs, models = given.folder / "logs" / name, given.folder / "models"
     shutil.rmtree(logs, ignore_errors=True)
     logs.mkdir(parents=True)

@@ -24,17 +24,17 @@ from dsd_engine.llama_cpp.ipc.process import WORKER_MODULE
 from testbed.machines.homes import free_port
 
 CACHE_BYTES = 3 * GIB
-"""What the node gets beyond its weights. A long prompt fills most of it."""
+"""The memory that the node gets beyond its weights. A long prompt fills most of it."""
 UNPLANNED_BYTES = GIB + CONTEXT_BYTES
 """A node leaves 1 GiB of a card out of its plan, after the driver has taken its own."""
 CONTEXT_SHARE = 0.9
-"""Of the context, for the long prompt."""
+"""The share of the context that the long prompt fills."""
 SHORTER = 8
-"""On a full card, a prompt has this fraction of the long one's tokens, since weights in host memory slow the prefill."""
+"""A prompt on a full card has this fraction of the long one's tokens, since weights in host memory slow the prefill."""
 LAST_FREE_BYTES, FULL_SECONDS = 50 << 20, 15.0
 """The other program leaves so much, for at most so long."""
 SMALL_CARD_SHARE = 0.7
-"""Of the weights. A node that finds only so much free, and its margin, has to spill to host memory."""
+"""A share of the weights. A node that finds only so much free, and its margin, has to spill to host memory."""
 KILLED_ANSWER_FACTOR = 4
 """The answer is this much longer than others, so that it is still under way when the worker has died."""
 POLL_SECONDS = 0.05

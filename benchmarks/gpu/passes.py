@@ -18,7 +18,7 @@ from dsd_engine.model.output_error import TOLERANCE, relative_error
 from dsd_engine.pytorch.span import Span as TorchSpan
 
 PROMPT_TOKENS = 1100, 300, 40
-"""Of the sessions that are compared. Attention kernels change at 1,024 slots."""
+"""The prompt lengths of the sessions that are compared. Attention kernels change at 1,024 slots."""
 PASSES = (1, 0, 0), (1, 1, 1), (4, 0, 0), (0, 16, 0), (4, 2, 1), (1, 0, 100)
 """The rows that each of these sessions has in a pass: alone, batched, and decode beside a prefill."""
 ROUNDS = 3

@@ -1,4 +1,4 @@
-"""What a step works with: the card, the models for it, and machines on which to run programs."""
+"""The equipment of a step: the card, the models for it, and machines on which to run programs."""
 
 import hashlib
 import os

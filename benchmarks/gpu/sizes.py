@@ -14,16 +14,16 @@ MIN_CARD_BYTES = 11 * GIB
 """A card of 12 GB has a little more."""
 DESKTOP_BYTES = GIB
 CONTEXT_BYTES = GIB // 2
-"""What the driver takes for each process that uses the card."""
+"""The memory that the driver takes for each process that uses the card."""
 SPARE_BYTES = GIB
 """The least that a PyTorch stage or drafter gets beyond its weights, for its KV cache and its graphs."""
 PC_SPARE_BYTES = int(1.9 * GIB)
-"""What each of the README's PCs has beyond half of the 27B."""
+"""The memory that each of the README's PCs has beyond half of the 27B."""
 
 LLAMA_8B = HollowModel("llama", LLAMA3, 32, 4096, 32, 8, 128, 14_336, 131_072)
 LLAMA_1B = MODELS["Llama-3.2-1B"]
 QWEN_27B = replace(MODELS["Qwen3.5-27B-MTP"], vocabulary=replace(QWEN35, template=CHAT_TEMPLATE))
-"""Its template opens no reasoning, which a random model would never close."""
+"""This model's template opens no reasoning, which a random model would never close."""
 LLAMA_DEVIATION, QWEN_DEVIATION = 7.0, 8.75
 """The deviation of the embedding, over the root of the number of layers, with which their disturbance grows."""
 SHARP_ATTENTION = 3.0
@@ -98,7 +98,7 @@ def _pair(target: HollowModel, drafter: HollowModel) -> tuple[Checkpoint, Checkp
 
 
 def _sensitive(model: HollowModel) -> Checkpoint:
-    """Its embedding is as small as what a layer adds, and its vocabulary keeps the CPU's reference short."""
+    """Return a checkpoint whose embedding is as small as what a layer adds. Its vocabulary keeps the CPU's reference short."""
     shape = replace(model, layers=2, vocabulary=MINIATURE)
     share = model.width / LLAMA_8B.width
     return Checkpoint(shape, share**2 / 2, model.width, SHARP_ATTENTION / share)

@@ -21,7 +21,7 @@ class Step:
     title: str
     perform: Callable[[Rig], Coroutine[Any, Any, None] | None]
     deadline_seconds: float
-    """About three times what it should take."""
+    """The deadline is about three times what the step should take."""
 
 
 STEPS = {

@@ -26,7 +26,10 @@ Start = Callable[[], AbstractAsyncContextManager[Server]]
 
 DSD = "DSD"
 FIRST_SHARE = 35 / 64
-"""Of the layers, as `dsd plan` splits the 27B for two such PCs. It is fixed, since one PC could hold a smaller model alone."""
+"""The first PC's share of the layers, as `dsd plan` splits the 27B for two such PCs.
+
+It is fixed, since one PC could hold a smaller model alone.
+"""
 RPC_DRAFTS = 2, 4
 """RPC's draft length is fixed at its start, so two compete."""
 RPC_PORT, RPC_CONTEXT = 50052, 8192
@@ -113,7 +116,7 @@ def _lan(rig: Rig) -> Iterator[tuple[Internet, list[Machine]]]:
 
 @asynccontextmanager
 async def _dsd(rig: Rig, model: Path) -> AsyncIterator[Server]:
-    """Each PC has as much memory beyond half of the weights as a card of 12 GB has."""
+    """Start DSD on both PCs. Each has as much memory beyond half of the weights as a card of 12 GB has."""
     layers = rig.sizes.hybrid.layers
     cut = round(FIRST_SHARE * layers)
     memory = rig.sizes.hybrid_bytes // 2 + PC_SPARE_BYTES

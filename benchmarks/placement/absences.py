@@ -43,7 +43,7 @@ LONG: tuple[tuple[Spare, Absence], ...] = (
     ("replica", Absence("power cut", math.inf)),
     ("free", Absence("power cut", math.inf)),
 )
-"""Each gets a swarm of its own, since a failover leaves the conversation cached twice."""
+"""Each case gets a swarm of its own, since a failover leaves the conversation cached twice."""
 STAY_SECONDS = 7200.0
 
 

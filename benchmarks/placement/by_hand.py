@@ -52,8 +52,9 @@ def _describe(found: Forecast | None, by_hand: ByHand) -> str:
     layouts = [stage.plan.layout for stage in found.stages]
     experts = sum(max(0, layout.host_layers - layout.cpu_layers) for layout in layouts)
     on_cpu = sum(layout.cpu_layers for layout in layouts)
-    words = ["+".join(str(len(layout.span)) for layout in layouts), f"E{experts}" * bool(experts), f"C{on_cpu}" * bool(on_cpu)]
-    words += [f"{found.context // 1000}k", "H" * found.has_head + "D" * found.has_drafter]
+    words = ["+".join(str(len(layout.span)) for layout in layouts), f"E{experts}" if experts else ""]
+    words.append(f"C{on_cpu}" if on_cpu else "")
+    words += [f"{found.context // 1000}k", ("H" if found.has_head else "") + ("D" if found.has_drafter else "")]
     plan, seconds = " ".join(filter(None, words)), token_seconds(found)
     if math.isinf(by_hand.seconds):
         return f"{plan}; {1000 * seconds:.1f}/no"

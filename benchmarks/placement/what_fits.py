@@ -109,7 +109,7 @@ class Report:
 
     @property
     def row(self) -> str:
-        title = f"`{self.model}`{' with its head' * self.drafts} on `{self.home}`"
+        title = f"`{self.model}`{' with its head' if self.drafts else ''} on `{self.home}`"
         return _row(title, [_rate(self.plan), str(self.tokens_per_second)])
 
 

@@ -13,7 +13,7 @@ MB = 10**6
 @dataclass(frozen=True, kw_only=True)
 class SizedModel(FakeModel):
     size: ModelSize
-    """In MB, with the KV cache of the shortest context."""
+    """The size in MB, with the KV cache of the shortest context."""
 
     @cached_property
     def parts(self) -> ModelParts:

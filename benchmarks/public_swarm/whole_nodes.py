@@ -1,4 +1,4 @@
-"""The same volunteers as whole nodes on the virtual clock, which measure, gossip, list and compute by themselves.
+"""The volunteers of `volunteers.py` as whole nodes on the virtual clock, which measure, gossip, list and compute by themselves.
 
 The virtual network has no NAT and no detours, and the model is so narrow that its rows and LM head take no time. The simplified
 swarm that it is compared with gets the same conditions.

@@ -1,4 +1,4 @@
-"""Where a change in the length of relaxed answers comes from: longer sentences, or more of them."""
+"""Finds where a change in the length of relaxed answers comes from: longer sentences, or more of them."""
 
 from collections.abc import Sequence
 

@@ -1,4 +1,4 @@
-"""What adaptive acceptance gains in speed and costs in quality, on real models and without a network.
+"""Measures what adaptive acceptance gains in speed and costs in quality, on real models and without a network.
 
     python -m benchmarks real_models quality --data DIR
 
@@ -66,7 +66,7 @@ async def main(arguments: Sequence[str]) -> None:
         [Answer(each, *known[rule], pair, Zones(texts, each.tokens), target, given.tokens) for rule in rules]
         for each in prompts
     ]
-    name = str(pair_names(given)).replace(" ", "_") + "_int8" * given.int8
+    name = str(pair_names(given)).replace(" ", "_") + ("_int8" if given.int8 else "")
     load = partial(load_batched, precision="int8") if given.int8 else load_whole
     with closing(Recording(given.out / f"{name}.sqlite")) as recording:
         for finished, passes in groupby(finish_all(load, groups, recording)):

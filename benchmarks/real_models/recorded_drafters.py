@@ -74,7 +74,7 @@ class _OpenGuesser(TranslatingGuesser):
 
 
 class TranslatedDrafter:
-    """Like `Drafter`, for a model with another tokenizer. `guess` raises MissingPosition, and is then called again."""
+    """A `Drafter` for a model with another tokenizer. `guess` raises MissingPosition, and is then called again."""
 
     rows_per_token = 3
     """A token of the target may be several of the model's, and each merge or look ahead leaves a row behind."""

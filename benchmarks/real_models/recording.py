@@ -1,4 +1,4 @@
-"""What models computed after each prefix, kept in a file, and the batches that compute what is missing.
+"""The models' outputs after each prefix, kept in a file, and the batches that compute what is missing.
 
 Entries do not depend on the acceptance rule. So an interrupted run resumes, and a changed rule computes only new texts.
 """

@@ -86,7 +86,7 @@ class Pipeline:
     def _text(self, trial: Trial) -> Acceptance:
         if self.wrong_tokens:
             return _with_wrong_drafts(acceptance(trial.rate, seed=1 + trial.seed), self.wrong_tokens)
-        text = _with_wrong_drafts(trial.text(), TEXT_TOKENS * self.is_drafter_wrong)
+        text = _with_wrong_drafts(trial.text(), TEXT_TOKENS if self.is_drafter_wrong else 0)
         if self.confidence is not None:
             return Acceptance(text.ranks, [self.confidence] * len(text.ranks), [self.confidence])
         return text
@@ -147,7 +147,7 @@ class Replicas:
         cell = Cell(stages=1, delay=trial.delay, draft=REPLICA_DRAFT_MS, launch=REPLICA_PASS_MS, node=0.0)
         flat = CostCurve(tuple((rows, REPLICA_PASS_MS / 1000) for rows in (1, 64)))
         costs = PipelineCosts((flat,), network_seconds=2 * trial.delay / 1000)
-        text = _with_wrong_drafts(trial.text(), TEXT_TOKENS * self.is_drafter_wrong)
+        text = _with_wrong_drafts(trial.text(), TEXT_TOKENS if self.is_drafter_wrong else 0)
         return World(Streaming(), cell, text, lanes=4, costs=costs).run(trial.tokens).milliseconds
 
 

@@ -16,7 +16,7 @@ def prompt_of(data: Path, kind: str, index: int) -> str:
         problems = read_records(data, "humaneval")
         if kind == "code":
             return f"Complete this function.\n```python\n{problems[index]['prompt']}```"
-        problem = problems[-1 - index]  # The draft cache would remember a function that `code` has used.
+        problem = problems[-1 - index]  # The draft cache would hold a function that `code` has used.
     except IndexError:
         raise UsageError(f"{data} has no {kind} prompt number {index}", "lower --first or --prompts") from None
     source = problem["prompt"] + problem["canonical_solution"]

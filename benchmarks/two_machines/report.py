@@ -17,7 +17,7 @@ DSD, PLAIN = "DSD", "DSD plain"
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """What all systems are asked in turn. `kind` is that of the prompt."""
+    """A request that all systems get in turn. `kind` is that of the prompt."""
 
     kind: str
     index: int

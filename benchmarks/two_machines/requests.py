@@ -41,7 +41,7 @@ class Timing:
     text: str
     steal: float
     stats: dict[str, Any]
-    """What the server says about the request."""
+    """The server's statistics of the request."""
 
 
 def measure(

@@ -35,7 +35,7 @@ CABLE_MBIT = 1000
 MIN_DRAFT_PROBABILITY = 0.6
 """llama-server's drafter stops before a less likely token."""
 NO_SAVED_PROMPTS = "--cache-ram", 0
-"""By default, llama-server fetches the previous request's KV cache from the RPC servers before it starts on another subject.
+"""Without this option, llama-server fetches the previous request's KV cache from the RPC servers before another subject.
 Between two homes, that took twice as long as the prefill, and no request here continues an earlier one."""
 
 _ports = count(5000)
@@ -44,11 +44,11 @@ _ports = count(5000)
 @dataclass(frozen=True, slots=True)
 class Machine:
     namespace: str
-    """It is "" for this machine's own network."""
+    """The network namespace, or "" for this machine's own network."""
     ip: str
     cores: Sequence[int]
     folder: Path
-    """It holds the machine's data and logs."""
+    """The folder of the machine's data and logs."""
     variables: Mapping[str, str] = field(default_factory=dict)
     """The environment variables of all its programs."""
 
@@ -189,7 +189,10 @@ class Rival:
         return pair[1:] if self.remote_layers else ()
 
     def split_options(self) -> list[object]:
-        """With layers, the first machine keeps the LM head, so that no logits cross the link."""
+        """Return the options that split the model.
+
+        With layers, the first machine keeps the LM head, so that no logits cross the link.
+        """
         if self.remote_layers is None:
             return ["-sm", "tensor", "-ngl", "all", "-fa", "on"]
         if not self.remote_layers:

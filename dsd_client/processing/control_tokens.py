@@ -69,7 +69,7 @@ class ControlTokens:
         """
         first, *rest = self.quoted.split(text)
         # A page about chat templates has thousands of parts, and each call may go to another process.
-        parts = _continued([first] * continues + rest[1::2], target.encode_each)
+        parts = _continued([first, *rest[1::2]] if continues else rest[1::2], target.encode_each)
         as_text = {quoted: _spelled(target.tokenizer, quoted, self.numbers[quoted]) for quoted in set(rest[::2]) if quoted}
         tokens = list(parts.get(first, ())) if continues else target.encode(first, add_special_tokens=add_special_tokens)
         for quoted, following in zip(rest[::2], rest[1::2], strict=True):

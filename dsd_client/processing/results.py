@@ -20,11 +20,11 @@ class DraftRecord:
     token: int
     choice: int
     rank: int
-    """Its place among the drafts for that position, where 0 is the drafter's first."""
+    """The draft's place among the drafts for that position, where 0 is the drafter's first."""
     confidence: float
     """The drafter's estimated probability that the target chooses it."""
     importance: float | None
-    """What the request's signal returned for it, from 0 to 1. None if the last stage sent no top tokens."""
+    """The draft's importance by the request's signal, from 0 to 1. None if the last stage sent no top tokens."""
     gap: float | None
     """How far its score is below the choice's, in nats of noise-perturbed logits. None outside the target's top tokens."""
     fate: Fate
@@ -46,7 +46,7 @@ class Token:
     log_prob: float | None = None
     top: tuple[Candidate, ...] = ()
     drift: float = 0.0
-    """For a token from relaxed acceptance, its gap to the target's own choice, in nats of noise-perturbed logits."""
+    """A relaxed token's gap to the target's own choice, in nats of noise-perturbed logits."""
     is_forced: bool = field(default=False, kw_only=True)
     """Whether DSD wrote the token in the model's place, to close its reasoning."""
     drafts: tuple[DraftRecord, ...] = field(default=(), kw_only=True)
@@ -173,17 +173,17 @@ class Stats:
     """The speed after the first token that the policy predicted; 0 without speculation, and with a fixed draft length."""
 
     late_frames: int = field(default=0, kw_only=True)
-    """Those of `frames` that travelled ahead of their inputs, which the stages' workers then supplied to each other."""
+    """The number of `frames` that travelled ahead of their inputs, which the stages' workers then supplied to each other."""
 
     cache_miss: str = ""
     """Why much of the caller's earlier text was prefilled again, or "": "prompt_changed", "settings_changed", "evicted" or
     "pipeline_moved"."""
 
     prompt_changed_at: int | None = None
-    """After either change, the index of the first token that differs from the caller's earlier prompt."""
+    """The index of the first token that differs from the caller's earlier prompt, if the prompt or the settings changed."""
 
     cache_note: str = ""
-    """The same in words, such as "the prompt changed at token 812"."""
+    """The cause of the cache miss in words, such as "the prompt changed at token 812"."""
 
     decode_tokens_per_second: float = 0.0
     """The speed after the first token, so without queueing and prefill; 0 if the whole completion came at once."""
@@ -192,7 +192,10 @@ class Stats:
     """An estimate of how much longer the completion would have taken, had its `relaxed` drafts been rejected."""
 
     relaxed_note: str = field(default="", kw_only=True)
-    """It says what relaxing did ("12 tokens relaxed, about 1.1 s saved") or why it did nothing, and is "" without it."""
+    """A note that says what relaxing did ("12 tokens relaxed, about 1.1 s saved") or why it did nothing.
+
+    It is "" without relaxing.
+    """
 
     reasoning_closed: bool = field(default=False, kw_only=True)
     """Whether DSD closed the reasoning, to leave room for the answer before the token limit or the context's end."""

@@ -9,10 +9,13 @@ from dsd_launcher.agents.claude_files import managed_settings, section, users_se
 
 SWITCH_PREFIX = "CLAUDE_CODE_USE_"
 PROVIDERS = ("BEDROCK", "VERTEX", "FOUNDRY", "MANTLE", "ANTHROPIC_AWS", "ANTHROPIC_GOOGLE_CLOUD", "GATEWAY")
-"""Those of version 2.1.358. Any other switch with SWITCH_PREFIX counts as a later provider, unless it is in LOCAL_SWITCHES."""
+"""The providers of Claude Code 2.1.358.
+
+Any other switch with SWITCH_PREFIX counts as a later provider, unless it is in LOCAL_SWITCHES.
+"""
 LOCAL_SWITCHES = ("CLAUDE_CODE_USE_POWERSHELL_TOOL", "CLAUDE_CODE_USE_NATIVE_FILE_SEARCH")
 SOCKET_VARIABLE = "ANTHROPIC_UNIX_SOCKET"
-"""It sends all requests to a socket, whatever their URL."""
+"""This variable sends all requests to a socket, whatever their URL."""
 NO_UPLOADS = {"remoteControlAtStartup": False, "autoUploadSessions": False}
 """The settings that would copy each conversation to its makers' servers."""
 

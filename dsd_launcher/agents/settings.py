@@ -1,4 +1,4 @@
-"""How each coding agent is pointed at a gateway for one run. The key is never on a command line, which others can read."""
+"""Points each coding agent at a gateway for one run. The key is never on a command line, which others can read."""
 
 import json
 import os
@@ -16,7 +16,7 @@ from dsd_launcher.agents.claude_routing import NO_UPLOADS, routing_variables, us
 KEY_VARIABLE = "DSD_AGENT_KEY"
 OPENCODE_VARIABLE = "OPENCODE_CONFIG_CONTENT"
 MAX_OUTPUT_TOKENS = 32_000
-"""What the agents keep free for an answer by default, even in a context that is hardly longer."""
+"""The tokens that the agents keep free for an answer by default, even in a context that is hardly longer."""
 SILENCE_MS = 30 * 60 * 1000
 """How long a stream may be silent before the agent sends its request again. Claude Code accepts no more."""
 SUBAGENT_WAIT_MS = 24 * 60 * 60 * 1000

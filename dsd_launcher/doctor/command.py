@@ -32,7 +32,7 @@ REPORT_FILE = "doctor-report.md"
 def examine_instance(instance: Instance, *, as_json: bool) -> None:
     """Examine a `dsd up` or a plain node with its saved options. Exits with 1 if something is wrong. Raises UsageError."""
     if not isinstance(instance, Home):
-        arguments = ["doctor", f"--data-dir={instance.directory}", *["--json"] * as_json]
+        arguments = ["doctor", f"--data-dir={instance.directory}", *(["--json"] if as_json else [])]
         node_cli.main(arguments, prog_name="dsd", standalone_mode=False, windows_expand_args=False, obj=examine_node)
     elif setup := instance.read_setup():
         require_valid_options(setup.options)

@@ -24,7 +24,7 @@ from dsd_node.commands.findings import Finding, Level
 from dsd_node.reachability.announced_address import WITHOUT_PORTS, dns_advice, doubt_of, is_behind_cgnat, is_numeric_public
 
 FULL_DISK_BYTES, LOW_DISK_BYTES = GIB // 16, GIB
-"""Below the first, DSD may fail to save its state. Below the second, it cannot store two more layers of a large model."""
+"""The free space below which DSD may fail to save its state, and below which two more layers of a large model do not fit."""
 SLOW_FACTOR, SLOW_SECONDS = 4.0, 0.1
 """A bottleneck is a fault if it takes this many times as long as the other stages together, and long enough to be felt."""
 
@@ -260,7 +260,7 @@ def _paths(facts: Facts) -> Iterator[Finding]:
     if not any(record.peer == facts.peer for record in swarm.present):
         for member in (each for each in swarm.members if each.error is None):
             says = f"{member.round_trip_seconds * 1000:.0f} ms to {machine_name(member.record)}"
-            yield Finding("path", Level.OK, says + ", relayed" * member.is_relayed, facts.name)
+            yield Finding("path", Level.OK, f"{says}, relayed" if member.is_relayed else says, facts.name)
 
 
 def _working_path(one: PeerRecord, other: PeerRecord) -> Finding:
@@ -271,7 +271,8 @@ def _working_path(one: PeerRecord, other: PeerRecord) -> Finding:
         return Finding("path", Level.OK, says)
     if other.handle in one.nat.relayed or one.handle in other.nat.relayed:
         return Finding("path", Level.NOTE, f"{says}, but through a relay; enable UPnP or forward a port in one of their homes")
-    return Finding("path", Level.OK, says + ", directly" * (other.handle in one.nat.direct or one.handle in other.nat.direct))
+    is_direct = other.handle in one.nat.direct or one.handle in other.nat.direct
+    return Finding("path", Level.OK, f"{says}, directly" if is_direct else says)
 
 
 def _relays(facts: Facts) -> Iterator[Finding]:
@@ -343,5 +344,5 @@ def _bottleneck(facts: Facts) -> Iterator[Finding]:
         says = f"its {part} takes {seconds * 1000:.0f} ms of a round, and the other stages {rest_seconds * 1000:.0f} ms"
         # A machine that holds most of the layers may well take most of the time.
         is_slow = seconds > max(SLOW_SECONDS, SLOW_FACTOR * rest_seconds * max(1, layers / (num_layers - layers)))
-        advice = "; run `dsd doctor` there, or add a machine that takes its layers" * is_slow
+        advice = "; run `dsd doctor` there, or add a machine that takes its layers" if is_slow else ""
         yield Finding("bottleneck", Level.WARNING if is_slow else Level.OK, says + advice, machine_name(records[peer]))

@@ -56,12 +56,12 @@ class SwarmFacts:
 @dataclass(frozen=True, slots=True)
 class Facts:
     start_command: str
-    """In backticks."""
+    """The command that starts the instance, in backticks."""
     is_founder: bool
     release: str
     """The installed release, which a running node may predate."""
     state: LauncherState | None
-    """None unless it runs."""
+    """The instance's state, or None unless it runs."""
     free_bytes: Mapping[str, int]
     """The free space for each directory that DSD writes to."""
     checks: Sequence[Finding] = ()

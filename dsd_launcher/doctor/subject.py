@@ -33,7 +33,7 @@ class Subject:
     """Where its report goes."""
     start_command: str = "`dsd up`"
     state: LauncherState | None = None
-    """None unless it runs."""
+    """The instance's state, or None unless it runs."""
     fallback: str | None = None
     """The running node's note on its build of llama.cpp, if it publishes one."""
     has_service: bool = False
@@ -68,7 +68,10 @@ def of_home(home: Home, setup: Setup, state: LauncherState | None) -> Subject:
 
 
 def of_plain_node(config: NodeConfig, options: Options, running: NodeState | None) -> Subject:
-    """Without the state of a `running` node, this is a trial of a start with these settings. Raises UsageError."""
+    """Describe a plain node.
+
+    Without the state of a `running` one, this is a trial of a start with these settings. Raises UsageError.
+    """
     setup = Setup((), config.model, options={flag: as_text(value) for flag, value in options.items() if flag != "model"})
     subject = Subject(config, setup, config.data_dir, "`dsd-node start`", checks_model=True, checks_port=True)
     if config.data_dir is None:

@@ -31,13 +31,13 @@ PATHS = frozenset({
     *("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE", "OTEL_EXPORTER_OTLP_CERTIFICATE"),
     *("DSD_DATA_DIR", "DSD_API_KEYS", "DSD_LLAMA_LIBRARY"),
 })  # fmt: skip
-"""Each names one file or directory, which need not exist yet."""
+"""Each of these variables names one file or directory, which need not exist yet."""
 PATH_LISTS = frozenset({
     *("PATH", "PYTHONPATH", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH", "DYLD_FALLBACK_LIBRARY_PATH", "SSL_CERT_DIR"),
     *("VK_ICD_FILENAMES", "VK_DRIVER_FILES", "VK_ADD_DRIVER_FILES", "VK_LAYER_PATH", "OCL_ICD_FILENAMES"),
 })  # fmt: skip
 NAMES_OR_PATHS = frozenset({"DSD_MODEL", "DSD_DRAFTER", "DSD_DRAFT_HEAD", "DSD_CHAT_TEMPLATE", "DSD_MMPROJ"})
-"""Each is a path only if that exists, and otherwise a name on the hub or one of KEYWORDS."""
+"""Each of these variables is a path only if that exists, and otherwise a name on the hub or one of KEYWORDS."""
 KEYWORDS = ("auto", "off", "none")
 FOREIGN_SECRET = re.compile(r"(?!DSD_|HF_|HUGGING|OTEL_).*_(KEY|TOKEN|SECRET|PASSWORD)")
 """Other programs' credentials share prefixes with the libraries, as NVIDIA_API_KEY does."""

@@ -49,7 +49,7 @@ def upgrade(home: Home, named: str | None, *, yes: bool) -> None:
     if is_same:
         show(f"{source} has nothing newer; {start} starts DSD {new_version}, and `dsd upgrade SOURCE` takes another source")
         return
-    setup = [sys.executable, "-I", "-m", "dsd_node", "setup", *["--yes"] * yes]
+    setup = [sys.executable, "-I", "-m", "dsd_node", "setup", *(["--yes"] if yes else [])]
     if subprocess.run(setup).returncode:
         show("the build of llama.cpp was not updated; to try again, run `dsd setup`")
     show(f"upgraded to DSD {new_version}; {start} starts it")

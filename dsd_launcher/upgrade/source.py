@@ -1,4 +1,4 @@
-"""Where an installation comes from: a checkout, a git repository or a wheel.
+"""The source of an installation: a checkout, a git repository or a wheel.
 
 pip and uv record that in the package's direct_url.json (PEP 610). The installer and an upgrade build from a temporary copy, so
 they correct the record afterwards. install.sh runs this module for that, with the source and the copy as arguments.

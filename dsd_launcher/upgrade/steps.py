@@ -9,7 +9,7 @@ from dsd_core.errors import DsdError
 from dsd_core.system.proxies import environment_for_tools, without_credentials
 
 STEP_SECONDS = 4 * 3600.0
-"""Enough for PyTorch's GPU build at 2 Mbit/s."""
+"""The time limit of a step, which is enough for PyTorch's GPU build at 2 Mbit/s."""
 
 
 class UpgradeFailed(DsdError):

@@ -49,7 +49,7 @@ class Machines:
     slow_from: int | None = None
     """The token from which the second stage is slowed."""
     weather: Weather = CALM
-    """Its `jitter` also varies the time of each pass."""
+    """The weather's `jitter` also varies the time of each pass."""
 
 
 class CpuWorld(World):

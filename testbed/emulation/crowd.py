@@ -48,6 +48,6 @@ class _Member(CpuWorld):
 
         def computed() -> None:
             waiting = sum(each._lanes[lane][number].busy for each in crowd.members if each is not self and not each._finished)
-            self._pass_on(lane, number, frame, time.plus(seconds, waiting * crowd.reporting))
+            self._pass_on(lane, number, frame, time.plus(seconds, waiting if crowd.reporting else 0))
 
         self._at(crowd.free_at[number], computed)

@@ -21,9 +21,9 @@ class Gpus:
     """A factor on all times."""
     rebuild_share: float = 0.0
     attention: PassTimes = field(default_factory=dict)
-    """These two are as in `Profile`, whose own are charged only if they are given here."""
+    """`rebuild_share` and `attention` are as in `Profile`, whose own are charged only if they are given here."""
     recurrent_layers: int = 0
-    """Those of the target's layers that share STATE_BYTES. The others share the time of attention."""
+    """The number of the target's layers that share STATE_BYTES. The others share the time of attention."""
     kv_values: int = 0
     """The real model's keys and values per token. They price the KV cache's copies and conversions, which are free at 0."""
 

@@ -49,9 +49,9 @@ class Profile:
     target: PassTimes
     drafter: PassTimes
     attention: PassTimes = field(default_factory=dict)
-    """What `ATTENTION_CELLS` cells of KV cache add to a pass of the target, by the rows that attend to them."""
+    """The time that `ATTENTION_CELLS` cells of KV cache add to a pass of the target, by the rows that attend to them."""
     rebuild_share: float = 0.0
-    """What a pass that cannot reuse its graph takes in addition, as a share of a one-row pass."""
+    """The extra time of a pass that cannot reuse its graph, as a share of a one-row pass."""
     bytes_per_second: float = 750e9
     """The speed of its memory, at which it reads and writes recurrent states."""
     head_ms: float | None = None

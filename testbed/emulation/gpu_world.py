@@ -42,9 +42,9 @@ class HostWork:
     draft_branch: float = 0.2
     head_step: float = 0.7
     new_graph: float = 0.0
-    """What a stage spends on building a graph for a pass that differs from the one before."""
+    """The time that a stage spends on building a graph for a pass that differs from the one before."""
     draft_graph: float = 0.0
-    """The same for the draft model."""
+    """The time that the draft model spends on building a new graph."""
     row: float = 0.0
     """The time that each further row adds to a stage's work around a pass: its coding, its mask and its logits."""
     unprobed_hop: float = 0.0
@@ -56,7 +56,7 @@ class HostWork:
 
 
 FREE_HOST = HostWork(0.05, 0.0, 0.01, 0.0, 0.0, 0.0, 0.0)
-"""Only the wire's time is left."""
+"""A host that costs only the wire's time."""
 SLOW_HOST = HostWork(hop=2.0, around_pass=2.0, draft_request=2.0, new_graph=3.0)
 """The test bed's cores with a model of 48 layers and an agent's grammar: 10 ms per round of two stages."""
 RACE_HOST = HostWork(
@@ -221,7 +221,10 @@ class SimulatedStage:
         self.gpu.run(max(0.0, ms - host), partial(rig.call_in, host / 1000, partial(self._deliver, batch, rig.now, ms / 1000)))
 
     def _layers_ms(self, batch: Sequence[tuple["GpuWorld", Frame]]) -> float:
-        """Each leaf of a frame is a sequence of llama.cpp, whose graph depends on their number."""
+        """Return the layers' time for a batch.
+
+        Each leaf of a frame is a sequence of llama.cpp, whose graph depends on their number.
+        """
         leaves = sum(len({row.id for row in frame.nodes} - {row.parent for row in frame.nodes}) for _, frame in batch)
         return self.model.next_pass_ms(sum(len(frame.nodes) for _, frame in batch), leaves)
 

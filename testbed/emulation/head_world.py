@@ -38,7 +38,7 @@ class Head:
         """Return the (token, confidence) pairs of a step after so many tokens of `text`."""
         place, fade = (position + step) % len(text.ranks), self.fade**step
         is_lucky = position >= self.wrong_until and random.Random(place).random() < fade
-        belief, hit = text.beliefs[place], text.ranks[place] * is_lucky
+        belief, hit = text.beliefs[place], text.ranks[place] if is_lucky else 0
         shares = enumerate((belief, *((1 - belief) * share for share in MISSES)), 1)
         return tuple((RIGHT if rank == hit else TokenId(rank), share * fade) for rank, share in shares)
 

@@ -48,7 +48,7 @@ table inet router {
 
 @dataclass(frozen=True, slots=True)
 class Uplink:
-    """What happens to the packets that a host sends. The defaults are a link without delay, limit or loss."""
+    """The link that a host's outgoing packets cross. The defaults are a link without delay, limit or loss."""
 
     delay_ms: float = 0.0
     """The one-way delay."""
@@ -122,7 +122,7 @@ class Internet:
     """A context manager that creates hosts, and removes them on exit. `uplink` is the uplink of new hosts."""
 
     def __init__(self, uplink: Uplink | None = None, *, is_lan: bool = False) -> None:
-        """If it `is_lan`, the hosts have private addresses instead of public ones."""
+        """Create a network. If it `is_lan`, the hosts have private addresses instead of public ones."""
         self.is_lan = is_lan
         self._uplink = uplink or Uplink()
         self._prefix = f"dsd-{secrets.token_hex(3)}"

@@ -29,7 +29,7 @@ LAYERS, WIDTH = 48, 5120
 TARGET_BYTES = 8.5e9
 """The weights that a pass reads."""
 TARGET_MS = {1: 30, 2: 31, 4: 34, 8: 42, 16: 48, 32: 60, 64: 90, 128: 160, 512: 560}
-"""All layers on the far card, an RTX 3060."""
+"""The time of a pass by its rows, with all layers on the far card, an RTX 3060."""
 NEAR_TIME_SHARE = 0.8
 """The user's card, an RTX 3070, needs this share of the far card's time."""
 NEAR_LAYER_SHARE = 9 / LAYERS

@@ -33,7 +33,7 @@ class Agreement:
     rate: float
     shares: tuple[float, ...] = (0.46, 0.18, 0.10)
     spread: bool = True
-    """If true, the probability varies by position as Beta(1.5 rate, 1.5 (1 - rate)) and the drafter has a noisy, calibrated
+    """Whether the probability varies by position as Beta(1.5 rate, 1.5 (1 - rate)). The drafter then has a noisy, calibrated
     estimate of it.
 
     Otherwise both equal `rate`.

@@ -23,7 +23,10 @@ from testbed.emulation.thin_model import (
 )
 
 VOCAB_SIZE = 2048
-"""With a real vocabulary, the LM head of a real width would cost a core more than the whole pass costs a GPU."""
+"""The vocabulary is small.
+
+With a real one, the LM head of a real width would cost a core more than the whole pass costs a GPU.
+"""
 NOISE = 1 / 128
 """The deviation of the unused channels, relative to the used ones."""
 ATTENTION_GAIN = 2.0

@@ -11,7 +11,7 @@ from dsd_core.planning.routes.routing import ROWS_PER_ROUND
 from dsd_core.planning.token_rate import STAGE_SECONDS
 
 USUAL_ROW_SECONDS = 0.002
-"""What a node assumes of its uplink before it has measured it."""
+"""The time per row that a node assumes for its uplink before it has measured it."""
 ROW_BYTES = 5376
 """One token's hidden states in a 70B model, compressed."""
 

@@ -35,7 +35,7 @@ class Outcome:
     unused: int
     """The nodes that are in no pipeline."""
     moves: float
-    """Per node, since the club was founded."""
+    """The moves per node since the club was founded."""
     stages: float
     """The mean length of its pipelines."""
 

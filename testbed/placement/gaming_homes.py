@@ -109,7 +109,7 @@ class HollowTarget:
         machine, layers = self.machine(card), range(self._model.shape.num_layers)
         assert machine.planner.head_parts is not None
         plain, with_head = Packer(machine.planner.parts), Packer(machine.planner.head_parts)
-        snapshots = DRAFTS_BY_HAND * any(layer.snapshot_bytes for layer in plain.parts.layers)
+        snapshots = DRAFTS_BY_HAND if any(layer.snapshot_bytes for layer in plain.parts.layers) else 0
         demands = [MemoryDemand(context, 1, rows, snapshots) for rows in (PASS_ROWS, upload_rows)]
 
         def seconds(span: range) -> float:
@@ -119,7 +119,7 @@ class HollowTarget:
             if small is None or span in packer.parts.refused:
                 return math.inf
             layout = large if large and small.uploads else small
-            return layout.relative_time * machine.speed.layer_seconds + machine.speed.head_seconds * is_last
+            return layout.relative_time * machine.speed.layer_seconds + (machine.speed.head_seconds if is_last else 0.0)
 
         return {span: seconds(span) for cut in layers for span in (layers[: cut + 1], layers[cut:])}
 

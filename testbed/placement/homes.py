@@ -27,7 +27,7 @@ def random_home(draw: random.Random) -> tuple[ModelSize, list[Host]]:
     layers = tuple(draw.choice((LAYER_MB, LAYER_MB * 9 // 8)) for _ in range(draw.choice((24, 28, 32, 36, 48))))
     head_layers = draw.uniform(0.5, 3.0)
     outer = int(head_layers * LAYER_MB)
-    size = ModelSize(layers, Ends(outer, outer, shared=outer * (draw.random() < 0.3)), buffers=LAYER_MB // 2)
+    size = ModelSize(layers, Ends(outer, outer, shared=outer if draw.random() < 0.3 else 0), buffers=LAYER_MB // 2)
     shares = [draw.uniform(1, 4) for _ in range(draw.randint(2, 5))]
     total = draw.uniform(1.0, 2.5) * size.span_bytes(range(len(layers)))
     hosts: list[Host] = []

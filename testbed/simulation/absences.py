@@ -1,4 +1,4 @@
-"""What it costs an agent when machines are away: in three homes, and among public volunteers.
+"""The cost of absent machines to an agent: in three homes, and among public volunteers.
 
 `python -m benchmarks absences` runs these scenarios at full size, and `test_absences.py` at a small one.
 """
@@ -37,7 +37,7 @@ flapping, as in a true week. It also outlasts placement's memory of a slow link.
 RETRY_SECONDS = 2400.0
 """How long an agent repeats a failed turn to measure its delay. That is more than a download of a stage and a prefill take."""
 FIRST_TOKENS, CONVERSATION_TURNS = 4000, 20
-"""Among volunteers, a conversation starts with this many tokens, and another begins after this many turns."""
+"""A conversation among volunteers starts with this many tokens, and another begins after this many turns."""
 
 Spare = Literal["none", "replica", "free"]
 """A fourth machine is given the layers of the middle stage, or is free to choose its own."""
@@ -127,7 +127,8 @@ class Homes:
             return math.inf
         missing = sum((MODEL.name, layer) not in idle.stored for layer in stage.layers)
         download = missing * MODEL.layer_bytes / CARD.download_bytes_per_second
-        return download + CARD.load_seconds * (idle.layers != stage.layers) + self.cold_seconds - self.warm_seconds
+        load = CARD.load_seconds if idle.layers != stage.layers else 0.0
+        return download + load + self.cold_seconds - self.warm_seconds
 
     async def take_turn_in(self, absence: Absence, machine: Machine, retry_seconds: float = 0.0) -> Turn:
         """Take a turn that the absence of `machine` disturbs, and wait until that is over, unless it is for good."""

@@ -83,7 +83,7 @@ class Machine:
         self.span: FakeSpan | None = None
         self.events: list[dict[str, Any]] = []
         self.state = "off"
-        """One of "off", "loading", "ready", "unloaded" and "paused", by the node's latest event."""
+        """The state is one of "off", "loading", "ready", "unloaded" and "paused", by the node's latest event."""
         self.is_pausing = False
         """Whether its node has begun to pause, and not yet resumed. It drains and unloads even if the pause is already over."""
         self.loads: list[Load] = []

@@ -119,6 +119,6 @@ def _memoise_views_of_records(patches: Any) -> None:
 
 
 def _stage_costs_key(search: SplitSearch, member: Any, *terms: Any) -> tuple:
-    """Each new round-trip time starts dozens of searches, although it changes no stage's own costs."""
+    """Return a key without round-trip times. Each new one starts dozens of searches, but changes no stage's own costs."""
     own = member.span, member.target, member.reach, member.speed, member.profile, draft_seconds(member)
     return search.num_layers, search.refused, own, terms

@@ -73,7 +73,7 @@ class Patches(pytest.MonkeyPatch):
         self.setattr(owner, name, self._either(getattr(owner, name), fake))
 
     def clock(self, name: str, fake: Callable[[], float]) -> None:
-        """Like `function`, without the cost of passing arguments on."""
+        """Patch a clock as `function` would, without the cost of passing arguments on."""
         real = getattr(time, name)
         self.setattr(time, name, lambda: fake() if get_ident() == self._thread else real())
 
@@ -82,7 +82,7 @@ class Patches(pytest.MonkeyPatch):
         self.for_all_threads(real, self._either(real, fake))
 
     def for_all_threads(self, real: Callable, equal: Callable) -> None:
-        """Like `everywhere`, for a function with the same results. It saves the check of the thread."""
+        """Replace a function everywhere by one with the same results, which saves the check of the thread."""
         equal.real = real
         for names in self._modules:
             if getattr(found := names.get(real.__name__), "real", found) is real:

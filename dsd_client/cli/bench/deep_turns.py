@@ -15,7 +15,7 @@ from dsd_client.swarm.conversation_options import ConversationOptions
 from dsd_core.speculation.sampling.sampling import SamplingParams
 
 MAX_DEPTH = 32_000
-"""In tokens. A longer conversation would evict more of the users' own."""
+"""The longest conversation that is timed, in tokens. A longer conversation would evict more of the users' own."""
 FIRST_CHARACTERS, TURN_CHARACTERS = 4000, 500
 """The code that starts the conversation, and that a timed turn adds: about 1,000 tokens and 120."""
 GROWTH_SHARE = 0.6

@@ -42,7 +42,7 @@ class Answer:
     text: str = ""
     is_empty: bool = False
     is_correct: bool | None = None
-    """None if the question has no grader."""
+    """Whether the answer is correct, or None if the question has no grader."""
 
 
 def is_empty(result: Result) -> bool:

@@ -275,7 +275,7 @@ def _fallbacks(facts: SwarmFacts) -> str:
 def _link_row(link: LinkFacts) -> Sequence[str]:
     bandwidth = "-" if CLIENT in link.ends else UNKNOWN  # Only links that carry activations are measured.
     if link.bytes_per_second:
-        bandwidth = "over " * (link.bytes_per_second >= AMPLE_BANDWIDTH)
+        bandwidth = "over " if link.bytes_per_second >= AMPLE_BANDWIDTH else ""
         bandwidth += f"{min(link.bytes_per_second, AMPLE_BANDWIDTH) * 8 / 1e6:.1f}".removesuffix(".0")
     return (
         " to ".join(link.ends) + (" (behind a relay)" if link.has_relay else ""),
@@ -324,4 +324,4 @@ def _tpot(milliseconds: float) -> str:
 
 
 def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
+    return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -21,7 +21,7 @@ _REFERENCE = re.compile(r"(\w+(?:\.\w+)*):(\w+)")
 @dataclass(frozen=True, slots=True)
 class Plugin:
     reference: str
-    """Its MODULE:NAME."""
+    """The plug-in's MODULE:NAME."""
     value: Any
 
 

@@ -27,7 +27,7 @@ LINE_FORMATS = "write a string, or an object with messages, question, prompt, te
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """What to ask, and how to grade the answer."""
+    """A prompt, and how to grade its answer."""
 
     record: Any
     """The question as it was given, for the saved runs."""

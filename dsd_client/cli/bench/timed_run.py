@@ -57,7 +57,7 @@ class Timing:
     """A completion with the time of each commit."""
 
     commits: Sequence[tuple[float, int]]
-    """For each commit, its time in seconds and the number of tokens up to and including it."""
+    """Each commit's time in seconds, and the number of tokens up to and including it."""
     result: Result
     is_cut: bool = False
     """Whether it ran out of time."""
@@ -82,7 +82,7 @@ class Prefill:
     tokens: int
     seconds: float
     is_finished: bool
-    """If not, `seconds` is how long the run has waited."""
+    """Whether the run has finished. If not, `seconds` is how long the run has waited."""
 
 
 @dataclass(slots=True)

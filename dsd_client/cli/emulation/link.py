@@ -21,7 +21,7 @@ from dsd_core.system.tasks import TaskSet, cancel_all
 MAX_BUFFERED_BYTES = 16 << 20
 """The maximum number of bytes buffered per direction of a connection. Reading pauses above it."""
 PACKET_BYTES, QUEUE_SECONDS = 4096, 0.1
-"""With limited bandwidth: the unit of delivery, and the length of a connection's queue at the bottleneck."""
+"""The unit of delivery on a link of limited bandwidth, and the length of a connection's queue at the bottleneck."""
 
 
 class Way(Enum):

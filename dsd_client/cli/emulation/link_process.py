@@ -22,7 +22,7 @@ LOOPBACK = "127.0.0.1"
 ANSWER_SECONDS, STOP_SECONDS = 60.0, 5.0
 """The time limits for an answer, of which the first includes the child's imports on a busy machine, and for its exit."""
 NODE_PORTS = range(20_000, 32_000)
-"""These are below the ephemeral range, so that no outgoing connection takes a port before its node listens on it."""
+"""The nodes' ports are below the ephemeral range, so that no outgoing connection takes a port before its node listens on it."""
 
 
 class LinkProcess:

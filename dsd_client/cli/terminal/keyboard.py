@@ -23,7 +23,7 @@ LEAVE = "/exit or Ctrl-D to leave."
 NEW_LINE_KEY = "Ctrl-Enter" if sys.platform == "win32" else "Alt-Enter"
 """The key that inserts a line break. Windows consoles take Alt-Enter for full screen."""
 QUOTES = '"""'
-"""As in Ollama, a message that starts with them goes on until they are closed."""
+"""A message that starts with these quotes goes on until they are closed, as in Ollama."""
 DRAFT_SUFFIX = ".md"
 """The suffix of the temporary file that an external editor gets."""
 LINES_NOTICE = "Each line of stdin is a turn or a command. To send it as one message, pass a question or - as the argument."

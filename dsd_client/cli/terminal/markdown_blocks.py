@@ -101,7 +101,7 @@ def parse_keeping_cells(parser: MarkdownIt, text: str) -> list[Token]:
 
 
 def _with_norms_escaped(formula: re.Match[str]) -> str:
-    """In a table's formula, a pair of escaped bars is a norm, and a single one is Markdown's escape."""
+    """Escape the norms in a table's formula. A pair of escaped bars is a norm, and a single one is Markdown's escape."""
     return formula[0] if formula[0].count(r"\|") % 2 else formula[0].replace(r"\|", r"\\|")
 
 

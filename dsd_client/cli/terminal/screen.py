@@ -300,6 +300,6 @@ def _status(
     """Format a completion's statistics as one line. A speed of 0 is unknown, and `known` is (cached tokens, prompt tokens)."""
     acceptance = [f"{accepted / judged:.0%} of drafts accepted"] if judged else []
     speed = [f"{tokens_per_second:.1f} tokens/s"] if tokens_per_second else []
-    fields = [f"{tokens} tokens", *speed, *acceptance, f"{peers} peer{'s' * (peers != 1)}"]
+    fields = [f"{tokens} tokens", *speed, *acceptance, f"{peers} peer{'' if peers == 1 else 's'}"]
     fields += [f"{known[0]} of {known[1]} prompt tokens cached"] if known[0] else []
     return Text(" · ".join(fields), "dim", no_wrap=True, overflow="ellipsis")

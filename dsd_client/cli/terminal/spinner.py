@@ -8,7 +8,7 @@ from itertools import cycle
 
 FRAME_SECONDS = 0.1
 TEXT = "starting"
-"""It is shorter than any log line, which therefore overwrites it whole."""
+"""The spinner's label is shorter than any log line, which therefore overwrites it whole."""
 
 
 class _Spinner:
@@ -47,4 +47,4 @@ class _Spinner:
 
 
 SPINNER = _Spinner()
-"""There is one, since `dsd chat` starts it and the client's command stops it."""
+"""The process has one spinner, since `dsd chat` starts it and the client's command stops it."""

@@ -1,4 +1,4 @@
-"""What `dsd status` prints first: a verdict, and one line for each machine."""
+"""The summary that `dsd status` prints first: a verdict, and one line for each machine."""
 
 from collections.abc import Iterator, Sequence
 

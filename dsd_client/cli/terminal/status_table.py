@@ -118,7 +118,8 @@ def _peer_lines(peer: PeerView, links: Sequence[str], width: int, *, has_left: b
 
 
 def _work(peer: PeerView) -> str:
-    now = f"{_plural(peer.sessions, 'session')}{f', {peer.waiting} waiting' * bool(peer.waiting)}" if peer.sessions else ""
+    waiting = f", {peer.waiting} waiting" if peer.waiting else ""
+    now = _plural(peer.sessions, "session") + waiting if peer.sessions else ""
     if not peer.served_requests:
         return now
     done = f"served {_plural(peer.served_requests, 'request')}, {_count(peer.computed_tokens or 0)} tokens"
@@ -137,11 +138,11 @@ def describe_weak_points(peers: Sequence[PeerView]) -> Iterator[str]:
     for label, names in (("bottleneck", slowest), ("no replica", alone)):
         if names:
             more = len(names) - MAX_NAMED
-            yield f"{label}: {', '.join(names[:MAX_NAMED])}{f' and {more} more' * (more > 0)}"
+            yield f"{label}: {', '.join(names[:MAX_NAMED])}{f' and {more} more' if more > 0 else ''}"
 
 
 def _plural(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'s' * (count != 1)}"
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def _links(peer: PeerView, peers: Sequence[PeerView]) -> list[str]:

@@ -81,13 +81,13 @@ class ImageEncoder:
         self._held: ImageLayout | None = None
         """The image that the projector has split last, and whose tiles it can encode."""
         self._idle_timer: threading.Timer | None = None
-        """It runs from the end of the latest work."""
+        """The idle timer runs from the end of the latest work."""
         self._waiting = Counter[bytes]()
         """The number of callers that wait for each tile, by its digest."""
         self._running: bytes | None = None
         self._is_interrupted = False
         self._interrupting = threading.Lock()
-        """It guards the digest of the tile that is being encoded, and whether that has been interrupted."""
+        """The lock guards the digest of the tile that is being encoded, and whether that has been interrupted."""
         self._requests = 0
         """The requests within `awaited`."""
         self.encoded_tiles = 0
@@ -95,7 +95,7 @@ class ImageEncoder:
 
     @classmethod
     def of(cls, model: Model, mmproj: str | None, max_tokens: int | None) -> "ImageEncoder":
-        """Return the encoder of a model, with the options of `Client`."""
+        """Return the encoder of a model, with a client's `mmproj` and `image_max_tokens`."""
 
         def find() -> Projector | None:
             from dsd_engine.llama_cpp.projector.source import find_projector  # Text does not need these modules.
@@ -112,7 +112,10 @@ class ImageEncoder:
         return self._projector
 
     def has_projector(self) -> bool:
-        """Like `projector`, but a failed search counts as none. The hub may be unreachable, which an image would report."""
+        """Whether the model has a projector.
+
+        A failed search counts as none: the hub may be unreachable, which an image would report.
+        """
         with suppress(DsdError):
             return self.projector() is not None
         return False

@@ -28,7 +28,7 @@ class InklingParser(MessageParser):
     END = INKLING_END
 
     def flush(self) -> list[OutputPart]:
-        """Also return a last word without a header, unless it may be the name of a call that was cut off."""
+        """Return the rest, and also a last word without a header, unless it may be the name of a call that was cut off."""
         word = self.held.removeprefix(INKLING_AUTHOR)
         is_word = self._part is MessagePart.HEADER and NAME.fullmatch(word)
         if is_word and not any(name.startswith(word) for name in self._tools or ()):

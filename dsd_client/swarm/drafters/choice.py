@@ -32,7 +32,7 @@ def choose_drafter(
     keep: bool = True,
     sized: str = "",
 ) -> DrafterSource | Drafter | None:
-    """Load the drafter that `Client` documents for this value. A `lasting` draft cache outlives a conversation.
+    """Load the drafter that the SDK documents for this value. A `lasting` draft cache outlives a conversation.
 
     `keep` lets draft models cache prefixes. `sized` is the larger model of `sizing_for` to try first, if any.
     """

@@ -1,4 +1,4 @@
-"""Per-caller draft caches, and the `recall` drafter that gives a session access to them."""
+"""Per-caller draft caches, and the drafter that gives a session access to them."""
 
 from collections import OrderedDict
 from collections.abc import Callable, Collection
@@ -126,8 +126,8 @@ class DraftCacheSource:
 class DraftCacheDrafter:
     """A session's draft cache, with an optional second drafter. Without one, the session reads the cache directly."""
 
-    def __init__(self, recall: DraftCacheView, drafter: SessionDrafter | None, merger: DraftCacheMerger) -> None:
-        self.recall = recall
+    def __init__(self, view: DraftCacheView, drafter: SessionDrafter | None, merger: DraftCacheMerger) -> None:
+        self.view = view
         self.drafter = drafter
         self._merger = merger
 

@@ -54,7 +54,7 @@ class DrafterSizing:
         self._idle = asyncio.Event()
         self._idle.set()
         self._is_due = asyncio.Event()
-        """Set at the start and after each session. An idle client sends no probes."""
+        """The event is set at the start and after each session. An idle client sends no probes."""
         self._is_due.set()
 
     async def stored_choice(self) -> str:

@@ -8,7 +8,10 @@ from dsd_core.errors import DsdError, NoPeers
 from dsd_core.planning.absence import patience_seconds
 
 MAX_CRASHES = 2
-"""After so many lanes have ended without progress, the prompt is the likely cause, and a hang only a backend's reload."""
+"""The number of lanes that may end without progress.
+
+After that the prompt is the likely cause, and a hang only a backend's reload.
+"""
 
 
 class WaitBudget:
@@ -27,7 +30,7 @@ class WaitBudget:
         self._is_spent = False
         """Whether the stalls add up to the longest wait, and there is no cause to go on."""
         self._queued_at: float | None = None
-        """While it is in a queue, which has its own deadline: when that last moved."""
+        """When the request's queue last moved, or None outside a queue. A queue has its own deadline."""
         self._entered_at = 0.0
         self._last_failure: DsdError | None = None
         self._crashed: set[int] = set()

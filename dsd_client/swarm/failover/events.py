@@ -9,7 +9,7 @@ from dsd_core.errors import DsdError, NoPeers
 
 
 class StageAwaited(NoPeers):
-    """There is a pipeline, but the request should wait up to `seconds` for a better one."""
+    """The request has a pipeline, but should wait up to `seconds` for a better one."""
 
     def __init__(self, reason: str, seconds: float) -> None:
         super().__init__(reason)

@@ -1,4 +1,4 @@
-"""What a client believes about stages, and about the hops between them. All its requests share it.
+"""A client's view of the health of stages, and of the hops between them. All its requests share it.
 
     SERVING --(a probe fails)--> SILENT, DRAINING, LOADING, WAKING, WITHDRAWN --(a probe succeeds)--> SERVING
 
@@ -50,7 +50,7 @@ class Sighting(NamedTuple):
     """When the stage was asked, or when it left."""
     is_unanswered: bool = False
     how: str = ""
-    """For a departure, words such as "stopped answering at 21:07"."""
+    """How a stage departed, such as "stopped answering at 21:07"."""
 
 
 class Probed(NamedTuple):
@@ -102,7 +102,7 @@ class LaneFailed(NamedTuple):
     is_admitted: bool = False
     """The only suspect says itself that it computes nothing."""
     was_open: bool = False
-    """All stages had admitted the session."""
+    """Whether all stages had admitted the session."""
     wake_seconds: float = 0.0
     """How long the stages have said that they need to load again after an idle time."""
 
@@ -124,12 +124,12 @@ class WakeRequests:
 class StageHealth:
     status: Status
     span: range
-    """Its layers according to the latest news, from a probe or from a record."""
+    """The stage's layers according to the latest news, from a probe or from a record."""
     machine: str
     since: float
-    """When it left, or when it returned."""
+    """When the stage left, or when it returned."""
     served_at: float = -math.inf
-    """When it last answered a probe as a serving stage, if ever."""
+    """When the stage last answered a probe while serving, if ever."""
     missed_at: float = -math.inf
     blip_ends_at: float = -math.inf
     sequence: int = -1
@@ -139,9 +139,9 @@ class StageHealth:
     is_listed: bool = False
     """Whether the latest peer list names it, as present or as departed."""
     left_at: float = math.inf
-    """When it left according to that list."""
+    """When the stage left, according to the peer list."""
     departure: str = ""
-    """That list's account, such as "laptop (layers 14:30) stopped answering at 21:07"."""
+    """The peer list's account of the departure, such as "laptop (layers 14:30) stopped answering at 21:07"."""
     was_doubted: bool = False
     """Whether its absence has been dated anew since it last served or was listed, because the lists omit it."""
     is_paused: bool = False

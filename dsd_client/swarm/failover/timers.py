@@ -15,8 +15,10 @@ RESELECT_SECONDS = 10.0
 RECHECK_SECONDS = 15.0
 """How often a client in use looks for changes that nobody announces: revocations, and a faster pipeline."""
 UNWATCHED_SECONDS = 20.0
-"""After a longer pause between two looks at a swarm, a machine may have returned and left again. A waiting request's pauses
-are shorter."""
+"""The longest pause between two looks at a swarm in which no machine can have returned and left again.
+
+A waiting request's pauses are shorter.
+"""
 CAPACITY_RETRY_SECONDS = 30.0
 """When to ask again for KV cache that shows no sign of becoming free."""
 IDLE_CALL_SECONDS = 60.0

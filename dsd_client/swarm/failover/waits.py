@@ -1,4 +1,4 @@
-"""What a request without a pipeline waits for, and for how long: a known cause, or a failure that passes by itself."""
+"""Decides what a request without a pipeline waits for, and for how long: a known cause, or a failure that passes by itself."""
 
 import math
 from collections.abc import Collection

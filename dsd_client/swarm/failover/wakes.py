@@ -7,7 +7,7 @@ WAKE_WAIT_SECONDS, WAKE_MARGIN = 5.0, 2.0
 
 
 class Wakes:
-    """Each pipeline is awaited only once, since a stage may claim to wake for ever."""
+    """The waits for unloaded pipelines to wake. Each is awaited only once, since a stage may claim to wake for ever."""
 
     def __init__(self, health: PeerHealth) -> None:
         self._health = health

@@ -28,7 +28,7 @@ class Dialler:
     """Dials peers and records where they responded. A peer's id is checked whenever it is known, to prevent impersonation."""
 
     def __init__(self, transport: Transport, channels: SharedChannels, code: JoinCode | None = None) -> None:
-        """With a join `code`, a peer at a bare address must prove that it has the code too."""
+        """Create a dialler. With a join `code`, a peer at a bare address must prove that it has the code too."""
         self._code = code
         self._transport = transport
         self._channels = channels

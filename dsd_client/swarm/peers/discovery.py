@@ -126,7 +126,7 @@ class PeerDiscovery:
         self.silence = describe_silence([*self._last.alive, *self._last.relays]) if self.is_unanswered else None
         if found:
             self._last, self.without_stages = found, None
-            self._hedge_seconds = HEDGE_SECONDS * (len(found.alive) + found.omitted > WHOLE_LIST)
+            self._hedge_seconds = HEDGE_SECONDS if len(found.alive) + found.omitted > WHOLE_LIST else 0.0
             # Without its record, an absent machine would count as revoked or untrusted, and nobody would wait for it.
             departed = [each.record for each in found.departed if not self._dialler.record_of(each.record.peer)]
             self._dialler.learn([*departed, *found.suspected, *found.alive, *found.relays])

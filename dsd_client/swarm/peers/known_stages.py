@@ -31,7 +31,7 @@ class KnownStages:
         self._loading: set[Contact] = set()
         """The peers that were loading at their latest probe. The record of one that wakes says that it serves."""
         self.changed = asyncio.Event()
-        """Set when a stage next leaves, returns, moves or is given up."""
+        """The event is set when a stage next leaves, returns, moves or is given up."""
 
     def note_probes(self, answers: Answers, pending: Collection[Contact], began: float, *, pending_are_silent: bool) -> None:
         """Note the probes that were sent at the time `began`, of which some are `pending`."""

@@ -28,7 +28,7 @@ class SwarmLoad:
 
     def __init__(self) -> None:
         self._own: dict[PeerName, deque[tuple[float, int]]] = {}
-        """For each stage, the times at which the number of this client's requests changed, with the new number."""
+        """The times at which the number of this client's requests changed on each stage, with the new number."""
 
     def add(self, stages: Sequence[Stage]) -> Callable[[], None]:
         """Count a request on `stages` until the returned function is called."""

@@ -128,7 +128,7 @@ class PeerView:
     sent_bytes: int | None = None
     """The peer's own count of what it has given in all its runs. The tokens include prompts and rejected drafts."""
     bottleneck: str | None = None
-    """Set if the peer limits the swarm's throughput: "compute" or "uplink"."""
+    """The resource with which the peer limits the swarm's throughput: "compute" or "uplink". None if it does not."""
     lacks_replica: bool = False
     """Whether every pipeline runs through the peer."""
     is_unconnected: bool = False
@@ -138,7 +138,7 @@ class PeerView:
 
     @property
     def label(self) -> str:
-        """Its name, or else its address. Relayed nodes in two homes may have the same address, so theirs gets an id."""
+        """The peer's name, or else its address. Relayed nodes in two homes may have the same address, so theirs gets an id."""
         return self.name or (with_id(self.address, self.peer_id) if self.relays and self.peer_id else self.address)
 
     @classmethod

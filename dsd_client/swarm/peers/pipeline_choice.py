@@ -49,7 +49,7 @@ class RouteConstraints:
     is_audit: bool = False
     """Whether every stage must be drawn from the whole swarm. Accomplices of a cheat could all claim to be near."""
     decoding: Decoding = field(default=Decoding(), compare=False)
-    """It rules out no stage, so requests that differ only in it share their probes."""
+    """How the request decodes. That rules out no stage, so requests that differ only in it share their probes."""
 
     @classmethod
     def of(cls, rule: ChoiceRule, images: ImageSupport | None = None) -> "RouteConstraints":
@@ -215,7 +215,8 @@ def cache_aware_pipeline(
         row_seconds = max(prefill_seconds(pipeline, 1), *(stage.node_seconds for stage in pipeline))
         cached_tokens = known.get(names_of(pipeline), 0)
         is_warm = cached_tokens - known.get(names_of(soonest), 0) >= LONG_PREFIX_TOKENS
-        return ROUNDS * (seconds(pipeline) - is_warm * LATENCY_NOISE_SECONDS) - cached_tokens * row_seconds
+        noise_seconds = LATENCY_NOISE_SECONDS if is_warm else 0.0
+        return ROUNDS * (seconds(pipeline) - noise_seconds) - cached_tokens * row_seconds
 
     others = [tuple(stages[name] for name in names) for names in known if stages.keys() >= set(names)]
     if all(names_of(other) == names_of(soonest) for other in others):

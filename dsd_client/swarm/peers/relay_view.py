@@ -1,4 +1,4 @@
-"""Which links between nodes are direct or relayed, and which relays are saturated, according to the peers' records."""
+"""Reports which links between nodes are direct or relayed, and which relays are saturated, according to the peers' records."""
 
 from collections.abc import Collection, Iterable
 

@@ -128,7 +128,7 @@ class Roster:
         return SwarmListing(self.listed.alive, self._order, self.listed.departed, incompatible=self.listed.incompatible)
 
     async def follow_model(self, model: ModelShape) -> SwarmListing:
-        """Like `listing_of`, for a caller that keeps asking: nothing is sent until the list changes."""
+        """Return `listing_of(model)` for a caller that keeps asking. Nothing is sent until the list changes."""
         found = self._unchanged()
         if found is None:
             is_new = await self.refresh(model, to_watch=True)

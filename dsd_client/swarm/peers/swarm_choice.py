@@ -18,7 +18,7 @@ from dsd_engine.model.interface import Model
 
 
 class SwarmChoice:
-    """Completes the arguments that `Client` documents from a running `dsd up`, and from the last swarm."""
+    """Completes a client's `join` and model from a running `dsd up`, and from the last swarm."""
 
     def __init__(
         self,

@@ -75,7 +75,7 @@ class SwarmListing:
         return bool(serving) and covers([holding.span for holding in serving], serving[0].num_layers)
 
     def default(self) -> SwarmModel | None:
-        """Return the model for requests that name none: the ordered one, else the toy as in `Client`, else a widespread one."""
+        """Return the model for requests that name none: the ordered one, else the toy, else a widespread one."""
         if self.order is not None and (ordered := self.held(self.order.current)):
             return ordered
         toys = [model for model in self.served if model.names[0].partition(":")[0] == toy_model.TARGET_NAME]

@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 Role = Literal["drafting", "acceptance"]
-"""Each has a thread, so that a ruling never waits for the drafter."""
+"""The roles of plug-ins. Each has a thread, so that a ruling never waits for the drafter."""
 
 CLOSING_SECONDS = 1.0
 """How long a session that ends early waits for a running call. The program's next request may use the same object."""

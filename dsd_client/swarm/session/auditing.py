@@ -79,7 +79,10 @@ MAX_JUDGES = 2
 GRACE_SECONDS = 2.0
 """Seconds that a closing client waits for pending audits. It is short so that commands exit promptly."""
 FIRST_GRACE_SECONDS = 15.0
-"""The same for the audit of a new stage. If it were cut short too, each command of a script would begin it again, in vain."""
+"""Seconds that a closing client waits for the audit of a new stage.
+
+If that were cut short too, each command of a script would begin it again, in vain.
+"""
 
 _RANDOM = random.SystemRandom()
 """The random source that selects what to audit. Peers must not be able to predict it."""

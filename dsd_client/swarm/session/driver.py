@@ -93,7 +93,7 @@ class Conversation:
         self.stages = link.stages
         """The stages of the current or most recent leading lane."""
         self.route = link.route
-        """Their addresses."""
+        """The addresses of those stages."""
         self.activations = link.activations
         """The format of the hidden states on each of that lane's hops."""
         self.heard: dict[LaneId, tuple[Stage, ...]] = {}
@@ -118,19 +118,19 @@ class Conversation:
         """A marker that identifies the current or most recent request."""
         self._failure: Exception | None = None
         self._output_ready = asyncio.Event()
-        """Set when new tokens, the end of the completion or a failure is ready for the consumer."""
+        """The event is set when new tokens, the end of the completion or a failure is ready for the consumer."""
         self._alarm = Alarm(self._on_timer)
         self._upkeep: asyncio.Handle | None = None
         """The pending call of `_keep_up`."""
         self._links: dict[LaneId, LaneLink] = {link.lane: link}
         self._may_draft = link.answered if are_near(link.stages) and not leads_on_own_cores(link.stages) else link.begun
-        """Set once drafting may start. Near stages may be on this machine, so that is after the first verdict, unless the
-        policy knows when these cores are idle."""
+        """The event is set once drafting may start. Near stages may be on this machine, so that is after the first verdict,
+        unless the policy knows when these cores are idle."""
         self._closed_links_bytes = (0, 0)
         self._looking = {replica: asyncio.Lock() for replica in (True, False)}
         """Locks that allow one search for a replica, and one for any other lane, at a time."""
         self._lacks_lane = asyncio.Event()
-        """Set while a request is running with too few lanes. Failed searches for one are retried only then."""
+        """The event is set while a request is running with too few lanes. Failed searches for one are retried only then."""
         self._tasks = TaskSet()
         self._closing = TaskSet()
         self._alive_at = self._now()

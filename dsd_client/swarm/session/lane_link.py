@@ -117,9 +117,9 @@ class LaneLink:
         self.refuted = ""
         """A description of the impossible verdict that the last stage sent, or "" if there was none."""
         self.begun = asyncio.Event()
-        """Set when the first frame has been written or the lane is closed."""
+        """The event is set when the first frame has been written or the lane is closed."""
         self.answered = asyncio.Event()
-        """Set when the first verdict has arrived or the lane is closed."""
+        """The event is set when the first verdict has arrived or the lane is closed."""
         self.is_closed = False
         self._session_id = session_id or new_session_id()
         self._vocab_size = stages[0].description.vocab_size

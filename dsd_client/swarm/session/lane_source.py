@@ -75,9 +75,9 @@ class LaneRequest:
     """A failed search goes on only while this is set."""
     is_disjoint: bool = False
     is_extra: bool = False
-    """One of `others` stays, so the lane replaces none."""
+    """Whether one of `others` stays, so that the lane replaces none."""
     is_stalled: bool = True
-    """None of `others` serves."""
+    """Whether none of `others` serves."""
     is_at_once: bool = False
     """The lane is returned before it is open, unless it has to queue or to look up a prefix."""
 
@@ -138,7 +138,10 @@ class LaneSource:
         self._opening = asyncio.Lock()
         """Serializes the attempts, so that each choice of stages takes the other lanes into account."""
         self._lane_lost = asyncio.Event()
-        """Set when the next lane is lost. Searches then retry immediately, because its stages may have become eligible."""
+        """The event is set when the next lane is lost.
+
+        Searches then retry at once, since its stages may have become eligible.
+        """
         self._used: dict[PeerName, Stage] = {}
         """The stages of every lane that was begun."""
         self._next = LaneId(1)

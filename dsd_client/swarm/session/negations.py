@@ -12,7 +12,7 @@ from dsd_core.speculation.ids import TokenId
 _WORDS = """no nope not nor never none neither nothing nobody nowhere without cannot except unless less fewer hardly barely
 scarcely rarely seldom"""
 _STEMS = "ain aren can couldn didn doesn don hadn hasn haven isn mightn mustn needn shan shouldn wasn weren won wouldn"
-"""What precedes the apostrophe of a contraction. Some of these are also words of their own, which no token reveals."""
+"""The stems before a contraction's apostrophe. Some of these are also words of their own, which no token reveals."""
 _PREFIXES = "un non dis mis anti in im il ir"
 _CUT_PREFIXES = frozenset(("u", "n", "d", "di", "m", "mi", "ant", "i"))
 """A vocabulary may end a token within a prefix, as in " d", "ish", "onest"."""

@@ -50,8 +50,10 @@ from dsd_engine.grammar.grammars import Grammars
 from dsd_engine.grammar.schema import schema_grammar
 
 MIN_CROWD = 8
-"""With so many sessions on a pipeline, as in a batch job, a new one starts as part of a group. Otherwise it would send drafts
-all through its wait for the first token. Fewer may well be idle conversations."""
+"""The number of sessions on a pipeline, as in a batch job, from which a new one starts as part of a group.
+
+Otherwise it would send drafts all through its wait for the first token. Fewer may well be idle conversations.
+"""
 
 
 @dataclass
@@ -86,7 +88,7 @@ class SessionOpener:
         self, given: ConversationOptions, drafts: DrafterSource | Drafter | None, positions: int, at_once: bool,
         answer_at: int | None, beginning: Sequence[int],
     ) -> AsyncIterator[AnswerStream]:  # fmt: skip
-        """Open a session with the complete options `given`. `Client.conversation` describes the other arguments."""
+        """Open a session with the complete options `given`. `SwarmClient.conversation` describes the other arguments."""
         called_at = asyncio.get_running_loop().time() if at_once else None
         if positions < 1:
             raise UsageError(f"the session's context length is {positions}", "ask for at least 1 token")

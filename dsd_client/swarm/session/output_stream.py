@@ -86,7 +86,7 @@ class AnswerStream:
         self._signal = signal
         self._tokens: list[Token] = []
         self._claims: list[tuple[LaneId | None, int]] = []
-        """For each token, the lane that verified it and the target's choice according to that lane."""
+        """The lane that verified each token, and the target's choice according to that lane."""
         self._kl_bound = 0.0
         self._tokens_without_statistics = 0
         """The tokens from a last stage that has left out the statistics that relaxed acceptance needs."""

@@ -17,7 +17,10 @@ _DELIMITER = re.compile(r"[`~<\[{\n]")
 
 
 class OutputZones(Zones):
-    """It has a parser of its own, because the session commits tokens before the caller reads them."""
+    """The exact zones of an answer.
+
+    They have a parser of their own, because the session commits tokens before the caller reads them.
+    """
 
     def __init__(
         self,

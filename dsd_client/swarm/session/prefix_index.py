@@ -37,7 +37,7 @@ SECRET_BYTES = 32
 PREFIX_TTL_SECONDS = 1800.0
 """The lifetime of a prefix index entry, in seconds. No stage holds a prefix in memory for longer."""
 DISK_TTL_SECONDS = 7 * 86_400.0
-"""The same if all stages have a prefix cache on disk."""
+"""The lifetime of an entry, in seconds, if all stages have a prefix cache on disk."""
 MAX_INDEXED_PREFIXES = 256
 """The maximum number of indexed prefixes across all callers. They are evicted by the same rule as on the stages."""
 COMPARED_PROMPTS = 4

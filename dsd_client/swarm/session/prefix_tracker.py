@@ -13,7 +13,7 @@ from dsd_engine.model.swapping import LONG_PREFIX_TOKENS
 
 
 class PrefixTracker:
-    """Without an `index`, prefix caching is off, and no pipeline has anything cached."""
+    """Tracks the prefixes that a session's lanes cache. Without an `index`, prefix caching is off, and nothing is cached."""
 
     def __init__(
         self, index: PrefixIndex | None, stages: KnownStages, *, is_tool_step: bool, boundaries: Sequence[int] = ()

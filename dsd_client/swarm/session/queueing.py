@@ -74,7 +74,7 @@ class QueuedRequest:
 
     @property
     def still_seconds(self) -> float:
-        """For how long the queue has neither moved nor had anything computed."""
+        """The time for which the queue has neither moved nor had anything computed."""
         return max(0.0, time.perf_counter() - self._still_since)
 
     async def is_admitted(self, within: float) -> bool:

@@ -49,7 +49,7 @@ LOCAL_HOP_SECONDS = 0.002
 MIN_STEP_SECONDS = 0.002
 """The assumed step time of a draft head and of lookups. Against a lookup's real microseconds, even Wi-Fi would count as far."""
 NEAR_SECONDS = 0.01
-"""From this network time per round trip on, users see latency, and are told why it is too little to relax for."""
+"""The network time per round trip from which users see latency, and are told why it is too little to relax for."""
 PROBE_TOKENS = 64
 """The KV capacity of the session in which a draft model is timed."""
 PROBES = 3
@@ -152,7 +152,7 @@ class AcceptanceOptions:
 
 @dataclass(frozen=True, slots=True)
 class _Vocabulary:
-    """What relaxed acceptance knows of a model's tokens. `unprotected` is as in `Relaxation`."""
+    """The facts about a model's tokens that relaxed acceptance needs. `unprotected` is as in `Relaxation`."""
 
     key_tokens: KeyTokens | None
     texts: NDArray[np.object_]

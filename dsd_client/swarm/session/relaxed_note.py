@@ -16,7 +16,7 @@ def relaxed_note(stats: Stats, *, exact_because: str, is_suspended: bool) -> str
     if stats.relaxed:
         seconds = stats.relaxed_seconds_saved
         saved = f"about {seconds:.1f} s" if seconds >= MIN_SHOWN_SECONDS else "under 0.1 s"
-        return f"{stats.relaxed} token{'s' * (stats.relaxed != 1)} relaxed, {saved} saved"
+        return f"{stats.relaxed} token{'' if stats.relaxed == 1 else 's'} relaxed, {saved} saved"
     reason = exact_because if stats.acceptance_mode == "exact" else _why_none(stats, is_suspended=is_suspended)
     return reason and f"none relaxed: {reason}"
 

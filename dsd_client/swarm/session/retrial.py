@@ -42,9 +42,9 @@ SAMPLE = (
     "been checked is only a guess. In the evening the rain stopped, the water fell, and the first boat came across with the "
     "letters, two bicycles and a doctor. Nobody had been ill, but everybody was glad to see him."
 )
-"""What is recomputed for the dispute of an earlier run or of a deleted chat, since a user's text is not saved."""
+"""The text that is recomputed for the dispute of an earlier run or of a deleted chat, since a user's text is not saved."""
 MAX_SAMPLE_TOKENS = 200
-"""Few enough for any stage's KV cache."""
+"""The length limit of the sample, which fits any stage's KV cache."""
 
 
 class Retrials:

@@ -140,8 +140,8 @@ def new_session(
     allows_runs: bool = False,
 ) -> Session:
     """Create a session with a context length of `positions` tokens, on stages that have reserved `capacity` KV tokens."""
-    recalls = drafter if isinstance(drafter, DraftCacheDrafter) else None
-    asks_drafter = drafter is not None and (recalls is None or recalls.is_asked)
+    draft_cache = drafter if isinstance(drafter, DraftCacheDrafter) else None
+    asks_drafter = drafter is not None and (draft_cache is None or draft_cache.is_asked)
     config = SessionConfig(
         capacity=capacity,
         draft_slack=capacity - min(positions, target.shape.max_positions),
@@ -155,7 +155,7 @@ def new_session(
         may_decode_ahead=allows_runs,
     )
     policy = new_policy(given, learnt, has_drafts=drafter is not None, uses_head=uses_head)
-    return Session(policy, config, acceptance, recalls.recall if recalls else None, guide)
+    return Session(policy, config, acceptance, draft_cache.view if draft_cache else None, guide)
 
 
 def _lanes(given: ConversationOptions) -> int:

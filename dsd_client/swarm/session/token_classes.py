@@ -25,7 +25,7 @@ class TokenClass(Enum):
     NUMBER = "number"
     """Digits, number words, and the bare space with which many tokenizers start a number."""
     QUANTIFIER = "quantifier"
-    """They count as fully key against another quantifier, and half as much against a word."""
+    """A quantifier counts as fully key against another quantifier, and half as much against a word."""
     OPERATOR = "operator"
     NEGATION = "negation"
     """A negation, or a piece with which one may begin, such as " isn" or " un"."""

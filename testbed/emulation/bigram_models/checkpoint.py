@@ -26,7 +26,7 @@ class Checkpoint:
     read_channels: int
     """The LM head reads only so many channels. Models that agree in this and in the deviation predict each other's tokens."""
     query_gain: float = 1.0
-    """Above 1, attention is sharper, so that a token depends on single tokens of its context."""
+    """A gain above 1 makes attention sharper, so that a token depends on single tokens of its context."""
 
     @property
     def table_bytes(self) -> int:

@@ -17,7 +17,7 @@ from testbed.emulation.virtual_gpu.real_head import SCALES
 POOL_BYTES = 32 << 20
 """Tensors repeat parts of so many random bytes. Drawing all of a 27B would take a minute."""
 THREADS = 4
-"""Each holds one tensor, of up to 1 GB."""
+"""Each thread holds one tensor, of up to 1 GB."""
 DRAFT_GAIN = 3
 """The head's layer gets the embedding this much larger, so that it adds no error of its own."""
 Q8_0_BLOCK = np.dtype([("scale", np.float16), ("values", np.int8, 32)])

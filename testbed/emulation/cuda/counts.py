@@ -22,9 +22,9 @@ class Counts:
     waits: int = 0
     """How often the host has synchronised, other than with an idle stream."""
     peak_bytes: dict[int, int] = field(default_factory=dict)
-    """By card, the most that one process has held after an allocation or a release."""
+    """The most memory that one process has held on each card, after an allocation or a release."""
     pool_bytes: int = 0
-    """By how much ggml's pools of scratch memory have grown."""
+    """The bytes by which ggml's pools of scratch memory have grown."""
     contexts: set[int] = field(default_factory=set)
     """The cards on which a process has opened a context."""
     errors: list[str] = field(default_factory=list)

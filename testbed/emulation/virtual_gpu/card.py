@@ -41,7 +41,7 @@ class CardSpec:
     product: str = "Virtual GPU"
     """DSD takes cards of one name for equals, unless they measure very differently."""
     foreign_bytes: int = 0
-    """What other programs, such as the desktop, take of it."""
+    """The card's memory that other programs, such as the desktop, take."""
 
     @property
     def counts_one_process(self) -> bool:

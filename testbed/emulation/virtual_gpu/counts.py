@@ -59,7 +59,7 @@ class Pass:
     cells: int = 0
     """The KV cells that flash attention read; 0 without flash attention."""
     graphs: int = 0
-    """Its separate runs on the card. Work on the CPU, or a pause to read a tensor, lies between them."""
+    """The number of the pass's separate runs on the card. Work on the CPU, or a pause to read a tensor, lies between them."""
     is_replayed: bool = True
     """Whether CUDA would replay its graphs, which it does from the third equal one in a row."""
     has_known_ids: bool = True

@@ -21,7 +21,7 @@ F16, Q4_0, Q5_1, Q5_K, IQ3_S, IQ4_XS, BF16 = 1, 2, 7, 13, 21, 23, 30
 QWEN_MOE, GEMMA, GPT_OSS = "Qwen3.6-35B-A3B", "gemma-4-26B-A4B-it", "gpt-oss-120b"
 GEMMA_WIDTH, GEMMA_LAYERS = 2816, 30
 SMALL_REPOSITORY = "bartowski/SmolLM2-135M-Instruct-GGUF"
-"""It stands in for the catalogue's `smollm2`, which is converted from a checkpoint with real weights."""
+"""This repository stands in for the catalogue's `smollm2`, which is converted from a checkpoint with real weights."""
 
 Files = Mapping[str, HollowFile]
 Shapes = Mapping[str, tuple[int, ...]]

@@ -16,7 +16,7 @@ class HollowFile:
     size: int
     tensors: Mapping[str, StoredTensor]
     contents: Mapping[int, bytes]
-    """What is not a hole, by its offset."""
+    """The bytes outside the holes, by their offset."""
 
     @classmethod
     def of(cls, metadata: Mapping[str, bytes], tensors: Mapping[str, TensorShape], *, is_drafter: bool = False) -> "HollowFile":

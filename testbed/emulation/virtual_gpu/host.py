@@ -38,7 +38,7 @@ def replacements(folder: Path) -> list[tuple[ModuleType, str, object]]:
 
     is_wsl = any(Card(path).spills for path in folder.glob("*.card"))
     return [
-        *[(platform, "release", lambda: "6.6.87.2-microsoft-standard-WSL2")] * is_wsl,
+        *([(platform, "release", lambda: "6.6.87.2-microsoft-standard-WSL2")] if is_wsl else []),
         (host_memory, "total_bytes", total_bytes),
         (host_memory, "_available_in_machine", available_bytes),
         (host_memory, "bytes_left", lambda *cgroups: None),

@@ -18,7 +18,7 @@ from testbed.emulation.virtual_gpu.card import GIB, INTEGRATED, Card, CardSpec
 BACKEND = Path(__file__).with_name("backend")
 REPOSITORY = Path(__file__).parents[3]
 GAMING_BANDWIDTHS = {8: 220e9, 12: 330e9, 16: 400e9, 24: 700e9}
-"""About the bytes per second that typical cards achieve, by their GiB."""
+"""The approximate bytes per second that typical cards achieve, by their GiB."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +27,7 @@ class MachineSpec:
     ram_gib: float = 32
     """The host memory that is free before DSD starts."""
     cpu_bandwidth: float | None = None
-    """If set, its nodes plan with these bytes per second and the first card's, whatever they would measure on this host."""
+    """The CPU's bytes per second. If set, nodes plan with it and the first card's, whatever they would measure here."""
 
 
 def pc(*card_gib: float, ram_gib: float = 32) -> MachineSpec:

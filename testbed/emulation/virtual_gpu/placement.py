@@ -1,4 +1,4 @@
-"""Where a swarm on virtual GPUs has put its weights, and the context that it offers."""
+"""Reports where a swarm on virtual GPUs has put its weights, and the context that it offers."""
 
 import asyncio
 from collections.abc import Sequence

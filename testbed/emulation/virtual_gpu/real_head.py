@@ -10,7 +10,7 @@ from dsd_engine.weights.gguf.local_file import LocalFile
 from testbed.emulation.virtual_gpu.hollow_model import F32, MODELS, Q4_K, Q6_K, Q8_0, HollowModel
 
 MODEL = replace(MODELS["Qwen3.5-27B"], layers=1, mtp_layers=1)
-"""Only its head runs. A pass of the target would need an attention layer."""
+"""Only this model's head runs. A pass of the target would need an attention layer."""
 SCALES = {Q4_K: {0: 6e-5, 1: 4.5e-4}, Q6_K: {-1: 1e-5}, Q8_0: {0: 2e-4}}
 """The scales of a block, by their place among its 16-bit words. They give weights of about 0.015, with a mean of zero."""
 

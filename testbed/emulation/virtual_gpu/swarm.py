@@ -60,7 +60,7 @@ class Member:
 
     @property
     def downloads(self) -> Counter[str]:
-        """Under `dsd_up_from`, the bytes that it has fetched of each tensor, by `SOURCE_HASH/NAME`."""
+        """The bytes of each tensor that the machine has fetched under `dsd_up_from`, by `SOURCE_HASH/NAME`."""
         return skipped_downloads(Path(self.machine.environment[DOWNLOADS]))
 
     @property

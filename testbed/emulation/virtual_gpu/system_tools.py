@@ -17,7 +17,7 @@ class NVMLError(Exception):
 
 
 def nvmlInit() -> None:
-    """There is no library to load."""
+    """Do nothing, since there is no library to load."""
 
 
 def nvmlDeviceGetHandleByPciBusId(bus_id: bytes) -> Card:

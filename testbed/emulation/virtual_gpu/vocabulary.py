@@ -35,7 +35,7 @@ REASONING_TEMPLATE = r"""
     {{- '<|im_start|>assistant\n<think>\n' }}
     {%- if enable_thinking is false %}{{ '\n</think>\n\n' }}{% endif %}
 {%- endif %}"""
-"""Like Qwen3's, it drops reasoning from the history, so each prompt departs from the cached answer before it."""
+"""The template drops reasoning from the history, as Qwen3's does, so each prompt departs from the cached answer before it."""
 
 LLAMA_TEMPLATE = r"""
 {{- bos_token }}

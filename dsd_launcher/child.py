@@ -24,7 +24,7 @@ Message = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Program:
+class ChildProgram:
     """A child's command. Secrets go into `environment`, because other users can read a command line."""
 
     name: str
@@ -41,7 +41,7 @@ class Exit:
 
 
 async def run_child(
-    program: Program, stop: asyncio.Event, on_event: Callable[[Message], None], on_log: Callable[[str, str], None]
+    program: ChildProgram, stop: asyncio.Event, on_event: Callable[[Message], None], on_log: Callable[[str, str], None]
 ) -> Exit:
     """Run a program until it exits, or has drained after `stop` was set. It does not outlive this call.
 

@@ -7,13 +7,13 @@ from pathlib import Path
 
 from dsd_core.cli.log_file import LogFile, printable
 
-__all__ = ["Output", "printable", "show"]
+__all__ = ["UserOutput", "printable", "show"]
 
 REMEMBERED_LINES = 4
 """A line is not repeated while it is among this many last ones. A node reports a problem both as an event and in its log."""
 
 
-class Output:
+class UserOutput:
     """Prints a few lines for the user, and writes those and the children's logs to a file."""
 
     def __init__(self, log_file: Path, *, verbose: bool) -> None:

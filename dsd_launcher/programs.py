@@ -7,7 +7,7 @@ from dsd_core.cli import settings
 from dsd_core.local_state.fetched_drafter import FETCHED, needs_fetching
 from dsd_core.local_state.home_files import Setup
 from dsd_core.sizes import GIB
-from dsd_launcher.child import Program
+from dsd_launcher.child import ChildProgram
 from dsd_launcher.home import Home
 from dsd_launcher.ports import Ports, second_listen
 from dsd_launcher.saved_setup import chosen
@@ -19,7 +19,7 @@ from dsd_node.second_node import directory_beside
 NODE, GATEWAY = "node", "gateway"
 
 
-def node_program(home: Home, setup: Setup, ports: Ports, new_options: Sequence[str] = ()) -> Program:
+def node_program(home: Home, setup: Setup, ports: Ports, new_options: Sequence[str] = ()) -> ChildProgram:
     # In a public swarm the prompts are those of strangers, and a volunteer has not asked to store them.
     disk = chosen(setup, node_cli, "prefix-cache-disk") or str(PREFIX_CACHE_GIB if setup.seeds.anchor else 0)
     values = {**setup.options, "listen": str(ports.node), "prefix-cache-disk": disk}
@@ -30,10 +30,10 @@ def node_program(home: Home, setup: Setup, ports: Ports, new_options: Sequence[s
         arguments.append(f"--reserve-for-drafter={drafter}")
     if second := setup.options.get("also"):
         arguments.append(f"--reserve-for-model={second}")
-    return Program(NODE, "dsd_node", arguments, {"DSD_JOIN": " ".join(setup.join)})
+    return ChildProgram(NODE, "dsd_node", arguments, {"DSD_JOIN": " ".join(setup.join)})
 
 
-def second_program(home: Home, setup: Setup, ports: Ports, reserve: Reserve) -> Program:
+def second_program(home: Home, setup: Setup, ports: Ports, reserve: Reserve) -> ChildProgram:
     """Return the second node's program.
 
     It joins as this machine's clients do, so on the founder it is still admitted once the shared code is retired.
@@ -47,17 +47,17 @@ def second_program(home: Home, setup: Setup, ports: Ports, reserve: Reserve) -> 
     }
     arguments = ["start", f"--beside={home.node_dir}", f"--data-dir={directory_beside(home.node_dir)}"]
     arguments += [*_common_arguments(reserve.model), *as_arguments(FOR_NODE.values(), values)]
-    return Program(SECOND, "dsd_node", arguments, {"DSD_JOIN": " ".join(home.client_join(setup, ports.node))})
+    return ChildProgram(SECOND, "dsd_node", arguments, {"DSD_JOIN": " ".join(home.client_join(setup, ports.node))})
 
 
-def gateway_program(home: Home, setup: Setup, ports: Ports) -> Program:
+def gateway_program(home: Home, setup: Setup, ports: Ports) -> ChildProgram:
     arguments = [str(home.directory), "serve", *_common_arguments(None if setup.is_founder else setup.model)]
     arguments += [f"--data-dir={home.client_dir}", f"--port={ports.gateway}", f"--drafter={client_drafter(setup, '')}"]
     arguments += as_arguments(FOR_GATEWAY, setup.options)
     environment = {"DSD_JOIN": " ".join(home.client_join(setup, ports.node))}
     for flag in setup.options.keys() & {option.flag for option in SECRETS}:
         environment[settings.variable(client_cli.options[flag])] = setup.options[flag]
-    return Program(GATEWAY, "dsd_launcher.gateway", arguments, environment)
+    return ChildProgram(GATEWAY, "dsd_launcher.gateway", arguments, environment)
 
 
 def _common_arguments(model: str | None) -> list[str]:

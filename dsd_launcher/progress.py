@@ -12,7 +12,7 @@ from dsd_core.reporting.swarm_news import SwarmNews
 from dsd_core.sizes import format_bytes
 from dsd_core.waiting import Reason, describe_problem
 from dsd_launcher.child import Message
-from dsd_launcher.output import Output
+from dsd_launcher.output import UserOutput
 from dsd_launcher.programs import GATEWAY, NODE
 from dsd_launcher.second_model import SECOND, SecondProgress
 from dsd_launcher.speed_advice import SpeedAdvice
@@ -30,7 +30,7 @@ HANDING_OVER = "it serves until the other machines have taken over its layers"
 class Progress:
     """Holds the `state` that the supervisor publishes. `on_page` is called once, when the page can be opened."""
 
-    def __init__(self, state: LauncherState, output: Output, on_page: Callable[[str], None]) -> None:
+    def __init__(self, state: LauncherState, output: UserOutput, on_page: Callable[[str], None]) -> None:
         self.state = state
         self.has_worked: set[str] = set()
         """The children that got as far as serving, or for the gateway listening, in this run of `dsd up`."""

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from dsd_core.local_state.home_files import LauncherState, Phase
 from dsd_core.waiting import Reason
 from dsd_launcher.child import Message
-from dsd_launcher.output import Output
+from dsd_launcher.output import UserOutput
 from dsd_launcher.transfer import Transfer
 
 SECOND = "second node"
@@ -25,7 +25,7 @@ class Reserve:
 class SecondProgress:
     """Turns the events about the second model into this machine's state, and into a few lines for the user."""
 
-    def __init__(self, state: LauncherState, output: Output) -> None:
+    def __init__(self, state: LauncherState, output: UserOutput) -> None:
         self.reserve: Reserve | None = None
         """The second node runs only while there is one."""
         self._state = state

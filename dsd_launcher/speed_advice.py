@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
-from dsd_launcher.child import Message, Program, run_child
+from dsd_launcher.child import ChildProgram, Message, run_child
 
 LABEL = "faster"
 SETTLED_SECONDS = 5.0
@@ -37,7 +37,7 @@ class SpeedAdvice:
 
     async def run(self, directory: Path) -> None:
         """Plan after each change, until cancelled. `directory` is the launcher's."""
-        program = Program(LABEL, "dsd_launcher.context_advice", [str(directory)], {})
+        program = ChildProgram(LABEL, "dsd_launcher.context_advice", [str(directory)], {})
         while True:
             await self._has_changed.wait()
             self._has_changed.clear()

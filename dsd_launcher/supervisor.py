@@ -12,7 +12,7 @@ from dsd_core.cli.stop_signals import stop_signal
 from dsd_core.errors import ProcessFailed, StorageFull, UsageError
 from dsd_core.local_state.home_files import LauncherState, Phase
 from dsd_core.system.tasks import first_of, in_background
-from dsd_launcher.child import Exit, Message, Program, run_child
+from dsd_launcher.child import ChildProgram, Exit, Message, run_child
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.programs import GATEWAY, NODE
 from dsd_launcher.progress import Progress
@@ -40,7 +40,9 @@ PERMANENT_ERRORS = (
 class Supervisor:
     """Runs the children until it is told to stop."""
 
-    def __init__(self, home: Home, program_of: Callable[[str], Program], progress: Progress, *, has_node: bool = True) -> None:
+    def __init__(
+        self, home: Home, program_of: Callable[[str], ChildProgram], progress: Progress, *, has_node: bool = True
+    ) -> None:
         """`program_of` returns the command for a child's next start, by its name. Without `has_node`, only the gateway runs."""
         self._has_node = has_node
         self._home = home
@@ -137,7 +139,7 @@ class Supervisor:
             elif not self._stop.is_set():  # It only restarts.
                 return
 
-    def _require_hope(self, program: Program, ended: Exit, runs: int) -> None:
+    def _require_hope(self, program: ChildProgram, ended: Exit, runs: int) -> None:
         """Raise ProcessFailed unless another try of a program that has never worked may help."""
         if ended.code in (error.exit_code for error in PERMANENT_ERRORS):
             raise ProcessFailed(ended.cause, ended.code)

@@ -19,11 +19,11 @@ from dsd_core.network.access.owner_key import owners_link
 from dsd_core.release import RELEASE
 from dsd_launcher.backup import advise_backup
 from dsd_launcher.browser import open_page
-from dsd_launcher.child import Program
+from dsd_launcher.child import ChildProgram
 from dsd_launcher.home import Home, Wish
 from dsd_launcher.invitation import introduction, invitation
 from dsd_launcher.live_settings import change_settings, live_variables
-from dsd_launcher.output import Output, printable, show
+from dsd_launcher.output import UserOutput, printable, show
 from dsd_launcher.ports import Ports, choose_ports
 from dsd_launcher.preflight import require_device, require_drafter, require_memory, require_servable
 from dsd_launcher.programs import NODE, gateway_program, node_program, second_program
@@ -93,7 +93,7 @@ def up(home: Home, update: Callable[[Setup | None], Setup], presentation: Presen
             end_untimed_pause(home.directory)
             _show_invitation(home, setup, state)
             advise_backup(home, setup, previous)
-        with closing(Output(home.log_file, verbose=presentation.verbose)) as output:
+        with closing(UserOutput(home.log_file, verbose=presentation.verbose)) as output:
             output.log("dsd", f"this machine runs DSD {RELEASE}")
             _say_notes(output, home, setup, previous, ports)
             progress = Progress(state, output, partial(_hand_over_page, home, presentation))
@@ -125,7 +125,7 @@ def _new_options(setup: Setup, previous: Setup | None) -> list[str]:
     return [flag for flag, value in setup.options.items() if flag in OF_ONE_MODEL and value != earlier.get(flag)]
 
 
-def _roll_back(home: Home, previous: Setup | None, output: Output) -> None:
+def _roll_back(home: Home, previous: Setup | None, output: UserOutput) -> None:
     refused = home.require_setup()  # A second `dsd up` may have added a limit.
     home.save_setup(kept := rolled_back(refused, previous))
     if refused.model and kept.model != refused.model:
@@ -172,16 +172,16 @@ def _wait_for_orphans(home: Home) -> None:
 class _Programs:
     """Builds a child's command anew for each start, since `dsd use` and a second `dsd up` change the saved setup."""
 
-    def __init__(self, home: Home, setup: Setup, ports: Ports, output: Output, progress: Progress, new: list[str]) -> None:
+    def __init__(self, home: Home, setup: Setup, ports: Ports, output: UserOutput, progress: Progress, new: list[str]) -> None:
         self._home = home
         self._setup = setup
         self._ports = ports
-        self._last: dict[str, Program] = {}
+        self._last: dict[str, ChildProgram] = {}
         self._output = output
         self._progress = progress
         self._new_options = new
 
-    def __call__(self, name: str) -> Program:
+    def __call__(self, name: str) -> ChildProgram:
         self._refresh()
         if name == SECOND:
             if reserve := self._progress.second.reserve:  # Without one, the supervisor is about to end that node.
@@ -237,7 +237,7 @@ def _show_invitation(home: Home, setup: Setup, state: LauncherState) -> None:
         show(f"If it is in another network, or finds nobody:\n\n    {commands['command_with_host']}\n")
 
 
-def _say_notes(output: Output, home: Home, setup: Setup, previous: Setup | None, ports: Ports) -> None:
+def _say_notes(output: UserOutput, home: Home, setup: Setup, previous: Setup | None, ports: Ports) -> None:
     if previous and not previous.is_same_swarm(setup):
         output.say(f"note: this machine has left its last swarm, whose code is kept in {home.swarm_file(previous)}")
     if setup.model and not setup.is_founder:

@@ -8,7 +8,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from dsd_client.cli.bench.comparison import Comparison, Plan
+from dsd_client.cli.bench.comparison import BenchPlan, Comparison
 from dsd_client.cli.bench.modes import MODES, Mode
 from dsd_client.cli.bench.report import ComparisonReport, print_tables, require_plots
 
@@ -49,8 +49,8 @@ class Workload:
             require_plots()
         return cls(given.prompts, given.tokens, given.plain_tokens, given.repeats, given.lookahead, given.out)
 
-    def plan(self, prompts: Sequence[str | Sequence[int]], modes: Sequence[Mode] = MODES) -> Plan:
-        return Plan(prompts, modes, self.tokens, self.plain_tokens, self.repeats, self.lookahead)
+    def plan(self, prompts: Sequence[str | Sequence[int]], modes: Sequence[Mode] = MODES) -> BenchPlan:
+        return BenchPlan(prompts, modes, self.tokens, self.plain_tokens, self.repeats, self.lookahead)
 
     def note(self, report: ComparisonReport, cell: str, comparison: Comparison) -> None:
         """Add a finished cell to the report, print its TPOTs and save the partial report."""

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from dsd_client.cli.bench.modes import BLOCKING, OFF
-from dsd_client.cli.bench.papers_report import Traffic, traffic_table
+from dsd_client.cli.bench.papers_report import TrafficPerToken, traffic_table
 from dsd_client.cli.bench.report import ComparisonReport
 from testbed.emulation.linked_swarm import compare_at, sleeping_drafts, sleeping_swarm
 from testbed.emulation.sleeping_model import Agreement
@@ -34,13 +34,13 @@ async def main(arguments: Sequence[str] | None = None) -> None:
     given = parser.parse_args(arguments)
     workload, drafts = Workload.parsed(given), sleeping_drafts(Agreement(given.rate), STEP_MS / 1e3)
     report = ComparisonReport("communication", f"Blocks of {workload.lookahead}, t0 = {TRAVERSAL_MS:g} ms")
-    traffic: dict[str, Traffic] = {}
+    traffic: dict[str, TrafficPerToken] = {}
     for stages in map(int, given.stages):
         async with sleeping_swarm(stages, StageTime(TRAVERSAL_MS / stages / 1e3, 0.0)) as linked:
             for ratio in given.ratios:
                 cell, delay = f"N={stages}, t1 = {ratio:g} t0", ratio * TRAVERSAL_MS
                 compared = await compare_at(linked, delay, drafts, workload, (OFF, BLOCKING))
-                traffic[cell] = Traffic.of(compared, stages, delay)
+                traffic[cell] = TrafficPerToken.of(compared, stages, delay)
                 report.details["traffic"] = {name: asdict(found) for name, found in traffic.items()}
                 workload.note(report, cell, compared)
     workload.publish(report, traffic_table(traffic))

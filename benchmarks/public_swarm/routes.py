@@ -15,7 +15,7 @@ from benchmarks.public_swarm.volunteers import (
     round_seconds,
     unpunched_seconds,
 )
-from dsd_client.swarm.peers.directory import Directory
+from dsd_client.swarm.peers.directory import PeerDirectory
 from dsd_client.swarm.peers.peer_list import FOR_ROUTING, PeerList
 from dsd_client.swarm.peers.pipeline_choice import select_pipeline
 from dsd_client.swarm.peers.stage import Stage
@@ -70,7 +70,7 @@ class Routing:
         return PeerList((*drawn, *nearby), nearby=frozenset(record.peer for record in nearby))
 
     def _route(self, client: Machine, listed: PeerList) -> list[Machine]:
-        directory, stages = Directory(()), []
+        directory, stages = PeerDirectory(()), []
         directory.update_from(listed, 0.0)
         for peer, record in directory.serving.items():
             node = self._nodes[peer]

@@ -7,7 +7,7 @@ from typing import Protocol
 from dsd_client.processing.token_bytes import token_bytes
 
 
-class Tokenizer(Protocol):
+class TokenDecoder(Protocol):
     """The subset of a Hugging Face tokenizer that detokenization needs."""
 
     @property
@@ -71,7 +71,11 @@ class Detokenizer:
     """
 
     def __init__(
-        self, tokenizer: Tokenizer, prompt: Sequence[int], stop: Sequence[str] | StopScanner = (), marks: Collection[int] = ()
+        self,
+        tokenizer: TokenDecoder,
+        prompt: Sequence[int],
+        stop: Sequence[str] | StopScanner = (),
+        marks: Collection[int] = (),
     ) -> None:
         self._tokenizer = tokenizer
         self._hidden = frozenset(special_ids(tokenizer)).difference(marks) if marks else None
@@ -152,7 +156,7 @@ class Detokenizer:
         return self._tokenizer.decode([token for token in tokens if token not in self._hidden], skip_special_tokens=False)
 
 
-def special_ids(tokenizer: Tokenizer) -> set[int]:
+def special_ids(tokenizer: TokenDecoder) -> set[int]:
     """Return the tokens that decoding skips. transformers leaves unnamed ones, such as Mistral's, out of `all_special_ids`."""
     added = getattr(tokenizer, "added_tokens_decoder", {})
     return {*tokenizer.all_special_ids, *(id_ for id_, token in added.items() if token.special)}

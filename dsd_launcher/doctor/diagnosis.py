@@ -18,7 +18,7 @@ from dsd_core.planning.partition.weak_points import WeakPoints
 from dsd_core.reporting.missing_machines import describe_leaving, describe_sole_relay, machine_name, missed_machines
 from dsd_core.sizes import GIB, format_bytes
 from dsd_core.waiting import Reason, describe_problem
-from dsd_launcher.doctor.facts import Facts, Member
+from dsd_launcher.doctor.facts import Facts, ListedMachine
 from dsd_launcher.output import printable
 from dsd_node.commands.findings import Finding, Level
 from dsd_node.reachability.announced_address import WITHOUT_PORTS, dns_advice, doubt_of, is_behind_cgnat, is_numeric_public
@@ -208,7 +208,7 @@ def _absences(facts: Facts) -> Iterator[Finding]:
             yield Finding("machine", gravity if gravity is Level.WRONG else Level.NOTE, f"it {what}; {advice}", name)
 
 
-def _behind(relay: Member, facts: Facts) -> list[PeerRecord]:
+def _behind(relay: ListedMachine, facts: Facts) -> list[PeerRecord]:
     """Return the machines that have no relay but this member. One that has noticed the loss lists none any more."""
     if relay.record.reachability in NOT_DIALLABLE or scope_of(relay.record.addresses[0].host) is not Scope.INTERNET:
         return []

@@ -15,7 +15,7 @@ from dsd_node.reachability.announced_address import AddressFacts
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class ListedMachine:
     """A machine that some peer lists, as present or as departed."""
 
     record: PeerRecord
@@ -35,8 +35,8 @@ class SeedFailure:
 
 
 @dataclass(frozen=True, slots=True)
-class SwarmFacts:
-    members: Sequence[Member] = ()
+class ExaminedSwarm:
+    members: Sequence[ListedMachine] = ()
     paths: Mapping[tuple[PeerId, PeerId], bool] = field(default_factory=dict)
     """Whether the first member has just reached the second. A guest may not ask for that."""
     seed_failures: Sequence[SeedFailure] = ()
@@ -73,4 +73,4 @@ class Facts:
     has_network: bool = True
     router_host: str | None = None
     address: AddressFacts | None = None
-    swarm: SwarmFacts = field(default_factory=SwarmFacts)
+    swarm: ExaminedSwarm = field(default_factory=ExaminedSwarm)

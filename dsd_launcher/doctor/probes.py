@@ -22,7 +22,7 @@ from dsd_core.network.seeds import Seeds, addresses_by_peer
 from dsd_core.network.status import errors_of
 from dsd_core.network.transport import Secure
 from dsd_core.wire.v1 import peer_pb2
-from dsd_launcher.doctor.facts import Member, SeedFailure, SwarmFacts
+from dsd_launcher.doctor.facts import ExaminedSwarm, ListedMachine, SeedFailure
 from dsd_node.commands.network_checks import CALL_SECONDS, measure_round_trip
 
 MAX_SEEDS_ASKED = 6
@@ -30,7 +30,7 @@ MAX_PAIRED = 8
 """The most machines among which every path is tested, since the calls grow with the square."""
 
 
-async def probe_swarm(seeds: Seeds, own: PeerId | None) -> SwarmFacts:
+async def probe_swarm(seeds: Seeds, own: PeerId | None) -> ExaminedSwarm:
     """Observe the swarm under a throwaway identity, which takes no quota from the gateway and stores nothing."""
     swarm = Swarm(seeds, Secure.from_data_dir(None, seeds.secret, seeds.invitation))
     dialler = swarm.dialler
@@ -56,7 +56,7 @@ async def probe_swarm(seeds: Seeds, own: PeerId | None) -> SwarmFacts:
         await swarm.close()
     failures = [answer for answer in answers if isinstance(answer, SeedFailure)]
     founder = seeds.invitation.grant.founder.peer if seeds.invitation else None
-    return SwarmFacts(members, paths, failures, founder, latest_order(records, seeds.anchor), seen_host)
+    return ExaminedSwarm(members, paths, failures, founder, latest_order(records, seeds.anchor), seen_host)
 
 
 async def _ask_seed(
@@ -73,17 +73,19 @@ async def _ask_seed(
     return failures[0]  # Its further addresses are of its LAN, and may be other machines' in this one.
 
 
-async def _call(dialler: Dialler, record: PeerRecord, departure: Departure | None) -> Member:
+async def _call(dialler: Dialler, record: PeerRecord, departure: Departure | None) -> ListedMachine:
     try:
         _, shared = await dialler.dial(Contact.of(record))
         with shared as channel, errors_of(f"the node at {record.addresses[0]}"):
             await measure_round_trip(channel)  # The first call includes the handshake.
-            return Member(record, departure, None, await measure_round_trip(channel), shared.is_relayed)
+            return ListedMachine(record, departure, None, await measure_round_trip(channel), shared.is_relayed)
     except DsdError as error:
-        return Member(record, departure, error)
+        return ListedMachine(record, departure, error)
 
 
-async def _test_paths(dialler: Dialler, members: Sequence[Member], own: PeerId | None) -> dict[tuple[PeerId, PeerId], bool]:
+async def _test_paths(
+    dialler: Dialler, members: Sequence[ListedMachine], own: PeerId | None
+) -> dict[tuple[PeerId, PeerId], bool]:
     paths = {}
 
     async def test(caller: PeerRecord, callee: PeerId) -> None:

@@ -12,7 +12,7 @@ from dsd_core.local_state.home_files import Setup
 from dsd_core.network.links.scopes import Scope, scope_of
 from dsd_core.reporting.missing_machines import machine_name
 from dsd_core.sizes import format_bytes
-from dsd_launcher.doctor.facts import Facts, Member
+from dsd_launcher.doctor.facts import Facts, ListedMachine
 from dsd_launcher.output import printable
 from dsd_launcher.up_options import REPORTED_FLAGS
 from dsd_node.commands.findings import Finding
@@ -41,7 +41,7 @@ def render_report(setup: Setup, facts: Facts, found: Sequence[Finding]) -> str:
     return _anonymised("\n".join(blocks), facts)
 
 
-def _describe(member: Member) -> str:
+def _describe(member: ListedMachine) -> str:
     record, machine, span = member.record, member.record.machine, member.record.holding.span
     parts = (
         f"DSD {record.release or '?'}",

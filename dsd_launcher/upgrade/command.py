@@ -14,7 +14,7 @@ from dsd_launcher.home import Home
 from dsd_launcher.output import show
 from dsd_launcher.service.installation import manager_of
 from dsd_launcher.upgrade.environment import copied_environment
-from dsd_launcher.upgrade.source import Source
+from dsd_launcher.upgrade.source import InstallSource
 from dsd_launcher.upgrade.steps import UpgradeFailed
 
 PROGRAM_MODULES = ("dsd_launcher.up", "dsd_launcher.gateway", "dsd_node.commands.start", "dsd_client.cli.commands.serve")
@@ -29,7 +29,7 @@ def upgrade(home: Home, named: str | None, *, yes: bool) -> None:
             "Windows cannot replace a running program", f"run `dsd down`, the latest install.ps1, and then {start}"
         )
     installed = distribution("dsd")
-    source = Source.of(installed) if named is None else Source.parse(named)
+    source = InstallSource.of(installed) if named is None else InstallSource.parse(named)
     _require_stopped(home, start)
     old_version, old_files = installed.version, _file_hashes(installed)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Like Ctrl-C, it ends the running step and deletes the copy.

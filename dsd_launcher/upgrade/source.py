@@ -25,7 +25,7 @@ BUILD_FILES = ("pyproject.toml", "constraints.txt", "README.md", "LICENSE")
 NAME_ONE = "run `dsd upgrade SOURCE` once, with a checkout, a git URL or a wheel of DSD"
 
 
-class Kind(StrEnum):
+class SourceKind(StrEnum):
     """The kinds of source, by their key in direct_url.json."""
 
     CHECKOUT = "dir_info"
@@ -34,33 +34,33 @@ class Kind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
-    kind: Kind
+class InstallSource:
+    kind: SourceKind
     url: str
     revision: str | None = None
     """The branch, tag or commit of a repository, or None for its default branch."""
 
     @classmethod
-    def parse(cls, text: str) -> "Source":
+    def parse(cls, text: str) -> "InstallSource":
         """Return the source that a user names. Raises UsageError."""
         path = Path(text).expanduser().resolve()
         is_remote = ":" in text and not path.exists()
         url = text.removeprefix("git+") if is_remote else path.as_uri()
         if text.endswith((".whl", ".tar.gz", ".zip")) and (is_remote or path.is_file()):
-            return cls(Kind.ARCHIVE, url)
+            return cls(SourceKind.ARCHIVE, url)
         if is_remote or (path / "HEAD").is_file():
             has_revision = "@" in url.partition("://")[2].partition("/")[2]
-            return cls(Kind.REPOSITORY, *url.rsplit("@", 1)) if has_revision else cls(Kind.REPOSITORY, url)
+            return cls(SourceKind.REPOSITORY, *url.rsplit("@", 1)) if has_revision else cls(SourceKind.REPOSITORY, url)
         if text and (path / "dsd_launcher").is_dir():
-            return cls(Kind.CHECKOUT, url)
+            return cls(SourceKind.CHECKOUT, url)
         raise UsageError(f"{text!r} is not a source of DSD", "name a checkout, a git URL or a wheel")
 
     @classmethod
-    def of(cls, installed: Distribution) -> "Source":
+    def of(cls, installed: Distribution) -> "InstallSource":
         """Return an installation's source. Raises UsageError rather than ask an index, where `dsd` is another project."""
         try:
             record = json.loads(installed.read_text(RECORD) or "")
-            [kind] = (kind for kind in Kind if kind in record)
+            [kind] = (kind for kind in SourceKind if kind in record)
             source = cls(kind, record["url"], record[kind].get("requested_revision"))
             path = source.path
         except (ValueError, KeyError, TypeError, AttributeError):
@@ -80,9 +80,9 @@ class Source:
 
     def fetch(self, copy: Path) -> str:
         """Put the latest files into the empty directory `copy`, and return the URL to install. Raises UpgradeFailed."""
-        if self.kind is Kind.ARCHIVE:
+        if self.kind is SourceKind.ARCHIVE:
             return self.url
-        if self.kind is Kind.CHECKOUT and self.path:
+        if self.kind is SourceKind.CHECKOUT and self.path:
             _pull(self.path)
             # In the checkout itself, setuptools would leave files behind and package deleted ones again.
             for name in BUILD_FILES:
@@ -106,7 +106,7 @@ class Source:
     def record(self, installed: Distribution, copy: Path) -> None:
         """Make this the recorded source of an installation that was built from `copy`."""
         details = {}
-        if self.kind is Kind.REPOSITORY:
+        if self.kind is SourceKind.REPOSITORY:
             details = {"vcs": "git", "commit_id": run_step("read the commit", "git", "rev-parse", "HEAD", directory=copy)}
             details |= {"requested_revision": self.revision} if self.revision else {}
         file = next(file for file in installed.files or () if file.name == RECORD)
@@ -136,4 +136,4 @@ def _pull(checkout: Path) -> None:
 
 
 if __name__ == "__main__":
-    Source.parse(sys.argv[1]).record(distribution("dsd"), Path(sys.argv[2]))
+    InstallSource.parse(sys.argv[1]).record(distribution("dsd"), Path(sys.argv[2]))

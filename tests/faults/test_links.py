@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from dsd_client.cli.emulation.link import Link, Way
+from dsd_client.cli.emulation.link import EmulatedLink, Way
 from dsd_client.cli.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_client.swarm.client import SwarmClient
 from dsd_core.address import Address
@@ -71,7 +71,7 @@ async def _seconds_until_answered_by(client: SwarmClient, node: LocalNode) -> fl
     return time.monotonic() - since
 
 
-class BadLink(Link):
+class BadLink(EmulatedLink):
     """Slow, unsteady, and now and then it holds everything back for a while."""
 
     chance = random.Random(6)
@@ -118,7 +118,7 @@ async def test_answers_stay_exact_despite_jitter_stalls_and_resets(target: TinyM
         assert stalls
 
 
-class Tap(Link):
+class Tap(EmulatedLink):
     """Keeps what passes."""
 
     def __init__(self) -> None:

@@ -11,10 +11,10 @@ from dsd_core.local_state.home_files import LauncherState
 from dsd_core.local_state.resting_node import WAKE_FILE
 from dsd_core.system.tasks import first_of
 from dsd_launcher import supervisor
-from dsd_launcher.child import Exit, Program
+from dsd_launcher.child import ChildProgram, Exit
 from dsd_launcher.gateway import HomeControls
 from dsd_launcher.home import Home, Wish
-from dsd_launcher.output import Output
+from dsd_launcher.output import UserOutput
 from dsd_launcher.programs import GATEWAY, NODE
 from dsd_launcher.progress import Progress
 from dsd_launcher.supervisor import Supervisor
@@ -71,8 +71,8 @@ def children(monkeypatch):
 
 
 async def supervise(home):
-    with closing(Output(home.log_file, verbose=False)) as output:
-        await Supervisor(home, lambda name: Program(name, "", (), {}), Progress(LauncherState(), output, print)).run()
+    with closing(UserOutput(home.log_file, verbose=False)) as output:
+        await Supervisor(home, lambda name: ChildProgram(name, "", (), {}), Progress(LauncherState(), output, print)).run()
 
 
 @asynccontextmanager
@@ -171,7 +171,7 @@ async def test_a_restarted_node_does_not_find_the_request_to_leave(home, childre
 
 
 def test_a_peer_cannot_write_control_characters_to_the_terminal_or_the_log(home, capsys):
-    with closing(Output(home.log_file, verbose=False)) as output:
+    with closing(UserOutput(home.log_file, verbose=False)) as output:
         progress = Progress(LauncherState(), output, print)
         for _ in range(2):
             progress.on_node_event({"event": "waiting", "message": "a\x1b[2Jb\x07"})
@@ -181,7 +181,7 @@ def test_a_peer_cannot_write_control_characters_to_the_terminal_or_the_log(home,
 
 
 def test_missing_layers_are_reported_only_once_this_machine_has_taken_its_share(home, capsys):
-    with closing(Output(home.log_file, verbose=False)) as output:
+    with closing(UserOutput(home.log_file, verbose=False)) as output:
         progress = Progress(LauncherState(), output, print)
         for layers in ("0:8", "4:8"):
             progress.on_gateway_event({"event": "waiting", "reason": "layers", "message": f"no node holds {layers}"})

@@ -10,8 +10,8 @@ from dsd_core.local_state.home_files import LauncherState
 from dsd_core.reporting.swarm_news import SETTLED_SECONDS, UNSPLIT, SwarmNews
 from dsd_launcher import logs, progress
 from dsd_launcher.__main__ import cli
-from dsd_launcher.child import Exit, Program, run_child
-from dsd_launcher.output import Output
+from dsd_launcher.child import ChildProgram, Exit, run_child
+from dsd_launcher.output import UserOutput
 from dsd_launcher.progress import Progress
 from dsd_launcher.transfer import Transfer
 
@@ -29,7 +29,7 @@ async def test_a_childs_error_arrives_as_it_is(tmp_path):
         "def fail(): raise errors.UsageError('too large', 'serve fewer --layers', 'raise --memory')\n"
         "main(click.command(fail), 'dsd-node')"
     )
-    program = Program("node", "failing", [], {"PYTHONPATH": str(tmp_path)})
+    program = ChildProgram("node", "failing", [], {"PYTHONPATH": str(tmp_path)})
     ended = await run_child(program, asyncio.Event(), print, print)
     assert ended == Exit(2, "too large; serve fewer --layers, or raise --memory")
 
@@ -95,7 +95,7 @@ def test_the_advice_for_more_context_names_the_machines_that_limit_it():
 
 def test_a_page_on_all_addresses_is_shown_with_those_of_the_lan(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(progress, "hosts_for_devices", lambda: ["192.0.2.5", "2001:db8::5"])
-    with closing(Output(tmp_path / "log", verbose=False)) as output:
+    with closing(UserOutput(tmp_path / "log", verbose=False)) as output:
         Progress(LauncherState(), output, lambda url: None).on_gateway_event(
             {"event": "listening", "url": "http://0.0.0.0:4180"}
         )
@@ -110,7 +110,7 @@ def test_machines_that_each_hold_the_whole_model_are_told_once_that_it_is_not_sp
 
 def test_a_restart_shows_how_stored_layers_get_into_memory(tmp_path, capsys):
     span = {"layers": [0, 23], "total_bytes": 10 << 30}
-    with closing(Output(tmp_path / "log", verbose=False)) as output:
+    with closing(UserOutput(tmp_path / "log", verbose=False)) as output:
         shown = Progress(LauncherState(), output, print)
         shown.on_node_event({"event": "loading", "loaded_bytes": 10 << 30, **span})
         for gib in (1, 2, 3, 9, 10):
@@ -122,7 +122,7 @@ def test_a_restart_shows_how_stored_layers_get_into_memory(tmp_path, capsys):
 def test_the_projectors_download_is_shown_in_steps(tmp_path, capsys):
     report = {"event": "swarm", "needed": [], "outage": None, "drafts": {"source": None, "tokens_per_round": None}}
     downloads = [None, *({"loaded_bytes": mib << 20, "total_bytes": 800 << 20} for mib in (8, 16, 400)), None]
-    with closing(Output(tmp_path / "log", verbose=False)) as output:
+    with closing(UserOutput(tmp_path / "log", verbose=False)) as output:
         shown = Progress(LauncherState(), output, print)
         for download in downloads:
             shown.on_gateway_event(report | {"projector_download": download})

@@ -14,7 +14,7 @@ from dsd_launcher.home import Home
 from dsd_launcher.service.installation import manager_of
 from dsd_launcher.upgrade.command import upgrade
 from dsd_launcher.upgrade.environment import installed_extras
-from dsd_launcher.upgrade.source import Kind, Source
+from dsd_launcher.upgrade.source import InstallSource, SourceKind
 from dsd_launcher.upgrade.steps import UpgradeFailed
 from dsd_node.directory_lock import DirectoryLock
 
@@ -29,20 +29,20 @@ def installed(directory, record):
 @pytest.mark.parametrize(
     ("text", "source"),
     [
-        (f"git+{URL}@release/1", Source(Kind.REPOSITORY, URL, "release/1")),
-        ("git@example.org:me/dsd.git", Source(Kind.REPOSITORY, "git@example.org:me/dsd.git")),
-        ("ssh://git@example.org/dsd", Source(Kind.REPOSITORY, "ssh://git@example.org/dsd")),
-        (f"{URL}-1-py3-none-any.whl", Source(Kind.ARCHIVE, f"{URL}-1-py3-none-any.whl")),
+        (f"git+{URL}@release/1", InstallSource(SourceKind.REPOSITORY, URL, "release/1")),
+        ("git@example.org:me/dsd.git", InstallSource(SourceKind.REPOSITORY, "git@example.org:me/dsd.git")),
+        ("ssh://git@example.org/dsd", InstallSource(SourceKind.REPOSITORY, "ssh://git@example.org/dsd")),
+        (f"{URL}-1-py3-none-any.whl", InstallSource(SourceKind.ARCHIVE, f"{URL}-1-py3-none-any.whl")),
     ],
 )
 def test_urls_are_read_as_git_and_pip_write_them(text, source):
-    assert Source.parse(text) == source
+    assert InstallSource.parse(text) == source
 
 
 @pytest.mark.parametrize("text", ["", "dsd", "0.6.0", "missing.whl"])
 def test_a_name_is_never_looked_up_in_an_index(text):
     with pytest.raises(UsageError, match="is not a source of DSD"):
-        Source.parse(text)
+        InstallSource.parse(text)
 
 
 @pytest.mark.faults("install")
@@ -60,14 +60,14 @@ def test_git_gets_a_password_but_not_as_an_argument(tmp_path, monkeypatch):
         server.timeout = 30
         (serving := threading.Thread(target=server.handle_request)).start()
         with pytest.raises(UpgradeFailed, match="not found"):
-            Source.parse(f"http://me:sesame%21@127.0.0.1:{server.server_port}/dsd").fetch(tmp_path)
+            InstallSource.parse(f"http://me:sesame%21@127.0.0.1:{server.server_port}/dsd").fetch(tmp_path)
         serving.join()
     assert seen == [(f"Basic {base64.b64encode(b'me:sesame!').decode()}", False)]
 
 
 def test_an_installation_stays_on_its_branch(tmp_path):
     record = {"url": URL, "vcs_info": {"vcs": "git", "commit_id": "0" * 40, "requested_revision": "stable"}}
-    assert Source.of(installed(tmp_path, record)) == Source(Kind.REPOSITORY, URL, "stable")
+    assert InstallSource.of(installed(tmp_path, record)) == InstallSource(SourceKind.REPOSITORY, URL, "stable")
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_an_installation_stays_on_its_branch(tmp_path):
 )
 def test_a_source_that_cannot_be_used_is_explained(tmp_path, record, message):
     with pytest.raises(UsageError, match=message):
-        Source.of(installed(tmp_path, record))
+        InstallSource.of(installed(tmp_path, record))
 
 
 def test_a_running_home_is_told_how_to_stop_and_to_start_again(tmp_path, monkeypatch):

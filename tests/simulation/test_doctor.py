@@ -19,11 +19,11 @@ from dsd_core.release import RELEASE
 from dsd_launcher.clients import _show_machine
 from dsd_launcher.doctor.diagnosis import diagnose
 from dsd_launcher.doctor.examination import examine
-from dsd_launcher.doctor.facts import SeedFailure, SwarmFacts
+from dsd_launcher.doctor.facts import ExaminedSwarm, SeedFailure
 from dsd_launcher.doctor.report import render_report
 from dsd_launcher.doctor.subject import of_home
 from dsd_launcher.home import Home
-from dsd_launcher.output import Output
+from dsd_launcher.output import UserOutput
 from dsd_launcher.ports import is_taken
 from dsd_launcher.progress import Progress
 from dsd_node.commands.invitations import Invitations
@@ -90,7 +90,7 @@ class Club:
         """Examine a home, whose state the launcher's own code derives from the node's events."""
         home = Home(machine.data_dir.parent)
         state = LauncherState(Phase.USING if machine is self.guest else Phase.STARTING, listen=str(machine.address))
-        with closing(Output(home.log_file, verbose=False)) as output:
+        with closing(UserOutput(home.log_file, verbose=False)) as output:
             progress = Progress(state, output, print)
             for event in machine.events:
                 progress.on_node_event(event)
@@ -396,7 +396,7 @@ async def test_the_status_shows_that_a_paused_machine_has_stopped_answering(club
 async def test_another_homes_lan_address_is_not_blamed_when_the_way_in_is_lost(club):
     await club.start()
     failures = [SeedFailure(address, None, DsdError("no answer")) for address in (Address("192.168.1.2", 4100), PUBLIC)]
-    facts = replace(await club.facts(club.guest), swarm=SwarmFacts(seed_failures=failures))
+    facts = replace(await club.facts(club.guest), swarm=ExaminedSwarm(seed_failures=failures))
     assert [each.machine for each in diagnose(facts) if each.subject == "machine"] == [f"the node at {PUBLIC}"]
 
 

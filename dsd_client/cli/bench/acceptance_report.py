@@ -8,7 +8,7 @@ from rich.table import Table
 from rich.text import Text
 
 from dsd_client.cli.bench.comparison import Comparison
-from dsd_client.cli.bench.figures import Answer, Figure
+from dsd_client.cli.bench.figures import Figure, TimedAnswer
 from dsd_client.cli.bench.intervals import PairedLoss, Ratio
 from dsd_client.cli.bench.report import ComparisonReport, Rows, table_of_modes, times
 
@@ -105,7 +105,7 @@ def _quality(comparison: Comparison, figure: Figure) -> Quality:
     )
 
 
-def _grades(answers: list[Answer]) -> list[bool]:
+def _grades(answers: list[TimedAnswer]) -> list[bool]:
     return [answer.is_correct for answer in answers if answer.is_correct is not None]
 
 

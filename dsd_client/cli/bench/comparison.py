@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from dsd_client.cli.bench.figures import Answer, Figure, Totals, figure_of, is_empty, ms_per_token
+from dsd_client.cli.bench.figures import AnswerTotals, Figure, TimedAnswer, figure_of, is_empty, ms_per_token
 from dsd_client.cli.bench.intervals import MIN_RUNS, Ratio, ratio_of_sums
 from dsd_client.cli.bench.modes import BLOCKING, MODES, OFF, Mode
 from dsd_client.cli.bench.questions import Prompt
@@ -36,7 +36,7 @@ Prompts = Sequence[str | Sequence[int]]
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class BenchPlan:
     """The workload of a comparison: prompts, modes, output lengths and repeats."""
 
     prompts: Prompts
@@ -55,7 +55,7 @@ class Plan:
         return (self.plain_tokens or self.max_new_tokens) if mode.name == OFF.name else self.max_new_tokens
 
 
-Answers = dict[str, list[list[Answer]]]
+Answers = dict[str, list[list[TimedAnswer]]]
 """Timed completions, indexed by mode name, repeat and prompt."""
 
 
@@ -80,20 +80,20 @@ class Comparison:
         self.figures = {mode.name: figure_of(mode, answers[mode.name], texts) for mode in modes}
 
     def ratio(self, statistic: Callable[..., float], *modes: str) -> Ratio | None:
-        """Return `statistic` of the `Totals` of each of `modes`, with its interval over the prompts.
+        """Return `statistic` of the `AnswerTotals` of each of `modes`, with its interval over the prompts.
 
         The repeats of a prompt count as one sample: they have the same text, on which a speedup depends most.
         Return None if a mode was not run, or has no TPOT because each of its completions came in a single commit.
         """
         if not self.answers.keys() >= set(modes):
             return None
-        by_prompt = [map(Totals.of, zip(*self.answers[mode], strict=True)) for mode in modes]
+        by_prompt = [map(AnswerTotals.of, zip(*self.answers[mode], strict=True)) for mode in modes]
         timed = [paired for paired in zip(*by_prompt, strict=True) if any(totals.timed_tokens for totals in paired)]
         rows = [[value for totals in paired for value in totals] for paired in timed]
-        width = len(Totals._fields)
+        width = len(AnswerTotals._fields)
 
         def of_sums(*sums: float) -> float:
-            return statistic(*(Totals(*sums[start : start + width]) for start in range(0, len(sums), width)))
+            return statistic(*(AnswerTotals(*sums[start : start + width]) for start in range(0, len(sums), width)))
 
         return ratio_of_sums(rows, of_sums)
 
@@ -126,12 +126,12 @@ def _options_as_json(options: ConversationOptions) -> dict[str, Any]:
     return {name: plugin_name(value) if callable(value) else value for name, value in options.items()}
 
 
-def _run_as_json(answer: Answer) -> dict[str, Any]:
+def _run_as_json(answer: TimedAnswer) -> dict[str, Any]:
     own = {name: getattr(answer, name) for name in ("text", "token_ids", "is_correct", "is_empty", "seconds", "tokens")}
     return own | {name: getattr(answer.stats, name) for name in SAVED_STATS}
 
 
-async def warm_up(client: SwarmClient, plan: Plan) -> None:
+async def warm_up(client: SwarmClient, plan: BenchPlan) -> None:
     """Make an untimed request, so that no mode pays for what happens only once."""
     short = replace(plan, max_new_tokens=min(WARM_UP_TOKENS, plan.max_new_tokens), plain_tokens=None)
     drafting = [mode for mode in plan.modes if mode.name != OFF.name] or plan.modes
@@ -139,7 +139,7 @@ async def warm_up(client: SwarmClient, plan: Plan) -> None:
 
 
 async def compare(
-    client: SwarmClient, plan: Plan, say: Callable[[str], None] = lambda _: None, into: Comparison | None = None
+    client: SwarmClient, plan: BenchPlan, say: Callable[[str], None] = lambda _: None, into: Comparison | None = None
 ) -> Comparison:
     """Run the plan and return the comparison, reporting progress to `say`.
 
@@ -174,7 +174,7 @@ def fitting(prompts: Sequence[Prompt], max_new_tokens: int, context_length: int)
 
 
 async def _run_interleaved(
-    client: SwarmClient, modes: Sequence[Mode], plan: Plan, say: Callable[[str], None], answers: Answers
+    client: SwarmClient, modes: Sequence[Mode], plan: BenchPlan, say: Callable[[str], None], answers: Answers
 ) -> None:
     """Run every prompt in every mode for each repeat, interleaving the modes, and append the results to `answers`."""
     for repeat in range(plan.repeats):
@@ -207,7 +207,7 @@ def _split_for_tuning(prompts: Prompts) -> tuple[Prompts, Prompts]:
     return prompts[: 2 * count : 2], [*prompts[1 : 2 * count : 2], *prompts[2 * count :]]
 
 
-async def _sweep(client: SwarmClient, blocking: Mode, plan: Plan, say: Callable[[str], None]) -> dict[int, float]:
+async def _sweep(client: SwarmClient, blocking: Mode, plan: BenchPlan, say: Callable[[str], None]) -> dict[int, float]:
     """Measure the TPOT of blocking speculation in ms for increasing draft lengths, until two in a row are worse."""
     times: dict[int, float] = {}
     worse = 0
@@ -225,7 +225,7 @@ def _with_lookahead(mode: Mode, lookahead: int) -> Mode:
     return replace(mode, options={**mode.options, "lookahead": lookahead}) if mode.is_blocking else mode
 
 
-async def _answer(client: SwarmClient, prompt: str | Sequence[int], mode: Mode, plan: Plan) -> Answer:
+async def _answer(client: SwarmClient, prompt: str | Sequence[int], mode: Mode, plan: BenchPlan) -> TimedAnswer:
     options = ConversationOptions(sampling=plan.sampling, **mode.options)
     chat = prompt.chat if isinstance(prompt, Prompt) else None
     request = client.open_request(
@@ -246,7 +246,7 @@ async def _answer(client: SwarmClient, prompt: str | Sequence[int], mode: Mode, 
     seconds = commits[-1][0] - started
     is_correct = _grade(prompt, result) if isinstance(prompt, Prompt) else None
     timed_tokens = len(result.tokens) - first_tokens
-    return Answer(seconds, timed_tokens, tuple(result.token_ids), result.stats, result.text, is_empty(result), is_correct)
+    return TimedAnswer(seconds, timed_tokens, tuple(result.token_ids), result.stats, result.text, is_empty(result), is_correct)
 
 
 def _grade(prompt: Prompt, result: Result) -> bool | None:

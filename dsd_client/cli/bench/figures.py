@@ -11,7 +11,7 @@ from dsd_client.processing.results import Result, Stats
 from dsd_core.speculation.events import FinishReason
 
 
-class Totals(NamedTuple):
+class AnswerTotals(NamedTuple):
     """The quantities of one or more completions that add up. `seconds` and `timed_tokens` exclude the first commit."""
 
     seconds: float
@@ -21,7 +21,7 @@ class Totals(NamedTuple):
     rejections: float
 
     @classmethod
-    def of(cls, answers: Sequence["Answer"]) -> "Totals":
+    def of(cls, answers: Sequence["TimedAnswer"]) -> "AnswerTotals":
         rows = [(one.seconds, one.tokens, one.stats.new_tokens, one.stats.accepted, one.stats.rejections) for one in answers]
         return cls(*map(sum, zip(*rows, strict=True)))
 
@@ -32,7 +32,7 @@ class Totals(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class TimedAnswer:
     """One timed completion. `seconds` and `tokens` are counted from the first commit, so they exclude prefill."""
 
     seconds: float
@@ -108,7 +108,7 @@ class Figure:
         return ", ".join(self.schedules) or "-"
 
 
-def figure_of(mode: Mode, repeats: Sequence[Sequence[Answer]], texts: Sequence[tuple[int, ...]]) -> Figure:
+def figure_of(mode: Mode, repeats: Sequence[Sequence[TimedAnswer]], texts: Sequence[tuple[int, ...]]) -> Figure:
     """Sum up a mode's completions, shape [repeats, prompts]. `texts` are the first mode's token ids for each prompt."""
     runs = [answer for answers in repeats for answer in answers]
     times = [ms_per_token(answers) for answers in repeats]
@@ -160,7 +160,7 @@ def _schedules(stats: Sequence[Stats]) -> list[tuple[str, str]]:
     return [choice for choice, _ in tokens.most_common()]
 
 
-def _predicted_ms_per_token(answers: Sequence[Answer]) -> float:
+def _predicted_ms_per_token(answers: Sequence[TimedAnswer]) -> float:
     """Return the predicted TPOT in ms, with the weights of `ms_per_token`."""
     predicted = [answer for answer in answers if answer.stats.predicted_tokens_per_second]
     seconds = sum(answer.tokens / answer.stats.predicted_tokens_per_second for answer in predicted)
@@ -181,11 +181,11 @@ def _of_kind(kind: str, stats: Sequence[Stats]) -> dict[str, float]:
     return {"tokens_per_frame": tokens / max(1, sum(one.frames for one in stats)), "right": right / max(1, judged)}
 
 
-def ms_per_token(answers: Sequence[Answer]) -> float:
+def ms_per_token(answers: Sequence[TimedAnswer]) -> float:
     """Return the TPOT of all completions together in ms, so that long ones weigh more than short ones."""
     return 1e3 * sum(answer.seconds for answer in answers) / max(1, sum(answer.tokens for answer in answers))
 
 
-def _agree(answers: Sequence[Answer], texts: Sequence[tuple[int, ...]]) -> bool:
+def _agree(answers: Sequence[TimedAnswer], texts: Sequence[tuple[int, ...]]) -> bool:
     pairs = [(answer.token_ids, text) for answer, text in zip(answers, texts, strict=True)]
     return all(one[: len(other)] == other[: len(one)] for one, other in pairs)

@@ -9,7 +9,7 @@ from dsd_client.cli.bench.comparison import Comparison
 from dsd_client.cli.bench.modes import OFF, STREAMING
 from dsd_client.cli.bench.report import acceptance_rate, schedule_line, times
 from dsd_client.cli.bench.swarm_facts import CLIENT, LinkFacts, MachineFacts, SwarmFacts, public_drafter_name
-from dsd_client.cli.bench.timed_run import Ending, Prefill, TimedRun
+from dsd_client.cli.bench.timed_run import Prefill, RunEnding, TimedRun
 from dsd_client.processing.results import Stats
 from dsd_core.activations.choice import AMPLE_BANDWIDTH
 from dsd_core.sizes import format_bytes
@@ -36,9 +36,9 @@ SPEED_HEADER = (
 )
 BRIEF_COLUMNS = 7
 ENDINGS = {
-    Ending.TIME_LIMIT: "The time limit ended the run",
-    Ending.FAILURE: "A failure ended the run",
-    Ending.INTERRUPTED: "The run was interrupted",
+    RunEnding.TIME_LIMIT: "The time limit ended the run",
+    RunEnding.FAILURE: "A failure ended the run",
+    RunEnding.INTERRUPTED: "The run was interrupted",
 }
 
 
@@ -97,7 +97,7 @@ def _summary(facts: SwarmFacts, run: TimedRun) -> str:
 def _cuts(run: TimedRun) -> str:
     """List how the run fell short of its plan. An error's message may name peers, so only its type is given."""
     paired, notes = run.paired, []
-    if run.ending is not Ending.COMPLETE:
+    if run.ending is not RunEnding.COMPLETE:
         missing = ", ".join(topic for topic in run.topics if topic not in paired)
         notes.append(f"{ENDINGS[run.ending]}." + (f" Prompts left out: {missing}." if missing else ""))
     notes += [f"Mode {mode} failed with {type(error).__name__}." for mode, error in run.failures.items()]

@@ -8,7 +8,7 @@ from rich.table import Table
 
 from dsd_client.cli.bench.acceptance_report import AcceptanceReport, percent, qualities
 from dsd_client.cli.bench.comparison import Comparison
-from dsd_client.cli.bench.figures import Totals
+from dsd_client.cli.bench.figures import AnswerTotals
 from dsd_client.cli.bench.intervals import Ratio
 from dsd_client.cli.bench.modes import BLOCKING, DSI, OFF
 from dsd_client.cli.bench.report import Rows, acceptance_rate, milliseconds, table_of_modes, times
@@ -40,7 +40,7 @@ class DsiSpeedups:
         return {name: ratio and ratio.as_json() for name, ratio in ratios.items()}
 
 
-def _charged_speedup(plain: Totals, si: Totals, dsi: Totals) -> float:
+def _charged_speedup(plain: AnswerTotals, si: AnswerTotals, dsi: AnswerTotals) -> float:
     """The simulator charges SI a further target pass per rejection, and counts only accepted drafts as tokens."""
     si_seconds = si.tpot * si.new_tokens + si.rejections * plain.tpot
     dsi_seconds = dsi.tpot * dsi.new_tokens
@@ -53,7 +53,7 @@ def dsi_bound_ms(target_ms: float, drafter_ms: float, acceptance: float) -> floa
 
 
 @dataclass(frozen=True, slots=True)
-class Traffic:
+class TrafficPerToken:
     """The traversals and network time (ms) per token of plain and blocking decoding on the same swarm."""
 
     stages: int
@@ -65,7 +65,7 @@ class Traffic:
     block_network_ms: float
 
     @classmethod
-    def of(cls, comparison: Comparison, stages: int, hop_ms: float) -> "Traffic":
+    def of(cls, comparison: Comparison, stages: int, hop_ms: float) -> "TrafficPerToken":
         plain, block = comparison.figures[OFF.name], comparison.figures[BLOCKING.name]
         traversals = plain.traversals_per_token, block.traversals_per_token
         return cls(stages, hop_ms, *traversals, plain.network_ms_per_token, block.network_ms_per_token)
@@ -83,7 +83,7 @@ class Traffic:
 class PapersReport(AcceptanceReport):
     """A report on `off`, `DSI`, and `blocking` with and without adaptive acceptance."""
 
-    traffic: dict[str, Traffic] = field(default_factory=dict)
+    traffic: dict[str, TrafficPerToken] = field(default_factory=dict)
     """The traffic of each cell whose links are emulated. The law needs their delay."""
 
     def tables(self) -> list[Table]:
@@ -118,7 +118,7 @@ def _dsd_rows(comparison: Comparison) -> Rows:
             yield figure, (speedup, per_round, times(quality.times_faster), percent(quality.right))
 
 
-def traffic_table(traffic: Mapping[str, Traffic]) -> Table:
+def traffic_table(traffic: Mapping[str, TrafficPerToken]) -> Table:
     """Tabulate traversals and network time per token beside the predicted saving."""
     measured = ("traversals/token: off", "blocks", "ms in the network: off", "blocks", "saved")
     table = Table("", *measured, "law, N - 1", "law, N + 1", title="Communication per token, and the law at the measured k")

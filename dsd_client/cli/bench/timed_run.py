@@ -11,7 +11,7 @@ from dsd_client.chat.messages import Message
 from dsd_client.chat.request import ToolChoice, prepare_chat
 from dsd_client.cli.bench.comparison import Comparison
 from dsd_client.cli.bench.deep_turns import DeepTurns
-from dsd_client.cli.bench.figures import Answer, is_empty
+from dsd_client.cli.bench.figures import TimedAnswer, is_empty
 from dsd_client.cli.bench.modes import OFF, STREAMING, Mode
 from dsd_client.processing.results import Result
 from dsd_client.swarm.client import SwarmClient
@@ -43,7 +43,7 @@ PREFILL, DEPTH = "prefill", "depth"
 """The names of the long prompt and of the turns at depth among the modes that failed."""
 
 
-class Ending(Enum):
+class RunEnding(Enum):
     """Why a run ended."""
 
     COMPLETE = auto()
@@ -68,11 +68,11 @@ class Timing:
     def tokens(self) -> int:
         return self.commits[-1][1]
 
-    def up_to(self, tokens: int) -> Answer:
+    def up_to(self, tokens: int) -> TimedAnswer:
         """Return the measurement from the first commit to the one that reached `tokens` tokens."""
         started, first = self.commits[0]
         ended, count = next(commit for commit in self.commits if commit[1] >= tokens)
-        return Answer(ended - started, count - first, tuple(self.result.token_ids[:count]), self.result.stats)
+        return TimedAnswer(ended - started, count - first, tuple(self.result.token_ids[:count]), self.result.stats)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ class TimedRun:
     """The completions by topic and mode name."""
     failures: dict[str, DsdError] = field(default_factory=dict)
     """The error of each mode that failed."""
-    ending: Ending = Ending.INTERRUPTED
+    ending: RunEnding = RunEnding.INTERRUPTED
     route: tuple[str, ...] = ()
     """The `Chunk.route` of the pipeline that the report describes."""
     has_changed_route: bool = False
@@ -123,7 +123,7 @@ class TimedRun:
 
     def compare(self, topics: Sequence[str]) -> Comparison:
         """Compare the modes on some of the `paired` topics. Each turn counts up to the length of its shortest completion."""
-        answers: dict[str, list[Answer]] = {}
+        answers: dict[str, list[TimedAnswer]] = {}
         for topic in topics:
             shortest = min(timing.tokens for timing in self.turns[topic].values())
             for name, timing in self.turns[topic].items():
@@ -158,7 +158,7 @@ class TimedRun:
         for number, topic in enumerate(self.topics, 1):
             started = clock()
             if started + turn_seconds > deadline:
-                self.ending = Ending.TIME_LIMIT
+                self.ending = RunEnding.TIME_LIMIT
                 return
             prompt = await _chat_prompt(client, PROMPTS[topic])
             tokens = max(1, min(self.max_new_tokens, await client.context_length() - len(prompt)))
@@ -172,15 +172,15 @@ class TimedRun:
                     self.failures[mode.name] = error
                     if number == 1 and len(self.failures) < len(modes):
                         continue
-                    self.ending = Ending.FAILURE
+                    self.ending = RunEnding.FAILURE
                     return
                 if timing is None:
-                    self.ending = Ending.TIME_LIMIT
+                    self.ending = RunEnding.TIME_LIMIT
                     return
                 turn[mode.name] = replace(timing, graphs=_between(before, await self._graph_counts()))
                 tokens = min(tokens, timing.tokens)  # Further tokens would have nothing to be compared with.
             modes, turn_seconds = [mode for mode in modes if mode.name in turn], clock() - started
-        self.ending = Ending.COMPLETE
+        self.ending = RunEnding.COMPLETE
 
     async def measure_prefill(self, client: SwarmClient, deadline: float, say: Callable[[str], None]) -> None:
         """Time a prompt of `PREFILL_TOKENS`, or as many as the context holds, until `deadline` at the latest."""

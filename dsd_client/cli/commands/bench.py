@@ -11,9 +11,9 @@ from typing import Any, cast
 from rich.console import Console
 
 from dsd_client.cli.bench.acceptance_report import AcceptanceReport
-from dsd_client.cli.bench.comparison import Comparison, Plan, compare, fitting, seeded, warm_up
+from dsd_client.cli.bench.comparison import BenchPlan, Comparison, compare, fitting, seeded, warm_up
 from dsd_client.cli.bench.modes import BLOCKING, DSI, HEAD_MODES, LINEAR, MODES, OFF, STREAMING, Mode
-from dsd_client.cli.bench.papers_report import PapersReport, Traffic
+from dsd_client.cli.bench.papers_report import PapersReport, TrafficPerToken
 from dsd_client.cli.bench.plugins import Plugins
 from dsd_client.cli.bench.questions import Question, prompt_of, read_questions, synthetic_problems
 from dsd_client.cli.bench.report import print_tables, require_report_directory
@@ -114,7 +114,7 @@ class _Run:
         self._setup = setup
         self._require_valid_modes()
         self._questions = read_questions(setup.prompts, setup.limit) if setup.prompts else None
-        self._plan: Plan | None = None
+        self._plan: BenchPlan | None = None
         """All cells share it, and so its seed."""
         kind = PapersReport if setup.what == "papers" else AcceptanceReport
         self.report = kind("bench" if setup.what == "modes" else setup.what, "")
@@ -147,7 +147,7 @@ class _Run:
             own = {"join": linked.swarm.joins, "trust": linked.swarm.peers, "data_dir": None, "insecure_loopback": False}
             comparison = await self.measure(cell, {**self._options.client, **own}, say)
         if isinstance(self.report, PapersReport):
-            self.report.traffic[cell] = Traffic.of(comparison, stages, delay_ms)
+            self.report.traffic[cell] = TrafficPerToken.of(comparison, stages, delay_ms)
 
     async def measure(self, cell: str, client_options: Mapping[str, Any], say: Callable[[str], None]) -> Comparison:
         """Compare the modes with a new client, which knows no costs of an earlier cell."""
@@ -166,7 +166,7 @@ class _Run:
                 if comparison.figures:
                     self.report.cells[cell] = comparison
 
-    async def _make_plan(self, client: SwarmClient) -> Plan:
+    async def _make_plan(self, client: SwarmClient) -> BenchPlan:
         options = self._options
         questions = self._questions or _built_in_questions(client.target.name, self._setup.limit)
         prompts = [await prompt_of(client, question) for question in questions]
@@ -178,7 +178,7 @@ class _Run:
         if self._setup.what == "papers" and client.has_draft_model:
             shared["head_drafts"] = "off"  # SI uses the draft model, so DSI must not choose the head.
         modes = self._setup.rows(has_draft_head=await client.has_draft_head())
-        return Plan(
+        return BenchPlan(
             prompts=fits,
             modes=[replace(mode, options={**shared, **mode.options}) for mode in modes],
             max_new_tokens=options.max_new_tokens,
@@ -188,7 +188,7 @@ class _Run:
             sampling=seeded(replace(client.target.sampling, **options.sampling)),
         )
 
-    def _describe(self, client: SwarmClient, plan: Plan) -> None:
+    def _describe(self, client: SwarmClient, plan: BenchPlan) -> None:
         setup = self._setup
         place = f", {setup.nodes} stages on this machine" if setup.delays else ""
         self.report.title = f"{client.target.name}{place}"

@@ -20,7 +20,7 @@ from dsd_client.cli.bench.modes import HEAD_MODES, MODES
 from dsd_client.cli.bench.report import require_writable_directory, unwritable
 from dsd_client.cli.bench.stage_profile import graph_counts
 from dsd_client.cli.bench.swarm_facts import gather_facts
-from dsd_client.cli.bench.timed_run import DEPTH, PROMPTS, Ending, TimedRun
+from dsd_client.cli.bench.timed_run import DEPTH, PROMPTS, RunEnding, TimedRun
 from dsd_client.cli.commands.options import GenerationOptions
 from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.config import ClientConfig
@@ -79,7 +79,7 @@ async def bench_report(options: GenerationOptions, directory: Path, max_prompts:
             seconds_left = deadline - asyncio.get_running_loop().time()
             async with measuring_expert_caches(stages, run.expert_caches):
                 await run.measure(client, deadline - PREFILL_SHARE * seconds_left, countdown.say)
-            if run.ending is not Ending.FAILURE:
+            if run.ending is not RunEnding.FAILURE:
                 await run.measure_prefill(client, deadline, countdown.say)
             if run.prefill and run.prefill.is_finished:
                 await stack.aclose()  # Two drafters may not fit.

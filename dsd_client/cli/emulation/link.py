@@ -31,7 +31,7 @@ class Way(Enum):
     BACK = 1
 
 
-class Link:
+class EmulatedLink:
     """A loopback proxy to `target`. Use `async with`, or `open` and `close`.
 
     `delay` is the one-way latency in seconds. Changing it never reorders bytes in flight. `bandwidth` is in bytes per second.
@@ -54,7 +54,7 @@ class Link:
         self._dialling = TaskSet()
         self._server: asyncio.Server | None = None
 
-    async def __aenter__(self) -> "Link":
+    async def __aenter__(self) -> "EmulatedLink":
         await self.open()
         return self
 
@@ -165,7 +165,7 @@ class Link:
 class _End(asyncio.Protocol):
     """One socket of a proxied connection. Data read from it is written to the other socket after the delay."""
 
-    def __init__(self, link: Link, way: Way) -> None:
+    def __init__(self, link: EmulatedLink, way: Way) -> None:
         self.other: _End
         self._way = way
         self.on_open = self.release

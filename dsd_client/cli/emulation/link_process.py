@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack, suppress
 from itertools import islice
 from typing import Any
 
-from dsd_client.cli.emulation.link import Link, precise_loop
+from dsd_client.cli.emulation.link import EmulatedLink, precise_loop
 from dsd_core.address import Address
 from dsd_core.cli.child_process import start_child, stop_child
 from dsd_core.errors import DsdError, TimedOut
@@ -82,7 +82,7 @@ def _free_ports() -> Iterator[int]:
 
 async def _serve(ports: Sequence[int]) -> None:
     async with AsyncExitStack() as stack:
-        links = [await stack.enter_async_context(Link(Address(LOOPBACK, port))) for port in ports]
+        links = [await stack.enter_async_context(EmulatedLink(Address(LOOPBACK, port))) for port in ports]
         print(json.dumps([link.address.port for link in links]), flush=True)
         while line := (await asyncio.to_thread(sys.stdin.readline)).strip():
             for link in links:

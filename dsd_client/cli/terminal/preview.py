@@ -30,7 +30,7 @@ Rows = list[list[Segment]]
 
 
 @dataclass(slots=True)
-class Line:
+class PreviewLine:
     """A line of a preview, which keeps its rows for as long as the terminal keeps its width."""
 
     text: str
@@ -77,7 +77,7 @@ class Preview:
 
     def __init__(self, *, is_reasoning: bool) -> None:
         self._is_reasoning = is_reasoning
-        self._lines: deque[Line] = deque(maxlen=MAX_LINES)
+        self._lines: deque[PreviewLine] = deque(maxlen=MAX_LINES)
         self._unfinished = ""
         self._fence = ""
         self._language: str | None = None
@@ -91,7 +91,7 @@ class Preview:
             self._add(self._unfinished[:cut])
             self._unfinished = self._unfinished[cut:]
 
-    def lines(self) -> list[Line]:
+    def lines(self) -> list[PreviewLine]:
         """Return a snapshot, which another thread may draw."""
         return [*self._lines, self._line(self._unfinished)] if self._unfinished else list(self._lines)
 
@@ -101,19 +101,19 @@ class Preview:
             self._lines.append(self._line(text))
             return
         language = text.strip().lstrip(fence[:1]).strip().partition(" ")[0] or "text"
-        self._lines.append(Line("", is_reasoning=False, language="text"))  # A code block has a blank row at each end.
+        self._lines.append(PreviewLine("", is_reasoning=False, language="text"))  # A code block has a blank row at each end.
         self._fence = fence
         self._language = language if fence else None
 
-    def _line(self, text: str) -> Line:
-        return Line(text, self._is_reasoning, self._language)
+    def _line(self, text: str) -> PreviewLine:
+        return PreviewLine(text, self._is_reasoning, self._language)
 
 
 @dataclass(frozen=True, slots=True)
 class LastRows:
     """Renders as many of the last lines as fit the terminal above a status line, since no others can be redrawn."""
 
-    lines: Sequence[Line]
+    lines: Sequence[PreviewLine]
     status: Text
 
     def rows(self, console: Console, options: ConsoleOptions) -> Rows:

@@ -16,7 +16,7 @@ class StageAwaited(NoPeers):
         self.seconds = seconds
 
 
-class Candidate(NamedTuple):
+class PipelineOption(NamedTuple):
     """A pipeline, with the request's tokens that it has cached and its prefill time per token."""
 
     route: Route
@@ -52,8 +52,8 @@ class Wanted(NamedTuple):
 class Routed(NamedTuple):
     """`best` would finish first of the pipelines that answer. The `warm` ones have more cached, the longest prefix first."""
 
-    best: Candidate
-    warm: Sequence[Candidate] = ()
+    best: PipelineOption
+    warm: Sequence[PipelineOption] = ()
 
 
 class NoRoute(NamedTuple):
@@ -79,18 +79,18 @@ class Suspended(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Found:
+class LaneFound:
     """The attempt has succeeded."""
 
 
 class Race(NamedTuple):
     """A warm pipeline that was not waited for. It is back once it answers, and has missed a probe after `missed_after`."""
 
-    warm: Candidate
+    warm: PipelineOption
     missed_after: float
 
 
-class Prefilling(NamedTuple):
+class RaceProgress(NamedTuple):
     """The cold lane of a race has `tokens` tokens after `seconds`."""
 
     race: Race
@@ -123,7 +123,7 @@ class Wait(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Leave:
+class LeaveAttempt:
     """Give up the place in the queue, or the cold lane of a race, since another pipeline is better now."""
 
 
@@ -131,5 +131,5 @@ class Fail(NamedTuple):
     error: DsdError
 
 
-Event = Wanted | Routed | NoRoute | InQueue | Suspended | Found | Prefilling | LaneFailed | Answered | RequestEnded
-Action = Probe | Open | Wait | Leave | Fail
+Event = Wanted | Routed | NoRoute | InQueue | Suspended | LaneFound | RaceProgress | LaneFailed | Answered | RequestEnded
+Action = Probe | Open | Wait | LeaveAttempt | Fail

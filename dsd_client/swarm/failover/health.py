@@ -78,7 +78,7 @@ class Witness:
     caller: str = ""
 
 
-class Failure(Enum):
+class FailureKind(Enum):
     WRONG = auto()
     """A stage refused the session, or broke the protocol."""
     BROKEN = auto()
@@ -94,7 +94,7 @@ class LaneFailed(NamedTuple):
     lane: int
     route: Route
     suspects: Route
-    failure: Failure
+    failure: FailureKind
     error: DsdError
     chosen_at: float
     has_advanced: bool = False
@@ -425,7 +425,7 @@ class PeerHealth:
         blocked = [each for each in self._strikes if each.is_blocked and each.latest.suspects == failed.suspects]
         strike.since = min([now, *(each.since for each in blocked if now - each.at < SETTLE_SECONDS)])
         strike.latest, strike.at = failed, now
-        strike.is_blocked |= failed.failure is Failure.BLOCKED
+        strike.is_blocked |= failed.failure is FailureKind.BLOCKED
         strike.lanes.add(failed.lane)
 
     def _acquit(self, route: Route) -> None:
@@ -453,7 +453,7 @@ class PeerHealth:
     def _explanation(self, strike: Strike) -> list[Name]:
         """Return the suspects that have been away. An outage of this machine's link may explain silence, but no refusal."""
         failed = strike.latest
-        if failed.failure is not Failure.WRONG and self._cut_off_at > failed.chosen_at and not strike.is_hang:
+        if failed.failure is not FailureKind.WRONG and self._cut_off_at > failed.chosen_at and not strike.is_hang:
             return list(failed.suspects)
         known = () if strike.is_hang else filter(self.stages.__contains__, failed.suspects)
         return [name for name in known if self.stages[name].missed_at > failed.chosen_at]

@@ -1,6 +1,6 @@
 """The search for a pipeline on which to open a lane: which to try, whether to queue or to wait, and when to give up.
 
-    IDLE --Wanted--> PROBING --Routed--> OPENING or QUEUED --Found--> IDLE, or RACING until the first token
+    IDLE --Wanted--> PROBING --Routed--> OPENING or QUEUED --LaneFound--> IDLE, or RACING until the first token
                       ^   |                     |
                       |   +--NoRoute--> WAITING, or FAILED
                       |                    |    |
@@ -38,17 +38,17 @@ from typing import NamedTuple
 from dsd_client.swarm.failover.budget import WaitBudget
 from dsd_client.swarm.failover.events import (
     Action,
-    Candidate,
     Event,
     Fail,
-    Found,
     InQueue,
-    Leave,
+    LaneFound,
+    LeaveAttempt,
     NoRoute,
     Open,
-    Prefilling,
+    PipelineOption,
     Probe,
     Race,
+    RaceProgress,
     Routed,
     Shortfall,
     StageAwaited,
@@ -58,7 +58,7 @@ from dsd_client.swarm.failover.events import (
 )
 from dsd_client.swarm.failover.health import (
     Answered,
-    Failure,
+    FailureKind,
     LaneFailed,
     PeerHealth,
     RequestEnded,
@@ -77,7 +77,7 @@ RESTORE_TIME_SHARE = 0.25
 """The time to restore a cached prefix, at worst from the disk, as a share of its prefill time."""
 
 
-class State(Enum):
+class SearchState(Enum):
     IDLE = auto()
     """No lane is wanted."""
     PROBING = auto()
@@ -111,7 +111,7 @@ class PipelineSearch:
         self._witness = witness
         self._num_layers = num_layers
         self._long_tokens = long_tokens
-        self._state = State.IDLE
+        self._state = SearchState.IDLE
         self._opened = Open(())
         """The action that has led to the state OPENING or QUEUED."""
         self._wanted = Wanted()
@@ -128,11 +128,11 @@ class PipelineSearch:
         """Apply an event, and return what to do next, if that has changed."""
         action: Action | None = None
         match self._state, event:
-            case State.QUEUED, InQueue() as queue:
+            case SearchState.QUEUED, InQueue() as queue:
                 action = self._stay_in_queue(queue, now)
-            case State.QUEUED, Routed() as routed:
+            case SearchState.QUEUED, Routed() as routed:
                 action = self._reroute(routed, now)
-            case State.QUEUED, NoRoute():
+            case SearchState.QUEUED, NoRoute():
                 pass
             case _, Wanted() as wanted:
                 action = self._enter(self._begin(wanted, now), now)
@@ -140,9 +140,9 @@ class PipelineSearch:
                 action = self._enter(self._choose(routed, now), now)
             case _, NoRoute() as failure:
                 action = self._enter(self._wake_another(failure.once_awake) or self._end_sweep(failure, now), now)
-            case _, Found():
+            case _, LaneFound():
                 self._note_found(now)
-            case _, Prefilling() as prefilling:
+            case _, RaceProgress() as prefilling:
                 action = self._race(prefilling)
             case _, LaneFailed() as failed:  # This and the following events also come from the lanes that were found earlier.
                 self._note_failure(failed, now)
@@ -158,20 +158,20 @@ class PipelineSearch:
         """Enter the state in which `action` is performed, and return that action."""
         match action:
             case Probe():
-                self._state = State.PROBING
+                self._state = SearchState.PROBING
             case Open(queues=True):
-                self._state, self._opened = State.QUEUED, action
+                self._state, self._opened = SearchState.QUEUED, action
                 self._budget.enter_queue(now)
             case Open():
-                self._state, self._opened = State.OPENING, action
+                self._state, self._opened = SearchState.OPENING, action
             case Wait():
-                self._state = State.WAITING
+                self._state = SearchState.WAITING
             case Fail():
-                self._state = State.FAILED
+                self._state = SearchState.FAILED
         return action
 
     @property
-    def state(self) -> State:
+    def state(self) -> SearchState:
         return self._state
 
     @property
@@ -249,7 +249,7 @@ class PipelineSearch:
         self._fallback = queues[0]
         return Probe()
 
-    def _keep_appointment(self, other: Candidate, now: float) -> Action | None:
+    def _keep_appointment(self, other: PipelineOption, now: float) -> Action | None:
         """Open a lane on the pipeline that expects the request, or wait while that wakes."""
         route = self._appointed_route()
         if self._wakes.is_under_way(route):
@@ -258,7 +258,7 @@ class PipelineSearch:
         is_usable = route and not self._health.absent(route) and not self._objection(route)
         return self._open(route) if is_usable else None
 
-    def _await_wake(self, route: Route, other: Candidate, now: float) -> Wait | None:
+    def _await_wake(self, route: Route, other: PipelineOption, now: float) -> Wait | None:
         """Stay with the pipeline that the request has woken, but only until it is due unless the `other` one has failed."""
         seconds = self._budget.seconds_left(now, price_seconds=2 * self._budget.timeout)
         if not self._objection(other.route):
@@ -273,7 +273,7 @@ class PipelineSearch:
         is_needed = route and self._wakes.are_in_vain
         return self._open(route) if is_needed and not self._objection(route) else None
 
-    def _weigh_warm(self, routed: Routed, now: float) -> tuple[Candidate | StageAwaited, Race | None]:
+    def _weigh_warm(self, routed: Routed, now: float) -> tuple[PipelineOption | StageAwaited, Race | None]:
         """Return a warm pipeline that is late or has just returned, or why to wait for one, or else the best and a race."""
         race = None
         for warm in routed.warm:
@@ -304,7 +304,7 @@ class PipelineSearch:
                 race = Race(warm, -math.inf if absent else now)
         return routed.best, race
 
-    def _has_just_returned(self, warm: Candidate, now: float) -> bool:
+    def _has_just_returned(self, warm: PipelineOption, now: float) -> bool:
         """Return whether a long prefix is back. The round trips that peers advertise may still make its pipeline look slow."""
         if warm.cached_tokens < self._long_tokens or self._health.absent(warm.route):
             return False
@@ -312,7 +312,7 @@ class PipelineSearch:
         return now - missed_at < SETTLE_SECONDS and not self._is_suspect(warm.route, now)
 
     def _has_gone_silent(self, route: Route) -> bool:
-        return any(each.latest.failure is not Failure.WRONG for each in self._health.strikes_on(route, self._witness))
+        return any(each.latest.failure is not FailureKind.WRONG for each in self._health.strikes_on(route, self._witness))
 
     # -- opening and racing --------------------------------------------------------------------------------------------
 
@@ -322,13 +322,13 @@ class PipelineSearch:
         return Open(route, queues=is_full and self._wanted.may_queue, race=race)
 
     def _note_found(self, now: float) -> None:
-        is_racing = self._state is State.OPENING and self._opened.race is not None
-        self._state = State.RACING if is_racing else State.IDLE
+        is_racing = self._state is SearchState.OPENING and self._opened.race is not None
+        self._state = SearchState.RACING if is_racing else SearchState.IDLE
         self._waits.forget_failures()
         if self._wanted.is_first:
             self._budget.resume(now)
 
-    def _race(self, prefilling: Prefilling) -> Action | None:
+    def _race(self, prefilling: RaceProgress) -> Action | None:
         """Watch the warm pipeline for as long as its return would be sooner than the rest of the cold prefill.
 
         The race begins while the cold lane is still opening or queued.
@@ -347,11 +347,11 @@ class PipelineSearch:
         self._end_race()
         self._has_left_race = True
         self._sweep.forgive(warm.route, also_if_full=True)
-        return Leave()
+        return LeaveAttempt()
 
     def _end_race(self) -> None:
-        if self._state is State.RACING:
-            self._state = State.IDLE
+        if self._state is SearchState.RACING:
+            self._state = SearchState.IDLE
 
     # -- queued --------------------------------------------------------------------------------------------------------
 
@@ -362,12 +362,12 @@ class PipelineSearch:
     def _stay_in_queue(self, queue: InQueue, now: float) -> Action:
         self._budget.advance_in_queue(now - queue.still_seconds)
         if queue.has_left:
-            return self._leave_queue(State.OPENING, now)
+            return self._leave_queue(SearchState.OPENING, now)
         self._sweep.restart()
         if queue.still_seconds >= BLIP_SECONDS:
             route = self._opened.route
             error = TimedOut("the queue for KV cache stands still", "a stage may be frozen")
-            self._note_failure(LaneFailed(self._witness, 0, route, route, Failure.BLOCKED, error, now), now)
+            self._note_failure(LaneFailed(self._witness, 0, route, route, FailureKind.BLOCKED, error, now), now)
         return Probe()
 
     def _reroute(self, routed: Routed, now: float) -> Action | None:
@@ -376,13 +376,13 @@ class PipelineSearch:
         if isinstance(best, StageAwaited) or best.route == self._opened.route or self._objection(best.route):
             return None
         if self._objection(self._opened.route) and not self._health.keeps_failing(best.route, self._witness):
-            return self._leave_queue(State.PROBING, now)
+            return self._leave_queue(SearchState.PROBING, now)
         return None if best.looks_full else self._open(best.route, race)
 
-    def _leave_queue(self, state: State, now: float) -> Leave:
+    def _leave_queue(self, state: SearchState, now: float) -> LeaveAttempt:
         self._state = state
         self._budget.leave_queue(now)
-        return Leave()
+        return LeaveAttempt()
 
     # -- what becomes of a lane ----------------------------------------------------------------------------------------
 
@@ -414,7 +414,7 @@ class PipelineSearch:
             self._sweep.note_queue(failed.route)
         else:
             self._health.step(failed, now)
-        if failed.failure is Failure.BROKEN and not (failed.has_advanced or isinstance(error, Refused)):
+        if failed.failure is FailureKind.BROKEN and not (failed.has_advanced or isinstance(error, Refused)):
             self._budget.note_crash(failed.lane)
         if is_waking(error) and failed.route not in self._wakes:
             self._appointment = self._appointment._replace(route=failed.route)
@@ -430,7 +430,7 @@ class PipelineSearch:
 
     # -- waiting -------------------------------------------------------------------------------------------------------
 
-    def _end_sweep(self, failure: NoRoute, now: float, best: Candidate | None = None) -> Action:
+    def _end_sweep(self, failure: NoRoute, now: float, best: PipelineOption | None = None) -> Action:
         """Decide whether to wait or to give up. `best` is the best pipeline if they all answer probes."""
         error = failure.error
         is_too_large = best is not None and self._sweep.is_too_large(error) and not self._wanted.taken
@@ -453,7 +453,7 @@ class PipelineSearch:
         has_returned = any(each.since >= self._wanted_at for each in serving)
         return has_returned and self._health.has_pipeline(self._num_layers, shortfall.unsuited)
 
-    def _retry_first_lane(self, failure: NoRoute, best: Candidate | None, backoff: float, now: float) -> Action:
+    def _retry_first_lane(self, failure: NoRoute, best: PipelineOption | None, backoff: float, now: float) -> Action:
         """Come back when a full pipeline has said, or else wait for a failure that passes by itself."""
         retry_after = failure.error.retry_after if isinstance(failure.error, OutOfCapacity) else None
         if best and retry_after is not None and retry_after <= self._budget.deadline - now:

@@ -4,7 +4,7 @@ import math
 from collections.abc import Collection
 
 from dsd_client.swarm.failover.budget import WaitBudget
-from dsd_client.swarm.failover.events import Candidate, Fail, NoRoute, Shortfall, StageAwaited, Wait
+from dsd_client.swarm.failover.events import Fail, NoRoute, PipelineOption, Shortfall, StageAwaited, Wait
 from dsd_client.swarm.failover.health import PeerHealth, Route, StageHealth, Status, Witness
 from dsd_client.swarm.failover.sweep import RETRY_SECONDS
 from dsd_client.swarm.failover.timers import BLIP_SECONDS, POLL_SECONDS, RESELECT_SECONDS, SETTLE_SECONDS
@@ -34,7 +34,9 @@ class Waits:
     def forget_failures(self) -> None:
         self._failing_since.clear()
 
-    def for_cause(self, failure: NoRoute, best: Candidate | None, backoff: float, now: float, *, is_first: bool) -> Wait | None:
+    def for_cause(
+        self, failure: NoRoute, best: PipelineOption | None, backoff: float, now: float, *, is_first: bool
+    ) -> Wait | None:
         """Wait for an absent stage, a repair, a hang or a wake, if the budget allows."""
         error, budget = failure.error, self._budget
         seconds, reason = (error.seconds, str(error)) if isinstance(error, StageAwaited) else self.gap(failure.shortfall, now)
@@ -79,7 +81,7 @@ class Waits:
         seconds = min(self._repair_until - now, min(MAX_PROGRESS_SECONDS, budget.limit) - budget.spent(now))
         return seconds, "other machines are taking over the missing layers" if seconds > 0 else None
 
-    def for_grace(self, failure: NoRoute, best: Candidate | None, backoff: float, now: float) -> Wait | Fail:
+    def for_grace(self, failure: NoRoute, best: PipelineOption | None, backoff: float, now: float) -> Wait | Fail:
         """Retry a first lane only after a failure that passes by itself, and only within the timeout."""
         grace = self._grace_seconds(failure, best, now)
         left = min(self._budget.deadline, self._failing_since.setdefault(grace, now) + grace) - now
@@ -88,7 +90,7 @@ class Waits:
         pause = backoff if best else min(backoff, POLL_SECONDS)
         return Wait(min(pause, left - RETRY_SECONDS), watches=True, limit_seconds=0.0 if best else left)
 
-    def _grace_seconds(self, failure: NoRoute, best: Candidate | None, now: float) -> float:
+    def _grace_seconds(self, failure: NoRoute, best: PipelineOption | None, now: float) -> float:
         grace = RELAY_WAIT_SECONDS if failure.lacks_relay else 0.0
         is_loading = best is None and any(each.status is Status.LOADING for each in self._health.awaited(now).values())
         match failure.error:

@@ -19,7 +19,7 @@ MAX_UNLISTED_SECONDS = 120.0
 """How long a peer that is no longer listed is still tried. Its record may be valid for hours."""
 
 
-class Directory:
+class PeerDirectory:
     """The known peers: seed peers, which never expire, and discovered peers, which expire with their records."""
 
     def __init__(self, named: Iterable[tuple[Address, PeerId | None]]) -> None:

@@ -14,7 +14,7 @@ from typing import TypeVar
 from dsd_client.swarm.failover.timers import PROBE_WAIT_SECONDS, UNWATCHED_SECONDS
 from dsd_client.swarm.peers.contact import Contact, PeerName
 from dsd_client.swarm.peers.dialler import Dialler
-from dsd_client.swarm.peers.directory import Directory
+from dsd_client.swarm.peers.directory import PeerDirectory
 from dsd_client.swarm.peers.drafter_peer import DrafterPeer
 from dsd_client.swarm.peers.peer_list import WHOLE, PeerList, list_drafters, list_stages
 from dsd_client.swarm.peers.revocation_watch import RevocationWatch
@@ -49,7 +49,7 @@ class PeerDiscovery:
     """Discovers stages and drafters by querying a new random sample of the known peers each time."""
 
     def __init__(
-        self, directory: Directory, dialler: Dialler, seeds: Seeds, saved: Seeds, revocations: RevocationWatch
+        self, directory: PeerDirectory, dialler: Dialler, seeds: Seeds, saved: Seeds, revocations: RevocationWatch
     ) -> None:
         """Restrict discovery to the members of the swarm of `seeds`. `saved` are further ones, from an earlier run."""
         self._seeds = seeds

@@ -10,7 +10,7 @@ from functools import partial
 from dsd_client.swarm.failover.timers import PROBE_WAIT_SECONDS
 from dsd_client.swarm.peers.contact import Contact, PeerName
 from dsd_client.swarm.peers.dialler import Dialler
-from dsd_client.swarm.peers.directory import Directory
+from dsd_client.swarm.peers.directory import PeerDirectory
 from dsd_client.swarm.peers.exclusions import Exclusions
 from dsd_client.swarm.peers.known_stages import KnownStages
 from dsd_client.swarm.peers.pipeline_choice import (
@@ -54,7 +54,7 @@ class Selection:
 class PipelineFinder:
     """Finds pipelines among the peers of a directory, leaving out the `excluded` ones."""
 
-    def __init__(self, directory: Directory, dialler: Dialler, excluded: Exclusions, stages: KnownStages) -> None:
+    def __init__(self, directory: PeerDirectory, dialler: Dialler, excluded: Exclusions, stages: KnownStages) -> None:
         self._stages = stages
         self._directory = directory
         self._dialler = dialler

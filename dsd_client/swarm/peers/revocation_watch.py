@@ -9,7 +9,7 @@ from contextlib import suppress
 from dsd_client.swarm.failover.timers import IDLE_CALL_SECONDS, RECHECK_SECONDS, SIDE_CALL_SECONDS
 from dsd_client.swarm.peers.contact import Contact
 from dsd_client.swarm.peers.dialler import Dialler
-from dsd_client.swarm.peers.directory import Directory
+from dsd_client.swarm.peers.directory import PeerDirectory
 from dsd_client.swarm.peers.peer_list import PeerList
 from dsd_core.errors import DsdError, Refused
 from dsd_core.membership.ids import PeerId
@@ -22,7 +22,7 @@ ASKED_PEERS = 6
 
 
 class RevocationWatch:
-    def __init__(self, directory: Directory, dialler: Dialler, access: AccessControl) -> None:
+    def __init__(self, directory: PeerDirectory, dialler: Dialler, access: AccessControl) -> None:
         self._directory = directory
         self._dialler = dialler
         self.access = access

@@ -12,7 +12,7 @@ from dsd_client.swarm.failover.timers import POLL_SECONDS, RESELECT_SECONDS
 from dsd_client.swarm.peers.contact import Contact
 from dsd_client.swarm.peers.diagnosis import why_unlisted
 from dsd_client.swarm.peers.dialler import Dialler
-from dsd_client.swarm.peers.directory import Directory
+from dsd_client.swarm.peers.directory import PeerDirectory
 from dsd_client.swarm.peers.discovery import PeerDiscovery
 from dsd_client.swarm.peers.drafter_peer import DrafterPeer
 from dsd_client.swarm.peers.exclusions import Exclusions
@@ -66,7 +66,7 @@ class Roster:
         self._access = transport.access
         self._access.expect(seeds.host, seeds.introducers)
         self.gossips = isinstance(transport, Secure)
-        self.directory = Directory(seeds.peers)
+        self.directory = PeerDirectory(seeds.peers)
         self.revocations = RevocationWatch(self.directory, dialler, transport.access)
         self.discovery = PeerDiscovery(self.directory, dialler, seeds, last.of_private_swarm(seeds), self.revocations)
         self._watch = ListWatch(dialler)

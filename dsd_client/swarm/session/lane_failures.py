@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 
-from dsd_client.swarm.failover.health import Failure, LaneFailed
+from dsd_client.swarm.failover.health import FailureKind, LaneFailed
 from dsd_client.swarm.peers.pipeline_choice import LATENCY_NOISE_SECONDS, is_loading
 from dsd_client.swarm.peers.pipeline_health import health_error_of
 from dsd_client.swarm.peers.stage import Stage, names_of
@@ -29,7 +29,7 @@ def failure_of(wait: RequestWait, stages: Sequence[Stage], error: DsdError, link
         at = min(refusals)
         suspects = stages[at if is_silence(refusals[at]) else max(at - 1, 0) : at + 2]
     is_blocked = isinstance(error, TimedOut) or address or not ((link and link.is_open) or is_loading(error))
-    failure = Failure.WRONG if not is_silence(error) else Failure.BLOCKED if is_blocked else Failure.BROKEN
+    failure = FailureKind.WRONG if not is_silence(error) else FailureKind.BLOCKED if is_blocked else FailureKind.BROKEN
     lane, chosen_at = link.lane if link else 0, max(stage.described_at for stage in stages)
     return LaneFailed(
         wait.witness, lane, names_of(stages), names_of(suspects), failure, error, chosen_at,

@@ -9,16 +9,16 @@ from functools import partial
 
 from dsd_client.swarm.capacity import KvCacheTooSmall
 from dsd_client.swarm.failover.events import (
-    Candidate,
     Fail,
-    Found,
     InQueue,
-    Leave,
+    LaneFound,
+    LeaveAttempt,
     NoRoute,
     Open,
-    Prefilling,
+    PipelineOption,
     Probe,
     Race,
+    RaceProgress,
     Routed,
     StageAwaited,
     Suspended,
@@ -233,7 +233,7 @@ class LaneSource:
                 await first_of(lane_lost.wait(), self.wait.pause(outcome, reports=request.retries_while is None))
             if request.retries_while is not None:
                 await request.retries_while.wait()
-        search.step(Found(), now())
+        search.step(LaneFound(), now())
         self.wait.report(None)
         self.queue.resumes, self.queue.false_admissions = b"", 0
         return outcome
@@ -287,10 +287,10 @@ class LaneSource:
         if usable := {names: length for names, length in known.items() if search.may_use_cache(names, now())}:
             best = self._swarm.cache_aware_pipeline(best, usable, wishes, tokens)
 
-        def candidate(stages: tuple[Stage, ...]) -> Candidate:
+        def candidate(stages: tuple[Stage, ...]) -> PipelineOption:
             names, looks_full = names_of(stages), self._must_queue(stages, text)
             self._routed[names] = stages
-            return Candidate(names, looks_full, known.get(names, 0), prefill_seconds(stages, 1))
+            return PipelineOption(names, looks_full, known.get(names, 0), prefill_seconds(stages, 1))
 
         longer = (names for names, length in known.items() if length > known.get(names_of(best), 0))
         warm = map(self._swarm.stages.last_seen, sorted(longer, key=known.__getitem__, reverse=True))
@@ -332,7 +332,7 @@ class LaneSource:
             with suppress(TimeoutError):
                 async with asyncio.timeout(BLIP_SECONDS):
                     other = search.step(await self._route(search, request), now())
-            if isinstance(other, Leave):
+            if isinstance(other, LeaveAttempt):
                 raise _QueueLeft
             return await self._open(search, other, replace(request, is_at_once=False)) if isinstance(other, Open) else None
 
@@ -368,9 +368,9 @@ class LaneSource:
     async def until_back(self, race: Race, prefilled_tokens: Callable[[], int]) -> None:
         """Probe the warm pipeline of a race, and return only if it is back in time to be sooner."""
         began = now()
-        while isinstance(action := self.wait.search.step(Prefilling(race, prefilled_tokens(), now() - began), now()), Wait):
+        while isinstance(action := self.wait.search.step(RaceProgress(race, prefilled_tokens(), now() - began), now()), Wait):
             await self._swarm.wait_for_change(self._model, action.seconds)
-        if not isinstance(action, Leave):
+        if not isinstance(action, LeaveAttempt):
             await asyncio.Event().wait()
 
     def _must_queue(self, stages: Sequence[Stage], text: Sequence[TokenId]) -> bool:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import TypeVar
 
 from dsd_client.swarm.failover.budget import WaitBudget
-from dsd_client.swarm.failover.events import Found, NoRoute, Shortfall, Wait, Wanted
+from dsd_client.swarm.failover.events import LaneFound, NoRoute, Shortfall, Wait, Wanted
 from dsd_client.swarm.failover.health import Witness
 from dsd_client.swarm.failover.search import PipelineSearch
 from dsd_client.swarm.failover.timers import POLL_SECONDS, PROBE_WAIT_SECONDS
@@ -59,7 +59,7 @@ class RequestWait:
                     raise
                 await self.pause(action)
             else:
-                self.search.step(Found(), now())
+                self.search.step(LaneFound(), now())
                 return result
 
     def no_route(self, error: DsdError, wishes: RouteConstraints, began: float) -> NoRoute:

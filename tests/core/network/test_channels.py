@@ -6,7 +6,7 @@ import socket
 import grpc.aio
 import pytest
 
-from dsd_client.cli.emulation.link import Link, Way
+from dsd_client.cli.emulation.link import EmulatedLink, Way
 from dsd_core.address import Address
 from dsd_core.network.channels import CLIENT_OPTIONS, GOSSIP_OPTIONS, SERVER_OPTIONS, settled
 from tests.conftest import time_limit
@@ -44,7 +44,7 @@ async def test_waiting_for_a_silent_peer_is_bounded(bound: float) -> None:
     assert state is not grpc.ChannelConnectivity.READY
 
 
-class CountingLink(Link):
+class CountingLink(EmulatedLink):
     passed = 0
 
     def on_the_way(self, data: bytes, way: Way) -> bytes:

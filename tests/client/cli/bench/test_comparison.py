@@ -11,8 +11,8 @@ import pytest
 
 from dsd_client import SamplingParams
 from dsd_client.cli.bench import comparison
-from dsd_client.cli.bench.comparison import LOOKAHEADS, Comparison, Plan, compare
-from dsd_client.cli.bench.figures import Answer, figure_of
+from dsd_client.cli.bench.comparison import LOOKAHEADS, BenchPlan, Comparison, compare
+from dsd_client.cli.bench.figures import TimedAnswer, figure_of
 from dsd_client.cli.bench.modes import BLOCKING, MODES, OFF, Mode
 from dsd_client.cli.bench.report import ComparisonReport
 from dsd_client.processing.results import Stats
@@ -22,10 +22,10 @@ from tests.client.conftest import Clients
 NO_STATS: dict[str, Any] = dict.fromkeys(Stats.__slots__, 0) | {"drafts": {}, "policy": {}}
 
 
-def answer(seconds: float, token_ids: tuple[int, ...], **stats: Any) -> Answer:
+def answer(seconds: float, token_ids: tuple[int, ...], **stats: Any) -> TimedAnswer:
     """`seconds` for all tokens but the first."""
     given = Stats(**NO_STATS | {"new_tokens": len(token_ids), "activations": (), "seen_by": ()} | stats)
-    return Answer(seconds, len(token_ids) - 1, token_ids, given)
+    return TimedAnswer(seconds, len(token_ids) - 1, token_ids, given)
 
 
 def test_ms_per_token_is_weighted_by_tokens_over_all_repeats() -> None:
@@ -70,14 +70,14 @@ async def test_completed_prompts_are_kept_when_a_peer_is_lost(
     """A full run has 24 completions: two repeats of four modes and three prompts."""
     left = iter(range(answers))
 
-    async def answer_or_fail(*_: Any) -> Answer:
+    async def answer_or_fail(*_: Any) -> TimedAnswer:
         if next(left, None) is None:
             raise PeerLost("the swarm is gone")
         return answer(0.1, (1, 2, 3, 4, 5, 6, 7, 8))
 
     monkeypatch.setattr(comparison, "_answer", answer_or_fail)
     found = Comparison()
-    plan = Plan(["one", "two", "three"], repeats=2, lookahead=3, sampling=SamplingParams())
+    plan = BenchPlan(["one", "two", "three"], repeats=2, lookahead=3, sampling=SamplingParams())
     with pytest.raises(PeerLost):
         await compare(None, plan, into=found)  # type: ignore[arg-type]
     assert len(found.prompts) == prompts
@@ -87,7 +87,7 @@ async def test_completed_prompts_are_kept_when_a_peer_is_lost(
 @pytest.mark.faults("benchmarks")
 async def test_every_mode_runs_every_prompt_and_gives_the_same_text(clients: Clients) -> None:
     asked: list[str] = []
-    plan = Plan(["question: how", "the quick", "answer: fox"], max_new_tokens=12, plain_tokens=6, repeats=2, lookahead=3)
+    plan = BenchPlan(["question: how", "the quick", "answer: fox"], max_new_tokens=12, plain_tokens=6, repeats=2, lookahead=3)
     found = await compare(await clients(), plan, asked.append)
     assert list(found.figures) == [mode.name for mode in MODES]
     assert all(figure.same_text for figure in found.figures.values())
@@ -99,7 +99,7 @@ async def test_every_mode_runs_every_prompt_and_gives_the_same_text(clients: Cli
 
 @pytest.mark.faults("benchmarks")
 async def test_sampled_output_is_the_same_in_every_mode(clients: Clients) -> None:
-    plan = Plan(["question: how"], max_new_tokens=12, repeats=2, sampling=SamplingParams(temperature=1.0))
+    plan = BenchPlan(["question: how"], max_new_tokens=12, repeats=2, sampling=SamplingParams(temperature=1.0))
     found = await compare(await clients(), plan)
     assert all(figure.same_text for figure in found.figures.values())
 
@@ -111,13 +111,13 @@ async def test_the_lookahead_is_tuned_on_a_few_prompts_and_measured_on_the_rest(
     """k = 4 is fastest; after 5 and 6, which are slower, the sweep ends."""
     runs: list[tuple[Any, int | None]] = []
 
-    async def measured(client: object, prompt: Any, mode: Mode, plan: Plan) -> Answer:
+    async def measured(client: object, prompt: Any, mode: Mode, plan: BenchPlan) -> TimedAnswer:
         k = mode.options.get("lookahead")
         runs.append((prompt, k))
         return answer(1 + abs((k or 0) - 4), (1, 2))
 
     monkeypatch.setattr(comparison, "_answer", measured)
-    plan = Plan(list(prompts), [OFF, BLOCKING], repeats=1, sampling=SamplingParams())
+    plan = BenchPlan(list(prompts), [OFF, BLOCKING], repeats=1, sampling=SamplingParams())
     found = await compare(None, plan)  # type: ignore[arg-type]
     assert list(found.sweep) == [k for k in LOOKAHEADS if k <= 6]
     assert found.figures[BLOCKING.name].lookahead == 4

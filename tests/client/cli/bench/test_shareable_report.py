@@ -16,7 +16,7 @@ from dsd_client.cli.bench import deep_turns, timed_run
 from dsd_client.cli.bench.markdown_report import render, render_brief
 from dsd_client.cli.bench.modes import MODES
 from dsd_client.cli.bench.swarm_facts import CLIENT, MachineFacts, facts_of, public_drafter_name, public_model_name
-from dsd_client.cli.bench.timed_run import PROMPTS, Ending, TimedRun
+from dsd_client.cli.bench.timed_run import PROMPTS, RunEnding, TimedRun
 from dsd_client.cli.commands.bench_report import BUDGET_SECONDS, Countdown, _publish, write_new_file
 from dsd_client.cli.commands.home_swarm import with_home_swarm
 from dsd_client.processing.results import Stats
@@ -135,7 +135,7 @@ def test_a_stage_on_the_fallback_is_named_with_the_cost_to_its_model(measure, ba
 def test_a_complete_run_reports_and_plots_the_ttft_and_tpot_of_each_mode(measure):
     run, _ = measure(lambda mode, _: (0.5, 0.1 if mode == "off" else 0.025))
     report = render(facts(), run)
-    assert run.ending is Ending.COMPLETE
+    assert run.ending is RunEnding.COMPLETE
     assert "incomplete" not in report
     assert "| off (no speculation) | 500 | 100.0 | 10.0 | - | - | - | yes |" in report
     assert "| streaming (the default) | 500 | 25.0 | 40.0 | 4.00 (4.00 to 4.00) | - | - | yes |" in report

@@ -115,8 +115,8 @@ def test_a_further_chunk_of_a_long_block_renders_only_its_own_line(kind, monkeyp
     with screen.answering() as show:
         show(Chunk((), ()), [part(start + "".join(map(line.format, range(299))))])
         screen._answer._live.refresh()
-        render, parse = preview.Line._renderable, markdown_blocks.with_line_breaks
-        monkeypatch.setattr(preview.Line, "_renderable", lambda line: rendered.append(line.text) or render(line))
+        render, parse = preview.PreviewLine._renderable, markdown_blocks.with_line_breaks
+        monkeypatch.setattr(preview.PreviewLine, "_renderable", lambda line: rendered.append(line.text) or render(line))
         monkeypatch.setattr(markdown_blocks, "with_line_breaks", lambda text: parsed.append(text) or parse(text))
         show(Chunk((), ()), [part(line.format(299))])
         screen._answer._live.refresh()
@@ -134,7 +134,10 @@ def test_a_row_that_is_kept_as_codes_is_written_as_rich_would_write_it(options):
     def written(is_interactive):
         given = {"force_terminal": True, "force_interactive": is_interactive, "legacy_windows": False, "_environ": {}}
         console = Console(file=io.StringIO(), width=20, height=12, **given, **options)
-        lines = [preview.Line("**Tide** at `dawn`, 潮 " * 3, False, None), preview.Line("x = 'a'  # b", False, "python")]
+        lines = [
+            preview.PreviewLine("**Tide** at `dawn`, 潮 " * 3, False, None),
+            preview.PreviewLine("x = 'a'  # b", False, "python"),
+        ]
         console.print(preview.LastRows(lines, Text("status")))
         return console.file.getvalue(), max(map(len, lines[1].rows(console, console.options)))
 

@@ -7,15 +7,15 @@ import pytest
 
 from dsd_client.swarm.failover.budget import WaitBudget
 from dsd_client.swarm.failover.events import (
-    Candidate,
     Fail,
-    Found,
     InQueue,
-    Leave,
+    LaneFound,
+    LeaveAttempt,
     NoRoute,
     Open,
-    Prefilling,
+    PipelineOption,
     Probe,
+    RaceProgress,
     Routed,
     Suspended,
     Wait,
@@ -23,7 +23,7 @@ from dsd_client.swarm.failover.events import (
 )
 from dsd_client.swarm.failover.health import (
     Answered,
-    Failure,
+    FailureKind,
     LaneFailed,
     Listed,
     PeerHealth,
@@ -33,7 +33,7 @@ from dsd_client.swarm.failover.health import (
     Status,
     Witness,
 )
-from dsd_client.swarm.failover.search import PipelineSearch, State
+from dsd_client.swarm.failover.search import PipelineSearch, SearchState
 from dsd_client.swarm.failover.timers import SETTLE_SECONDS
 from dsd_core.errors import Code, NoPeers, NotCovered, OutOfCapacity, PeerLost, Refused, TimedOut
 from dsd_core.membership.record import MachineInfo, PlacementInfo
@@ -72,17 +72,17 @@ class Request:
         action = self.step(wanted)
         while action == Probe():
             self.probe()
-            action = self.step(Routed(Candidate(self.best(), **candidate)))
+            action = self.step(Routed(PipelineOption(self.best(), **candidate)))
         return action
 
-    def fail(self, route, suspects=(), error=None, failure=Failure.BLOCKED, **more):
+    def fail(self, route, suspects=(), error=None, failure=FailureKind.BLOCKED, **more):
         self.lanes += 1
         error = error or TimedOut(f"{suspects or route} is stuck")
         self.step(LaneFailed(self.witness, self.lanes, route, suspects or route, failure, error, self.now, **more))
 
     def suspend(self, route):
         self.lanes += 1
-        self.step(Suspended(LaneFailed(self.witness, self.lanes, route, route, Failure.WRONG, FULL, self.now)))
+        self.step(Suspended(LaneFailed(self.witness, self.lanes, route, route, FailureKind.WRONG, FULL, self.now)))
 
 
 @pytest.mark.parametrize("layers", [2, 3])
@@ -110,7 +110,7 @@ def test_a_struck_pipeline_is_tried_again_after_a_pause_that_doubles_up_to_a_lim
     assert (pauses, request.lanes) == ([0.1, 0.2, 0.4, 0.8, 1.6, 2.0, 2.0], 14)
 
 
-@pytest.mark.parametrize(("failure", "seconds"), [(Failure.BLOCKED, MAX_ABSENCE_SECONDS), (Failure.BROKEN, 60.0)])
+@pytest.mark.parametrize(("failure", "seconds"), [(FailureKind.BLOCKED, MAX_ABSENCE_SECONDS), (FailureKind.BROKEN, 60.0)])
 def test_a_hang_is_waited_for_like_an_absence_but_a_crash_is_not(failure, seconds):
     request = Request(layers=1)
     while not isinstance(action := request.attempt(), Fail):
@@ -123,7 +123,7 @@ def test_a_hang_is_waited_for_like_an_absence_but_a_crash_is_not(failure, second
 def test_a_request_that_every_pipeline_admits_but_has_no_memory_to_compute_fails_at_once(was_open, outcome):
     request = Request(layers=1)
     while isinstance(action := request.attempt(), Open):
-        request.fail(action.route, error=OutOfCapacity("out of memory"), failure=Failure.WRONG, was_open=was_open)
+        request.fail(action.route, error=OutOfCapacity("out of memory"), failure=FailureKind.WRONG, was_open=was_open)
     assert (type(action), request.lanes) == (outcome, 2)
 
 
@@ -148,7 +148,7 @@ def test_a_stage_that_blames_its_neighbour_strikes_only_their_hop():
 
 def test_an_absence_takes_the_blame_for_a_lane_until_it_is_over():
     request = Request()
-    request.fail(("a", "b"), failure=Failure.BROKEN, has_advanced=True)
+    request.fail(("a", "b"), failure=FailureKind.BROKEN, has_advanced=True)
     request.now += 1
     request.probe("b")
     assert request.search.avoided(request.now) == {("b",): 1}
@@ -179,7 +179,7 @@ def test_lanes_that_broke_before_the_last_token_do_not_shorten_the_wait_for_a_ha
     """They may be standby lanes, whose loss the serving lane outlasts without a new search."""
     request = Request(layers=1)
     for _ in range(3):
-        request.fail(("a2",), error=PeerLost(), failure=Failure.BROKEN)
+        request.fail(("a2",), error=PeerLost(), failure=FailureKind.BROKEN)
         request.budget.resume(request.now)
     while not isinstance(action := request.attempt(), Fail):
         request.fail(action.route) if isinstance(action, Open) else None
@@ -192,23 +192,23 @@ def test_full_pipelines_are_routed_again_without_blame_and_a_dead_one_does_not_h
     request.fail(("a", "b"), ("a",))
     for last in ("b", "b2"):
         assert request.attempt(Wanted()) == Open(("a2", last))
-        request.fail(("a2", last), (last,), FULL, Failure.WRONG)
+        request.fail(("a2", last), (last,), FULL, FailureKind.WRONG)
     assert request.attempt(Wanted()) == Open(("a2", "b"), queues=True)
 
 
 def test_a_queue_that_stands_still_is_left_even_for_another_queue():
     request = Request(layers=1)
     assert request.attempt(looks_full=True) == Open(("a",), queues=True)
-    for still_seconds, action in ((0.0, None), (5.0, Leave())):
+    for still_seconds, action in ((0.0, None), (5.0, LeaveAttempt())):
         request.now += 10
         assert request.step(InQueue(still_seconds)) == Probe()
-        assert request.step(Routed(Candidate(request.best(), looks_full=True))) == action
+        assert request.step(Routed(PipelineOption(request.best(), looks_full=True))) == action
 
 
 def test_a_full_stage_is_asked_first_after_its_hint_by_a_request_that_may_not_queue():
     request = Request(layers=1)
     del request.offers["a2"]
-    request.fail(("a",), error=FULL, failure=Failure.WRONG)
+    request.fail(("a",), error=FULL, failure=FailureKind.WRONG)
     assert request.attempt(Wanted(may_queue=False)).seconds == 3.0
     assert request.step(Wanted(may_queue=False)) == Open(("a",))
 
@@ -245,9 +245,9 @@ def test_uncovered_layers_are_waited_for_while_a_known_machine_has_yet_to_load_i
 
 @pytest.mark.parametrize(("claimed", "seconds"), [(0.0, 5.0), (20.0, 40.0), (2**32 / 1000, 96.0)])
 def test_a_wake_that_never_ends_delays_a_replicas_answer_by_96_seconds_at_most(claimed, seconds):
-    request, replica = Request(layers=1), Routed(Candidate(("a2",)))
+    request, replica = Request(layers=1), Routed(PipelineOption(("a2",)))
     request.step(Wanted())
-    request.fail(("a",), error=Refused(code=Code.WAKING), failure=Failure.BROKEN, wake_seconds=claimed)
+    request.fail(("a",), error=Refused(code=Code.WAKING), failure=FailureKind.BROKEN, wake_seconds=claimed)
     while request.step(Wanted()) and isinstance(action := request.step(replica), Wait):
         request.now += action.seconds + 0.001
     assert (action, request.now) == (Open(("a2",)), pytest.approx(seconds, abs=0.2))
@@ -257,7 +257,7 @@ def test_a_wake_that_never_ends_delays_a_replicas_answer_by_96_seconds_at_most(c
 def test_another_pipeline_is_woken_only_if_the_woken_one_has_lost_a_stage(partner):
     request, waking = Request(), Refused(code=Code.WAKING)
     request.step(Wanted())
-    request.fail(("a", "b"), ("a",), waking, Failure.BROKEN)
+    request.fail(("a", "b"), ("a",), waking, FailureKind.BROKEN)
     request.health.step(Probed({"b": Sighting(partner, range(1, 2), "b", request.now)}), request.now)
     request.step(Wanted())
     action = request.step(NoRoute(waking, once_awake=("a", "b2")))
@@ -290,7 +290,7 @@ def test_a_repair_is_awaited_only_while_peer_lists_confirm_it():
 @pytest.mark.parametrize(("error", "expected"), [(None, ("a", "b")), (FULL, ("a", "b2"))])
 def test_a_warm_pipeline_is_tried_again_once_if_a_blip_has_ended_within_the_sweep(error, expected):
     request = Request()
-    routed = Routed(Candidate(("a", "b2")), [Candidate(("a", "b"), cached_tokens=2000)])
+    routed = Routed(PipelineOption(("a", "b2")), [PipelineOption(("a", "b"), cached_tokens=2000)])
     request.now += 1
     request.step(FURTHER)
     request.fail(("a", "b"), error=error)
@@ -307,27 +307,27 @@ def test_a_warm_pipeline_is_tried_again_once_if_a_blip_has_ended_within_the_swee
 def test_a_search_passes_through_its_states_from_a_refusal_to_a_queue_a_wait_and_a_lane():
     request = Request(layers=1)
     del request.offers["a2"]
-    refused = LaneFailed(request.witness, 1, ("a",), ("a",), Failure.WRONG, FULL, 0.0)
-    routed = Routed(Candidate(("a",)))
+    refused = LaneFailed(request.witness, 1, ("a",), ("a",), FailureKind.WRONG, FULL, 0.0)
+    routed = Routed(PipelineOption(("a",)))
     for event, state in [
-        (FURTHER, State.PROBING),
-        (routed, State.OPENING),
-        (refused, State.OPENING),
-        (FURTHER, State.PROBING),
-        (routed, State.QUEUED),
-        (InQueue(), State.QUEUED),
-        (NoRoute(PeerLost()), State.QUEUED),
-        (InQueue(has_left=True), State.OPENING),
-        (FURTHER, State.PROBING),
-        (NoRoute(PeerLost()), State.WAITING),
-        (FURTHER, State.PROBING),
-        (routed, State.OPENING),
-        (Found(), State.IDLE),
+        (FURTHER, SearchState.PROBING),
+        (routed, SearchState.OPENING),
+        (refused, SearchState.OPENING),
+        (FURTHER, SearchState.PROBING),
+        (routed, SearchState.QUEUED),
+        (InQueue(), SearchState.QUEUED),
+        (NoRoute(PeerLost()), SearchState.QUEUED),
+        (InQueue(has_left=True), SearchState.OPENING),
+        (FURTHER, SearchState.PROBING),
+        (NoRoute(PeerLost()), SearchState.WAITING),
+        (FURTHER, SearchState.PROBING),
+        (routed, SearchState.OPENING),
+        (LaneFound(), SearchState.IDLE),
     ]:
         request.step(event)
         assert request.search.state is state, event
     request.now = request.budget.deadline
-    assert (type(request.step(FURTHER)), request.search.state) == (Fail, State.FAILED)
+    assert (type(request.step(FURTHER)), request.search.state) == (Fail, SearchState.FAILED)
 
 
 @pytest.mark.parametrize("winner", ["warm", "cold"])
@@ -336,12 +336,12 @@ def test_a_race_lasts_until_the_warm_pipeline_is_back_or_the_cold_one_answers(wi
     request.probe("a")
     request.now += 100
     request.step(FURTHER)
-    race = request.step(Routed(Candidate(("a2",), row_seconds=0.01), [Candidate(("a",), cached_tokens=2000)])).race
-    request.step(Found())
-    assert (type(request.step(Prefilling(race, 100, 1.0))), request.search.state) == (Wait, State.RACING)
+    race = request.step(Routed(PipelineOption(("a2",), row_seconds=0.01), [PipelineOption(("a",), cached_tokens=2000)])).race
+    request.step(LaneFound())
+    assert (type(request.step(RaceProgress(race, 100, 1.0))), request.search.state) == (Wait, SearchState.RACING)
     if winner == "warm":
         request.probe()
-        assert request.step(Prefilling(race, 200, 2.0)) == Leave()
+        assert request.step(RaceProgress(race, 200, 2.0)) == LeaveAttempt()
     else:
         request.step(Answered(("a2",)))
-    assert request.search.state is State.IDLE
+    assert request.search.state is SearchState.IDLE

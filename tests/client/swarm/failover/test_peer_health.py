@@ -8,7 +8,7 @@ import pytest
 from dsd_client.swarm.failover.health import (
     MAX_AVOIDED_SECONDS,
     Answered,
-    Failure,
+    FailureKind,
     LaneFailed,
     Listed,
     PeerHealth,
@@ -136,7 +136,7 @@ def test_an_absent_stage_may_have_moved_with_its_neighbour_unless_a_list_says_ot
 
 
 def meet_hang(health, now):
-    failed = LaneFailed(Witness(), 1, ("a", "b"), ("b",), Failure.BLOCKED, TimedOut("b hangs"), now, is_admitted=True)
+    failed = LaneFailed(Witness(), 1, ("a", "b"), ("b",), FailureKind.BLOCKED, TimedOut("b hangs"), now, is_admitted=True)
     health.step(failed, now)
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from dsd_client.swarm.peers.contact import Contact
-from dsd_client.swarm.peers.directory import Directory
+from dsd_client.swarm.peers.directory import PeerDirectory
 from dsd_client.swarm.peers.peer_list import PeerList
 from dsd_client.swarm.peers.pipeline_choice import failures_of, one_per_peer
 from dsd_client.swarm.peers.stage import Stage
@@ -24,8 +24,8 @@ def record(peer: PeerId, address: Address = HERE, state: State = State.SERVING) 
     return PeerRecord(peer, b"", 1, 60, PROTOCOL_VERSION, (address,), Role.TARGET, state, holding, Capacity(1, 1))
 
 
-def told(*records: PeerRecord, named: tuple[tuple[Address, PeerId | None], ...] = ()) -> Directory:
-    directory = Directory(named)
+def told(*records: PeerRecord, named: tuple[tuple[Address, PeerId | None], ...] = ()) -> PeerDirectory:
+    directory = PeerDirectory(named)
     directory.update_from(PeerList(records), now=0.0)
     return directory
 

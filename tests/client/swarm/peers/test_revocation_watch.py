@@ -9,7 +9,7 @@ import pytest
 
 from dsd_client.swarm.peers import revocation_watch
 from dsd_client.swarm.peers.contact import Contact
-from dsd_client.swarm.peers.directory import Directory
+from dsd_client.swarm.peers.directory import PeerDirectory
 from dsd_client.swarm.peers.revocation_watch import RevocationWatch
 from dsd_core.address import Address
 from testbed.simulation.world import simulated
@@ -26,6 +26,6 @@ async def test_the_node_on_this_machine_confirms_nothing_at_any_address(world, m
     dialler.records, dialler.record_of = (), lambda _: None
     dialler.dial = AsyncMock(return_value=(answering, nullcontext()))
     access = SimpleNamespace(anchor=b"secret", is_list_confirmed=False)
-    RevocationWatch(Directory([(LOOPBACK, named)]), dialler, access).refresh()
+    RevocationWatch(PeerDirectory([(LOOPBACK, named)]), dialler, access).refresh()
     await asyncio.sleep(1)
     assert (exchange.await_count, access.is_list_confirmed) == (1, is_confirmed)

@@ -7,7 +7,7 @@ from unittest.mock import NonCallableMock
 import grpc.aio
 import pytest
 
-from dsd_client.cli.emulation.link import Link
+from dsd_client.cli.emulation.link import EmulatedLink
 from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.peers.pipeline_choice import RouteConstraints, links_of
 from dsd_client.swarm.peers.stage import Decoding, Stage
@@ -39,9 +39,9 @@ PEERS = {name: Identity.ephemeral() for name in "abc"}
 ports = itertools.count(4100)
 
 
-async def behind_links(stack: AsyncExitStack, swarm: InProcessSwarm) -> list[Link]:
+async def behind_links(stack: AsyncExitStack, swarm: InProcessSwarm) -> list[EmulatedLink]:
     """A link in front of each node."""
-    return [await stack.enter_async_context(Link(Address.parse(address))) for address in swarm.addresses]
+    return [await stack.enter_async_context(EmulatedLink(Address.parse(address))) for address in swarm.addresses]
 
 
 async def route(client: SwarmClient, prompt: list[int]) -> list[str]:

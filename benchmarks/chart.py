@@ -1,4 +1,4 @@
-"""Draw the README's chart from the results in BENCHMARKS.md, which are the main table under "DSD against RPC".
+"""Draw the chart in BENCHMARKS.md from the main table under "DSD against RPC".
 
     python -m benchmarks chart [--out FILE]
 """

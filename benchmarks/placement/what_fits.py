@@ -31,7 +31,7 @@ ROOT = Path(__file__).parents[2]
 MEMORY, README = "docs/MEMORY.md", "README.md"
 README_MODEL, README_HOME = "qwen3.8-27b", "11.6+11"
 LINUX_HOME, WINDOWS_HOME = "11.6+11.6", "11+11"
-PAIRS = ("11.6+7.6", "11.6+11.6", "15.6+11.6", "15.6+15.6", "23.6+23.6")
+PAIRS = ("7.6+7.6", "11.6+7.6", "11.6+11.6", "15.6+11.6", "15.6+15.6", "23.6+23.6")
 """The pairs of cards that hold each of the tables' mixtures."""
 SMALLER_FILE = f"{README_MODEL}:{CATALOGUE[README_MODEL].smaller_quantisation}"
 
@@ -130,9 +130,8 @@ TABLES = (
         },
     ),
     ModelTable("cards, with the smaller file", (SMALLER_FILE,), dict.fromkeys(("11+11", "11.6+11", "11.6+7.6"), "")),
-    MixtureTable("cards", ("qwen3.6-35b",), dict.fromkeys(("7.6+7.6", *PAIRS), "")),
-    MixtureTable("cards", ("gemma4-26b",), dict.fromkeys(("7.6+7.6", *PAIRS), "")),
-    MixtureTable("cards", ("gpt-oss-120b",), dict.fromkeys(PAIRS, "")),
+    MixtureTable("cards", ("qwen3.6-35b",), dict.fromkeys(PAIRS, "")),
+    MixtureTable("cards", ("gemma4-26b",), dict.fromkeys(PAIRS, "")),
     Table(
         "machines",
         ("qwen3-8b", "qwen3-coder-30b", "llama3.3-70b", "gpt-oss-120b", "minimax-m2.7"),

@@ -1,4 +1,4 @@
-"""The README's chart shows the results in BENCHMARKS.md."""
+"""The chart in BENCHMARKS.md shows that page's results."""
 
 import re
 

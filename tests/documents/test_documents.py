@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 import pytest
 from packaging.requirements import Requirement
 
+from benchmarks import chart
 from benchmarks.__main__ import MODULES as BENCHMARKS
 from dsd_client.__main__ import cli as client_cli
 from dsd_core.release import PROTOCOL_VERSION
@@ -43,6 +44,8 @@ SERVER = "server$ "
 """The prompt of the first command of a swarm across machines."""
 IN_NAMESPACES = ("README.md", "docs/SWARMS.md")
 """tests/faults/install and tests/faults/nat run their commands."""
+MAX_WORDS = 45_000
+"""The manual's limit, counted as by `cat *.md docs/*.md | wc -w`. It keeps the whole readable in an afternoon."""
 CLIS = {"dsd-client": client_cli, "dsd-node": node_cli}
 
 
@@ -158,6 +161,24 @@ def test_no_command_has_a_comment_which_zsh_would_pass_as_arguments() -> None:
     lines = "".join(block for page in DOCUMENTS for language in ("sh", "bash") for block in blocks(page, language)).splitlines()
     assert len(lines) > 10
     assert [line for line in lines if " # " in line] == []
+
+
+def test_the_manual_stays_within_its_limit_of_words() -> None:
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")]
+    assert sum(len(page.read_text("utf-8").split()) for page in pages) <= MAX_WORDS
+
+
+def test_the_readmes_speeds_are_those_of_the_benchmarks_and_begin_with_real_weights() -> None:
+    measured = {row.setup: row for row in chart.read_rows(chart.PAGE.read_text("utf-8"))}
+    table = (ROOT / "README.md").read_text("utf-8").partition("\n## Speed\n")[2].partition("\n## ")[0]
+    _, *rows = (line.strip("| ").split(" | ") for line in table.splitlines() if line.startswith("| "))
+    assert measured[rows[0][0]].test_bed == "real"
+    for setup, test_bed, *cells in rows:
+        row = measured[setup]
+        speeds = [cell if cell == "a tie" else float(cell) for cell in cells]
+        assert speeds == ["a tie" if times.is_tie else times.speed for times in (row.tpot, row.ttft)]
+        assert ("real weights" in test_bed) == (row.test_bed == "real")
+        assert "emulated" in test_bed
 
 
 def test_the_readme_links_to_every_page() -> None:

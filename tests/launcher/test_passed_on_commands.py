@@ -21,7 +21,7 @@ from tests.releases import ROOT
 
 __all__ = ["light_install"]
 
-HOME_PAGES = ("HOME", "SWARMS", "INSTALL", "GPUS")
+HOME_PAGES = ("TUTORIAL", "HOME", "CHAT", "SWARMS", "INSTALL", "GPUS")
 
 
 def test_bench_writes_a_report_unless_a_comparison_is_asked_for():

@@ -9,7 +9,7 @@ A folder imports only the folders on the lines below its own:
     swarm/                     peers, sessions, failover and drafters
     processing/                the tokenizer, images and the output parsers
 
-Everything but the errors is imported lazily to keep `--help` fast.
+Start at `sdk/client.py`. Everything but the errors is imported lazily to keep `--help` fast.
 """
 
 from typing import TYPE_CHECKING, Any

@@ -62,7 +62,7 @@ class AppState:
         self.gateway = gateway
         self.responses = ResponseStore()
         self.embedding_memory = MemoryBudget()
-        self.deleted_chats = DeletedChats(gateway.router.pool)
+        self.deleted_chats = DeletedChats(gateway.router.pool, gateway.client_config)
         self.chats = PageChats(gateway.config.data_dir, self.deleted_chats.add)
 
 

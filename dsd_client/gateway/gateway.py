@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
@@ -27,6 +27,7 @@ from dsd_client.gateway.protocol.events import ChunkEvent, Finished, ResponseWri
 from dsd_client.gateway.protocol.inference import Chat, InferenceRequest
 from dsd_client.processing.images.prompt import release_files
 from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.own_node import is_served_for, wake_own_node
 from dsd_core.errors import DsdError, ErrorText, PeerLost
 from dsd_core.reporting.swarm_wait import SwarmWait
@@ -37,16 +38,15 @@ log = logging.getLogger(__name__)
 class Gateway:
     """Serves requests through one `SwarmClient` for each model. Until it has one, whatever needs a model raises NotReady."""
 
-    def __init__(
-        self, client: SwarmClient | None, config: GatewayConfig, client_options: Mapping[str, Any] | None = None
-    ) -> None:
-        """`client_options` are the keyword arguments of the clients that the gateway opens for further models."""
+    def __init__(self, client: SwarmClient | None, config: GatewayConfig, client_config: ClientConfig | None = None) -> None:
+        """`client_config` configures the clients that the gateway opens for further models."""
         self.config = config
+        self.client_config = client_config
         self.admission = Admission(config.admission)
         self.metrics = Metrics(self.admission)
         self.embedder = Embedder(config.embedding_models)
         self.documents = Extractor()
-        self.router = ModelRouter(config.aliases, client_options or {}, self._interrupt_unstarted)
+        self.router = ModelRouter(config.aliases, client_config or ClientConfig(), self._interrupt_unstarted)
         self.picker = ModelPicker(self.router)
         self.cards = ModelCards(self.picker, self.embedder, config.sampling)
         self.expulsion = ""

@@ -3,6 +3,7 @@
 import os
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
+from pathlib import Path
 from typing import Literal
 
 from dsd_client.swarm.arguments import NUMBER, PATH, WHOLE, require, require_timeout
@@ -49,6 +50,10 @@ class ClientConfig:
         if self.image_max_tokens is not None and self.image_max_tokens < MIN_IMAGE_TOKENS:
             cause = f"the token limit of an image is {self.image_max_tokens}"
             raise UsageError(cause, f"it must be at least {MIN_IMAGE_TOKENS}")
+
+    @property
+    def data_path(self) -> Path | None:
+        return Path(self.data_dir).expanduser() if self.data_dir else None
 
     @property
     def audits(self) -> bool:

@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from dsd_client.__main__ import cli
 from dsd_client.gateway.chats.deleted_chats import DeletedChats
 from dsd_client.gateway.models.model_pool import ModelPool
+from dsd_client.swarm.config import ClientConfig
 from dsd_node.control import AT_ONCE_FILE, PAUSE_FILE
 from tests.client.gateway.chat_visitor import visitor
 from tests.client.gateway.conftest import served
@@ -62,8 +63,8 @@ async def test_the_terminal_the_page_and_a_gateway_without_a_model_each_remove_o
         for name in (AT_ONCE_FILE, PAUSE_FILE):
             (tmp_path / "node-1" / name).touch()
         await eventually(lambda: "paused" in (tmp_path / "node-1" / "node-state.json").read_text(), SAVE_SECONDS)
-        options = {"join": swarm.joins, "data_dir": data_dir, "insecure_loopback": False}
-        deleted = DeletedChats(ModelPool(options))
+        config = ClientConfig(swarm.joins, data_dir=data_dir)
+        deleted = DeletedChats(ModelPool(config), config)
         [key] = (data_dir / "chat-keys").iterdir()
         deleted.add(key.name)
         await deleted.close()

@@ -9,6 +9,7 @@ import pytest
 from huggingface_hub import constants
 
 from dsd_client.gateway.models.waiting import ClientOpener
+from dsd_client.swarm.config import ClientConfig
 from dsd_core.address import Address
 from dsd_core.errors import ModelUnavailable
 from dsd_engine.weights.hub.remote import HubRepository
@@ -109,9 +110,9 @@ async def test_a_gateway_waits_for_the_hub_to_get_the_tokenizer(hub, capsys, mon
         monkeypatch.setattr(constants, "HF_HOME", str(tmp_path / "empty"))
         monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "empty" / "hub"))
         hub.status = 503
-        options = {"join": [str(address)], "data_dir": None, "insecure_loopback": False, "drafter": "ngram"}
+        config = ClientConfig([str(address)], drafter="ngram")
         async with asyncio.timeout(60), AsyncExitStack() as cleanup:
-            client = await ClientOpener(options, on_wait).open(cleanup)
+            client = await ClientOpener(config, on_wait).open(cleanup)
             assert client.target.name == CHECKPOINT
         assert ("hub", CHECKPOINT) in states
     finally:

@@ -8,6 +8,7 @@ import pytest
 
 from dsd_client.cli.commands.status import status
 from dsd_client.gateway.models.waiting import ClientOpener
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.peers.peer_list import PeerList
 from dsd_core.errors import DsdError
 from dsd_core.release import PROTOCOL_VERSION
@@ -121,8 +122,8 @@ async def test_a_request_the_status_and_a_waiting_gateway_name_the_outdated_mach
     assert "add a machine" not in shown
 
     waits = []
-    options = {"join": [token], "data_dir": world.directory / "gateway", "insecure_loopback": False}
-    async with in_background(ClientOpener(options, waits.append).open(None)):
+    config = ClientConfig([token], data_dir=world.directory / "gateway")
+    async with in_background(ClientOpener(config, waits.append).open(None)):
         await asyncio.sleep(10)
     assert (waits[-1].reason, waits[-1].message) == (Reason.UPGRADE, f"{TOO_OLD}; upgrade DSD there")
 

@@ -69,6 +69,7 @@ async def serve(
     keys = read_keys(api_keys) if api_keys else []
     require_key_beyond_loopback(host, api_key, keys)
     require_origins(cors_origins)
+    client = ClientConfig(**options.client)
     config = GatewayConfig(
         api_key=api_key,
         api_keys=keys,
@@ -81,16 +82,16 @@ async def serve(
         admission=admission,
         controls=controls,
         owner_key=controls.owner_key if controls else partial(owner_key, options.client["data_dir"]),
-        is_public=is_public(options.client),
+        is_public=is_public(client),
         data_dir=options.client["data_dir"],
         embedding_models=embedding_models,
         reasoning=lambda: (controls.reasoning() if controls else None) or options.reasoning,
     )
-    gateway, events = Gateway(None, config, options.client), Events(as_json=as_json)
+    gateway, events = Gateway(None, config, client), Events(as_json=as_json)
     state = AppState(gateway)
     await gateway.embedder.check_offered()
     if wait:
-        SwarmClient(ClientConfig(**options.client))  # Invalid options are not worth waiting for.
+        SwarmClient(client)  # Invalid options are not worth waiting for.
         await retry(partial(require_local, host), events.waiting)
     async with AsyncExitStack() as cleanup:
         listeners = cleanup.enter_context(listening(host, port))
@@ -101,9 +102,9 @@ async def serve(
         if wait:
             _print_listening(events, url, as_json)
         else:
-            gateway.open(await open_default(options.client, first_client), first_client)
+            gateway.open(await open_default(client, first_client), first_client)
             report()
-        await cleanup.enter_async_context(in_background(_track_swarm(gateway, options, first_client, report)))
+        await cleanup.enter_async_context(in_background(_track_swarm(gateway, client, first_client, report)))
         if controls is None:  # `dsd up` hands the key to the browser itself.
             await asyncio.to_thread(_offer_owners_link, options.client["data_dir"], url, as_json)
         if status_address:
@@ -133,25 +134,23 @@ async def _show_status(
         log.warning("the status page offers no address that others can join; for a public swarm, add --join PUBLIC-HOST")
 
 
-async def _track_swarm(
-    gateway: Gateway, options: GenerationOptions, cleanup: AsyncExitStack, report: Callable[[], None]
-) -> None:
+async def _track_swarm(gateway: Gateway, client: ClientConfig, cleanup: AsyncExitStack, report: Callable[[], None]) -> None:
     """Open the gateway if it is waiting, and then follow the swarm's models.
 
     With `--model` it serves only that one. Under `dsd up`, where that is the machine's own model, it serves the others too.
     """
-    serves_all = follows_swarm(options.client) or gateway.config.controls is not None
+    serves_all = follows_swarm(client) or gateway.config.controls is not None
 
     def on_wait(state: SwarmWait) -> None:
         gateway.wait(state)
         report()
 
     if gateway.waiting:
-        opener = ClientOpener(options.client, on_wait, gateway.router.preview if serves_all else lambda _: None)
+        opener = ClientOpener(client, on_wait, gateway.router.preview if serves_all else lambda _: None)
         gateway.open(await opener.open(cleanup), cleanup)
         report()
     if serves_all:
-        await follow_models(options.client, gateway.picker, report)
+        await follow_models(client, gateway.picker, report)
 
 
 class _StateReport:

@@ -5,6 +5,7 @@ import logging
 from collections import deque
 
 from dsd_client.gateway.models.model_pool import ModelPool
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.peers.forgetting import forget_chats
 from dsd_client.swarm.peers.swarm_choice import SwarmChoice
 from dsd_core.errors import DsdError
@@ -18,8 +19,10 @@ MAX_WAITING = 4096
 class DeletedChats:
     """Reports deleted chats in batches, one at a time, through the gateway's clients."""
 
-    def __init__(self, pool: ModelPool) -> None:
+    def __init__(self, pool: ModelPool, config: ClientConfig | None) -> None:
+        """`config` says how to reach the swarm while no model is loaded."""
         self._pool = pool
+        self._config = config
         self._waiting = deque[str](maxlen=MAX_WAITING)
         self._reporting: asyncio.Task[None] | None = None
 
@@ -48,10 +51,8 @@ class DeletedChats:
             if not model.is_retired:  # It may have been closed during another's turn.
                 with model.in_use():
                     await model.client.forget_chats(names)
-        if self._pool.options and not models:  # The swarm is paused or incomplete, but some of its nodes may be on.
-            options = self._pool.options
-            choice = SwarmChoice(options["join"], None, options["data_dir"], options["insecure_loopback"], None)
-            swarm = choice.connect()
+        if (config := self._config) and not models:  # The swarm is paused or incomplete, but some of its nodes may be on.
+            swarm = SwarmChoice(config.join, None, config.data_dir, config.insecure_loopback, None).connect()
             try:
                 await forget_chats(swarm, names)
             finally:

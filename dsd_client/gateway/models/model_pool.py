@@ -6,9 +6,9 @@ A model's client stays open while it has requests.
 import asyncio
 import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
-from typing import Any
+from dataclasses import replace
 
 from dsd_client.gateway.models.served_model import ServedModel, advertised_name
 from dsd_client.processing.target_model import TargetModel
@@ -39,8 +39,8 @@ MAX_EXTRA_SEEDS = 4
 class StoredClient(SwarmClient):
     """The client of a model that is only stored. It tokenizes and validates requests, and needs no pipeline."""
 
-    def __init__(self, stored: StoredModel, options: Mapping[str, Any]) -> None:
-        super().__init__(ClientConfig(**{**options, "drafter": "none", "audit": None, "keep": False}))
+    def __init__(self, stored: StoredModel, config: ClientConfig) -> None:
+        super().__init__(replace(config, drafter="none", audit=None, keep=False))
         self.stored = stored
 
     async def context_length(self) -> int:
@@ -57,9 +57,8 @@ class StoredClient(SwarmClient):
 class ModelPool:
     """Opens a client for each model on demand, and closes it once it is retired and idle."""
 
-    def __init__(self, options: Mapping[str, Any]) -> None:
-        """`options` are the keyword arguments of the clients."""
-        self.options = options
+    def __init__(self, config: ClientConfig) -> None:
+        self._config = config
         self._open: list[ServedModel] = []
         self._loads: dict[tuple[str, str], asyncio.Task[ServedModel]] = {}
         """The running and the recently failed loads, by the model's hashes."""
@@ -106,15 +105,14 @@ class ModelPool:
                 if isinstance(model.client, StoredClient) and model.client.stored == stored and not model.is_retired:
                     return model
             cleanup = AsyncExitStack()
-            client = await cleanup.enter_async_context(StoredClient(stored, self._options_for(ordered_model(stored.model))))
+            client = await cleanup.enter_async_context(StoredClient(stored, self._config_for(ordered_model(stored.model))))
             self.add(model := ServedModel(client, advertised_name(stored.model.name), cleanup))
             return model
 
-    def _options_for(self, wanted: SwarmModel) -> dict[str, Any]:
-        options = {**self.options, "model": wanted}
-        if options.get("mmproj") != "none" and not (self._first and is_same_model(self._first, wanted)):
-            options.pop("mmproj", None)
-        return options
+    def _config_for(self, wanted: SwarmModel) -> ClientConfig:
+        is_first = self._first is not None and is_same_model(self._first, wanted)
+        mmproj = self._config.mmproj if is_first or self._config.mmproj == "none" else None
+        return replace(self._config, model=wanted, mmproj=mmproj)
 
     def _on_load_ended(self, key: tuple[str, str], task: asyncio.Task[ServedModel]) -> None:
         if task.cancelled() or task.exception() is None:
@@ -134,16 +132,16 @@ class ModelPool:
 
     async def _load(self, wanted: SwarmModel, name: str, holders: Sequence[PeerRecord]) -> ServedModel:
         await self.close_unused()
-        cleanup, options = AsyncExitStack(), self._options_for(wanted)
+        cleanup, config = AsyncExitStack(), self._config_for(wanted)
         is_second = bool(holders) and all(record.is_second for record in holders)
-        if is_second and options.get("drafter") != "none":  # A draft model would be no faster, and has no memory reserved.
-            options["drafter"] = "recall"
+        if is_second and config.drafter != "none":  # A draft model would be no faster, and has no memory reserved.
+            config = replace(config, drafter="recall")
         try:
-            client = await _open_client(options, cleanup)
+            client = await _open_client(config, cleanup)
         except (NoPeers, PeerLost, TimedOut):  # The seed peers that the gateway was started with may be gone by now.
             known = [(record.addresses[0], record.peer) for record in holders[:MAX_EXTRA_SEEDS]]
-            token = LastSwarm(options["data_dir"]).seeds(options["join"]).token(known)
-            client = await _open_client(options | {"join": [token.encode()]}, cleanup)
+            token = LastSwarm(config.data_path).seeds(config.join).token(known)
+            client = await _open_client(replace(config, join=[token.encode()]), cleanup)
         model = ServedModel(client, name, cleanup)
         model.is_second = is_second
         self.add(model)
@@ -165,12 +163,12 @@ class ModelPool:
             await self._open.pop().close()
 
 
-async def _open_client(options: dict[str, Any], cleanup: AsyncExitStack) -> SwarmClient:
+async def _open_client(config: ClientConfig, cleanup: AsyncExitStack) -> SwarmClient:
     """Open a client. A named drafter or draft cache that does not match its model gives way to the default drafter."""
     try:
-        return await cleanup.enter_async_context(SwarmClient(ClientConfig(**options)))
+        return await cleanup.enter_async_context(SwarmClient(config))
     except (VocabularyMismatch, UsageError) as error:
-        if options.get("drafter") is None:
+        if config.drafter is None:
             raise
         log.info("%s; this model gets the default drafter", error.cause)
-    return await cleanup.enter_async_context(SwarmClient(ClientConfig(**options | {"drafter": None})))
+    return await cleanup.enter_async_context(SwarmClient(replace(config, drafter=None)))

@@ -12,6 +12,7 @@ from dsd_client.gateway.config import MAX_ADMITTED
 from dsd_client.gateway.models.model_pool import ModelPool
 from dsd_client.gateway.models.served_model import ServedModel, advertised_name, is_name_of
 from dsd_client.gateway.protocol.errors import NotReady
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_core.errors import DsdError, ModelNotFound
 from dsd_core.membership.record import PeerRecord, is_same_model
@@ -39,11 +40,11 @@ REOPEN_SECONDS = 1.0
 class ModelRouter:
     """The gateway's models. It has only the default model unless `update` gets the swarm's peer lists."""
 
-    def __init__(self, aliases: Sequence[str], options: Mapping[str, Any], on_retire: Callable[[ServedModel], None]) -> None:
-        """`aliases` are further names of the default model, and `options` the keyword arguments of further clients."""
+    def __init__(self, aliases: Sequence[str], config: ClientConfig, on_retire: Callable[[ServedModel], None]) -> None:
+        """`aliases` are further names of the default model, and `config` configures further clients."""
         self._aliases = aliases
         self._on_retire = on_retire
-        self.pool = ModelPool(options)
+        self.pool = ModelPool(config)
         self.listing = SwarmListing()
         self._wait = SwarmWait(Reason.PEERS, "no node of the swarm has answered yet")
         """Why there is no default model, while there is none."""
@@ -56,7 +57,7 @@ class ModelRouter:
         self._changed = asyncio.Event()
         self._waiting = 0
         self._has_opened = False
-        self.keeps_default = bool(options.get("model"))
+        self.keeps_default = bool(config.model)
         """Whether the default model was named, and so stays whatever the swarm switches to."""
 
     # -- the default model -------------------------------------------------------------------------------------------

@@ -2,10 +2,9 @@
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
-from typing import Any
 
 from dsd_client.gateway.models.model_picker import ModelPicker
 from dsd_client.swarm.client import SwarmClient
@@ -33,19 +32,19 @@ MAX_REDIAL_SECONDS = 2.0
 
 
 class ClientOpener:
-    """Follows the swarm's peer list, and tries to open a `Client` whenever the list looks complete.
+    """Follows the swarm's peer list, and tries to open a `SwarmClient` whenever the list looks complete.
 
     It also tries once when the list shows that a machine has left. The client then waits for as long as any request would.
     """
 
     def __init__(
         self,
-        options: Mapping[str, Any],
+        config: ClientConfig,
         on_wait: Callable[[SwarmWait], None],
         on_listing: Callable[[SwarmListing], None] = lambda _: None,
     ) -> None:
-        """`options` are the client's keyword arguments. `on_wait` gets each new state, and `on_listing` each peer list."""
-        self._options = options
+        """`on_wait` gets each new state, and `on_listing` each peer list."""
+        self._config = config
         self._on_wait = on_wait
         self._on_listing = on_listing
         self._listing = SwarmListing()
@@ -59,7 +58,7 @@ class ClientOpener:
 
     async def open(self, cleanup: AsyncExitStack) -> SwarmClient:
         """Return an open client, which `cleanup` closes. Raises a DsdError that waiting cannot fix."""
-        if self._options["insecure_loopback"]:
+        if self._config.insecure_loopback:
             return await self._try_until_open(cleanup)
         self._missing = SwarmWait(Reason.PEERS, "")
         async with in_background(self._follow_swarm()):
@@ -73,9 +72,7 @@ class ClientOpener:
         while True:
             is_absence, began = self._is_awaited, time.monotonic()
             try:
-                return await cleanup.enter_async_context(
-                    SwarmClient(ClientConfig(**_with_default(self._options, self._listing)))
-                )
+                return await cleanup.enter_async_context(SwarmClient(_with_default(self._config, self._listing)))
             except DsdError as error:
                 # One node's refusal may pass: it drains, or serves another model until the right node comes.
                 # An absent machine may have the only copy of the tokenizer.
@@ -96,11 +93,11 @@ class ClientOpener:
 
     async def _follow_swarm(self) -> None:
         """Keep the state up to date. Raises Refused if every seed refuses this client, as with a stale token."""
-        async with aclosing(_peer_lists(self._options, lambda: POLL_SECONDS)) as lists:
+        async with aclosing(_peer_lists(self._config, lambda: POLL_SECONDS)) as lists:
             async for found in lists:
                 if isinstance(found, SwarmListing):
                     self._update(found, what_is_missing([*found.records, *found.incompatible], found.departed))
-                elif isinstance(found, Refused) and not (found.is_impostor and _seeds(self._options).code):
+                elif isinstance(found, Refused) and not (found.is_impostor and _seeds(self._config).code):
                     raise found  # With a join code, mDNS may yet find a node that has moved.
                 else:
                     self._update(SwarmListing(), SwarmWait(Reason.PEERS, " ".join(str(found).split())))
@@ -122,24 +119,24 @@ class ClientOpener:
         self._on_wait(replace(state, holds_requests=self._is_awaited))
 
 
-def follows_swarm(options: Mapping[str, Any]) -> bool:
-    """Return whether a gateway with these client options serves whatever the swarm does. Nodes without TLS list no models."""
-    return not (options.get("model") or options["insecure_loopback"])
+def follows_swarm(config: ClientConfig) -> bool:
+    """Return whether a gateway with this configuration serves whatever the swarm does. Nodes without TLS list no models."""
+    return not (config.model or config.insecure_loopback)
 
 
-async def open_default(options: Mapping[str, Any], cleanup: AsyncExitStack) -> SwarmClient:
+async def open_default(config: ClientConfig, cleanup: AsyncExitStack) -> SwarmClient:
     """Open the client of the default model without waiting for the swarm. `cleanup` closes it. Raises DsdError."""
-    SwarmClient(ClientConfig(**options))  # Invalid options are reported before any peer is asked.
+    SwarmClient(config)  # Invalid options are reported before any peer is asked.
     listing = SwarmListing()
-    if follows_swarm(options):
-        async with aclosing(_peer_lists(options, lambda: 0.0)) as lists:
+    if follows_swarm(config):
+        async with aclosing(_peer_lists(config, lambda: 0.0)) as lists:
             found = await anext(lists)
         if isinstance(found, SwarmListing):  # Otherwise the client explains the failure.
             listing = found
-    return await cleanup.enter_async_context(SwarmClient(ClientConfig(**_with_default(options, listing))))
+    return await cleanup.enter_async_context(SwarmClient(_with_default(config, listing)))
 
 
-async def follow_models(options: Mapping[str, Any], picker: ModelPicker, on_update: Callable[[], None]) -> None:
+async def follow_models(config: ClientConfig, picker: ModelPicker, on_update: Callable[[], None]) -> None:
     """Give the picker's router every peer list until cancelled. While no peer answers, it keeps the models that it has."""
     router = picker.router
 
@@ -149,7 +146,7 @@ async def follow_models(options: Mapping[str, Any], picker: ModelPicker, on_upda
     async with (
         in_background(picker.run()),
         in_background(router.keep_seconds_open()),
-        aclosing(_peer_lists(options, interval, picker.connect)) as lists,
+        aclosing(_peer_lists(config, interval, picker.connect)) as lists,
     ):
         async for found in lists:
             if isinstance(found, SwarmListing) and found.records:
@@ -157,28 +154,28 @@ async def follow_models(options: Mapping[str, Any], picker: ModelPicker, on_upda
                 on_update()
 
 
-def _with_default(options: Mapping[str, Any], listing: SwarmListing) -> Mapping[str, Any]:
+def _with_default(config: ClientConfig, listing: SwarmListing) -> ClientConfig:
     """Name the default among several served models, since a client would refuse to choose."""
-    return {**options, "model": listing.default()} if follows_swarm(options) and len(listing.served) > 1 else options
+    return replace(config, model=listing.default()) if follows_swarm(config) and len(listing.served) > 1 else config
 
 
-def is_public(options: Mapping[str, Any]) -> bool:
-    """Return whether anyone may add a node to the swarm of these client options. Raises UsageError for invalid seeds."""
-    return not options["insecure_loopback"] and _seeds(options).anchor is None
+def is_public(config: ClientConfig) -> bool:
+    """Return whether anyone may add a node to the swarm of this configuration. Raises UsageError for invalid seeds."""
+    return not config.insecure_loopback and _seeds(config).anchor is None
 
 
-def _seeds(options: Mapping[str, Any]) -> Seeds:
-    return LastSwarm(options["data_dir"]).seeds(options["join"])
+def _seeds(config: ClientConfig) -> Seeds:
+    return LastSwarm(config.data_path).seeds(config.join)
 
 
 async def _peer_lists(
-    options: Mapping[str, Any], interval: Callable[[], float], on_connect: Callable[[Swarm], None] = lambda _: None
+    config: ClientConfig, interval: Callable[[], float], on_connect: Callable[[Swarm], None] = lambda _: None
 ) -> AsyncGenerator[SwarmListing | DsdError, None]:
     """Yield the swarm's peer list every `interval()` seconds, or the reason why there is none."""
-    seeds, pauses = _seeds(options), backoff(MAX_REDIAL_SECONDS)
+    seeds, pauses = _seeds(config), backoff(MAX_REDIAL_SECONDS)
     while True:
-        ends = transport(options["data_dir"], insecure_loopback=False, secret=seeds.secret, invitation=seeds.invitation)
-        swarm = Swarm(seeds, ends, LastSwarm(options["data_dir"]))
+        ends = transport(config.data_path, insecure_loopback=False, secret=seeds.secret, invitation=seeds.invitation)
+        swarm = Swarm(seeds, ends, LastSwarm(config.data_path))
         on_connect(swarm)
         try:
             while True:
@@ -191,4 +188,4 @@ async def _peer_lists(
             await swarm.close()
         await asyncio.sleep(next(pauses))
         with suppress(DsdError):  # A file that has become unreadable must not end a running gateway.
-            seeds = _seeds(options)
+            seeds = _seeds(config)

@@ -9,6 +9,7 @@ from dsd_client.gateway.models import model_picker
 from dsd_client.gateway.models.model_picker import ModelPicker
 from dsd_client.gateway.models.model_router import ModelRouter
 from dsd_client.gateway.models.switch_consent import owners_app
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_client.swarm.peers.switch_calls import FOUNDER_IS_AWAY, Inventory
 from dsd_core.errors import ModelNotFound
@@ -34,7 +35,7 @@ LOADING = replace(SWITCHED, records=(replace(node(OTHER), state=State.JOINING),)
 )
 async def test_the_name_of_a_replaced_model_is_refused_while_no_name_and_an_alias_follow(monkeypatch, inventory, cause):
     gateway = Gateway(monkeypatch)
-    gateway.router = router = ModelRouter(["app"], {"drafter": "fetched:"}, lambda _: None)
+    gateway.router = router = ModelRouter(["app"], ClientConfig(drafter="fetched:"), lambda _: None)
     picker = ModelPicker(router)
     picker.connect(object())
     owners_app.set("curl")

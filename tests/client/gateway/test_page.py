@@ -9,6 +9,7 @@ import httpx
 import pytest
 
 from dsd_client.gateway.models.waiting import is_public
+from dsd_client.swarm.config import ClientConfig
 from dsd_core.network.joining.join_code import JoinCode
 from tests.client.gateway.chat_page import ask, browser, change_setting, exchange, page, script_answers, send, stream
 
@@ -160,7 +161,7 @@ async def test_every_font_of_the_formulas_is_served(served_gateway):
 def test_a_swarm_is_public_unless_it_has_a_code_or_no_tls(tmp_path):
     options = {"join": ("server.example.org",), "data_dir": tmp_path, "insecure_loopback": False}
     changes = {}, {"join": (JoinCode.generate().encode(),)}, {"insecure_loopback": True}
-    assert [is_public(options | change) for change in changes] == [True, False, False]
+    assert [is_public(ClientConfig(**options | change)) for change in changes] == [True, False, False]
 
 
 async def test_the_swarm_route_lists_peers_and_coverage(served_gateway, two_stages):

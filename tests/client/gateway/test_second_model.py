@@ -17,6 +17,7 @@ from dsd_client.gateway.models.switch_consent import owners_app
 from dsd_client.gateway.openai.routes import model_entry
 from dsd_client.gateway.protocol.errors import NotReady
 from dsd_client.gateway.protocol.inference import InferenceRequest, Infill, RawPrompts
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.peers.other_models import refusals_of_other_models
 from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_client.swarm.peers.switch_calls import Inventory
@@ -73,7 +74,7 @@ class Gateway:
         self.start()
 
     def start(self, **options):
-        self.router = ModelRouter((), {"drafter": "fetched:", **options}, lambda _: None)
+        self.router = ModelRouter((), ClientConfig(drafter="fetched:", **options), lambda _: None)
         self.picker = ModelPicker(self.router)
         self.picker.connect(object())
 
@@ -84,10 +85,10 @@ class Gateway:
     def _client(self, name, shape):
         return SimpleNamespace(target=SimpleNamespace(name=name, shape=shape, tokenizer=Tokenizer(name in self.infilling)))
 
-    async def _open_client(self, options, cleanup):
-        name = options["model"].names[0]
-        self.drafters[name] = options["drafter"]
-        return self._client(name, options["model"])
+    async def _open_client(self, config, cleanup):
+        name = config.model.names[0]
+        self.drafters[name] = config.drafter
+        return self._client(name, config.model)
 
     async def _take_inventory(self, swarm, listing):
         spans = (StoredSpan(model, range(4), 4, 512, 512, 1, "", "", 0) for model in (SMALL, replace(SMALL, name="copy")))

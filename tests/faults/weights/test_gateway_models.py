@@ -13,6 +13,7 @@ from dsd_client.gateway.config import GatewayConfig
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.models import model_pool, model_router, waiting
 from dsd_client.gateway.server import serve
+from dsd_client.swarm.config import ClientConfig
 from dsd_core.address import Address
 from dsd_core.membership.orders import Order, OrderedModel
 from dsd_core.membership.record import Capacity, Role, State
@@ -88,14 +89,14 @@ class Nodes:
     @asynccontextmanager
     async def gateway(self, config=None, **options):
         join = [self.members.swarm.nodes[0].address]
-        options = {"join": join, "model": None, "drafter": "none", "data_dir": None, "insecure_loopback": False} | options
-        gateway = Gateway(None, config or GatewayConfig(), options)
+        client = ClientConfig(**{"join": join, "drafter": "none"} | options)
+        gateway = Gateway(None, config or GatewayConfig(), client)
         async with AsyncExitStack() as cleanup:
             first = await cleanup.enter_async_context(AsyncExitStack())
             cleanup.push_async_callback(gateway.router.pool.close)
-            gateway.open(await waiting.open_default(options, first), first)
-            if waiting.follows_swarm(options):
-                await cleanup.enter_async_context(in_background(waiting.follow_models(options, gateway.picker, lambda: None)))
+            gateway.open(await waiting.open_default(client, first), first)
+            if waiting.follows_swarm(client):
+                await cleanup.enter_async_context(in_background(waiting.follow_models(client, gateway.picker, lambda: None)))
                 await eventually(lambda: bool(gateway.router.listing.records))
             listener = cleanup.enter_context(listen("127.0.0.1", 0))
             await cleanup.enter_async_context(in_background(serve(AppState(gateway), listener)))

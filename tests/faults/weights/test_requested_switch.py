@@ -13,6 +13,7 @@ from dsd_client.gateway.config import AdmissionConfig, GatewayConfig
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.models import model_picker, waiting
 from dsd_client.gateway.server import serve
+from dsd_client.swarm.config import ClientConfig
 from dsd_core.errors import OutOfCapacity, UsageError
 from dsd_core.network.http_server import HttpServer, listen
 from dsd_core.system.tasks import in_background
@@ -42,13 +43,13 @@ async def gateway_of(swarm, paired=None, **config):
     With the listener `paired`, it also serves paired devices there.
     """
     allow_auto_switch(swarm.directory / "desktop", True)
-    options = {"join": [swarm.token], "model": None, "drafter": "none", "data_dir": None, "insecure_loopback": False}
-    gateway = Gateway(None, GatewayConfig(**config), options)
+    client = ClientConfig([swarm.token], drafter="none")
+    gateway = Gateway(None, GatewayConfig(**config), client)
     async with AsyncExitStack() as cleanup:
         first = await cleanup.enter_async_context(AsyncExitStack())
         cleanup.push_async_callback(gateway.router.pool.close)
-        gateway.open(await waiting.open_default(options, first), first)
-        await cleanup.enter_async_context(in_background(waiting.follow_models(options, gateway.picker, lambda: None)))
+        gateway.open(await waiting.open_default(client, first), first)
+        await cleanup.enter_async_context(in_background(waiting.follow_models(client, gateway.picker, lambda: None)))
         await eventually(lambda: gateway.router.listing.order is not None)
         listener = cleanup.enter_context(listen("127.0.0.1", 0))
         state = AppState(gateway)

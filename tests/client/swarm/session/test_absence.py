@@ -13,6 +13,7 @@ from dsd_client.gateway.config import GatewayConfig
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.models.waiting import ClientOpener
 from dsd_client.gateway.protocol.errors import NotReady
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.failover.health import Status
 from dsd_client.swarm.peers.peer_list import list_stages
 from dsd_client.swarm.peers.pipeline_choice import RouteConstraints
@@ -707,11 +708,11 @@ async def test_a_restarted_client_beside_a_smaller_replica_knows_the_context_fro
 @asynccontextmanager
 async def starting_gateway(world):
     """Yield a gateway that opens its client in the background, as `serve --wait` does."""
-    options = {"join": [await world.join_token()], "data_dir": None, "insecure_loopback": False, "drafter": "none"}
-    gateway = Gateway(None, GatewayConfig(), options)
+    config = ClientConfig([await world.join_token()], drafter="none")
+    gateway = Gateway(None, GatewayConfig(), config)
 
     async def open_client():
-        gateway.open(await ClientOpener(options, gateway.wait).open(cleanup))
+        gateway.open(await ClientOpener(config, gateway.wait).open(cleanup))
 
     async with AsyncExitStack() as cleanup, in_background(open_client()):
         await asyncio.sleep(1)

@@ -176,7 +176,7 @@ def _headline() -> str:
     thousands = min(linux.context_length, windows.context_length) // 1000
     agent_rates = " and ".join(_rate(plan_for(README_MODEL, home, AGENT_CONTEXT)) for home in homes)
     usual = f"{_rate(linux)} tokens/s on Linux and {_rate(windows)} on Windows, with a context of {thousands},000 tokens"
-    return f"{usual}. Reserving Claude Code's {AGENT_CONTEXT:,} slows that to {agent_rates}"
+    return f"{usual}. Reserving Claude Code's {AGENT_CONTEXT:,} tokens slows that to {agent_rates}"
 
 
 def _example() -> str:

@@ -1,7 +1,7 @@
 """Turns a file that a person has saved, or stdin, into text. Every reader of such a file calls `decode`.
 
-Without a BOM, `charset-normalizer` may refuse UTF-16 or UTF-32 that is mostly symbols, or rarely misread it. UTF-8 at the end
-of a UTF-16 file is refused if it has Windows' line ends, and may otherwise be garbled.
+UTF-16 and UTF-32 without a BOM are refused for their NULs. UTF-8 at the end of a UTF-16 file is refused if it has Windows' line
+ends, and may otherwise be garbled.
 """
 
 import json
@@ -11,10 +11,6 @@ from pathlib import Path
 SAVE_AS_UTF_8 = "save it as UTF-8"
 ENCODINGS = ("utf_8", "utf_16", "utf_32")
 """The last two need a BOM. Code pages are left out: nothing tells them apart, and a wrong guess garbles a text unnoticed."""
-ENCODINGS_WITHOUT_BOM = ("utf_16_le", "utf_16_be", "utf_32_le", "utf_32_be")
-"""Almost any bytes decode as these, even a list that NULs separate. So they are offered only with a WIDE_SPACE."""
-WIDE_SPACE = re.compile(rb"\0[ \r\n]|[ \r\n]\0")
-"""A space or a line end in UTF-16 or UTF-32."""
 NEVER_IN_TEXT = re.compile("[\0\u0a0d]")
 """U+0A0D is unassigned. It is how UTF-16 reads the CRLF of a line that cmd has appended to a file from PowerShell."""
 
@@ -27,10 +23,7 @@ def decode(content: bytes, *code_pages: str) -> str:
     """Return the text of UTF-8, UTF-16 or UTF-32, or of one of `code_pages`, without a BOM and with LF. Raises NotText."""
     from charset_normalizer import from_bytes  # Importing it would slow down every command's start.
 
-    encodings = ENCODINGS + (ENCODINGS_WITHOUT_BOM if WIDE_SPACE.search(content) else code_pages)
-    matches = from_bytes(content, cp_isolation=list(encodings), preemptive_behaviour=False)
-    # `best()` would read a few letters in the wrong byte order, as Chinese characters.
-    match = min(matches, key=lambda each: (each.chaos, len(each.output())), default=None)
+    match = from_bytes(content, cp_isolation=[*ENCODINGS, *code_pages], preemptive_behaviour=False).best()
     if match is None or NEVER_IN_TEXT.search(text := str(match)):
         raise NotText(_why_not_text(content))
     return text.lstrip("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
@@ -46,7 +39,7 @@ def _why_not_text(content: bytes) -> str:
         content.partition(b"\0")[0].decode()
     except UnicodeDecodeError as error:
         return describe_fault(error)
-    return "it has binary data, or text in two encodings"
+    return "it has binary data, UTF-16 without a BOM, or text in two encodings"
 
 
 def describe_fault(error: Exception) -> str:

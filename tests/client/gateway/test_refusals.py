@@ -326,7 +326,7 @@ async def test_every_key_in_the_file_is_accepted_and_comments_are_not(client: Sw
             assert (await http.get("/v1/models", headers={"Authorization": f"Bearer {key}"})).status_code == status
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_utf_16_boms_and_crlf_are_accepted_in_a_key_file(encoding: str, tmp_path: Path) -> None:
     (file := tmp_path / "keys").write_bytes("first\r\nsecond\r\n".encode(encoding))
     assert read_keys(file) == ["first", "second"]

@@ -129,7 +129,7 @@ def test_config_show_prints_an_invalid_value_with_its_origin_and_problem(file: P
     assert settings(cli=program)["new-tokens"]["origin"] == "$DSD_NEW_TOKENS"
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_config_files_in_windows_encodings_are_read(file: Path, encoding: str) -> None:
     file.write_text("[client]\nnew-tokens = 12\n", encoding, newline="\r\n")
     assert run(program, "say") == "12 () False False\n"

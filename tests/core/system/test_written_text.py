@@ -3,7 +3,6 @@
 import base64
 import random
 import re
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -41,15 +40,16 @@ def test_a_file_from_windows_gives_the_result_of_the_clean_one(name, tmp_path):
     (file := tmp_path / name).write_bytes(text.encode())
     clean = read(file)
     assert clean
-    for encoding in "utf-8", *MARKED, *UNMARKED:
+    for encoding in "utf-8", *MARKED:
         file.write_bytes(text.replace("\n", "\r\n").encode(encoding))
         assert read(file) == clean, encoding
 
 
 @pytest.mark.parametrize("name", [*READERS, "template"])
-def test_a_code_page_and_an_appended_line_in_utf_16_are_refused(name, tmp_path):
+def test_a_code_page_and_utf_16_without_a_bom_are_refused_with_the_remedy(name, tmp_path):
     text, read = READERS.get(name, (TEMPLATE, read_template_file))
-    for content in text.encode("cp1252"), text.encode() + "End\r\n".encode("utf-16-le"):
+    appended = text.encode() + "End\r\n".encode("utf-16-le")
+    for content in text.encode("cp1252"), appended, *map(text.encode, UNMARKED):
         (file := tmp_path / name).write_bytes(content)
         with pytest.raises(DsdError, match=r"(line \d is not UTF-8|two encodings); save it as UTF-8"):
             read(file)
@@ -75,16 +75,17 @@ def test_a_short_text_in_a_code_page_is_not_taken_for_utf_16(text, code_page):
 
 
 @pytest.mark.parametrize("encoding", UNMARKED)
-def test_text_without_a_bom_is_read_exactly_or_refused(encoding):
-    chance = random.Random(0)
-    texts = ["Hi", "a", "“Hi”", "“Hi”\n", "Привет, мир", "上海的天气\n", "안녕하세요 세계", "😀 ok"]
-    texts += [base64.b64encode(chance.randbytes(size)).decode() + "\n" for size in range(20)]
-    read = {}
-    for text in texts:
-        with suppress(NotText):
-            read[text] = decode(text.encode(encoding))
-    assert list(read.values()) == list(read)
-    assert len(read) >= 20
+@pytest.mark.parametrize("code_pages", [(), ("cp1252",)])
+def test_text_without_a_bom_is_refused(encoding, code_pages):
+    for text in "Hi", "a", "“Hi”", "“Hi”\n", "Привет, мир", "上海的天气\n", "안녕하세요 세계", "😀 ok":
+        with pytest.raises(NotText, match=r"UTF-16 without a BOM|line \d is not UTF-8"):
+            decode(text.encode(encoding), *code_pages)
+
+
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-8", *MARKED])
+def test_a_callers_code_page_is_read_and_garbles_no_unicode(encoding):
+    texts = ["Grüße", '{"a":\xa01}', "Hi — here it’s:\n> {“format”: “dsd–backup”}\n"]
+    assert [decode(text.encode(encoding), "cp1252") for text in texts] == texts
 
 
 @pytest.mark.parametrize("listed", ["a.txt\0b.txt\0", "hello world\0", "./dsd_core/address.py\0"])

@@ -41,7 +41,7 @@ def test_the_prompt_is_read_from_each_record_format(file: Path) -> None:
     assert read_prompts(file) == ["as it is", "def one():", "Question: How many?\nAnswer:", "Once upon a time"]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_utf_16_boms_and_crlf_are_accepted_in_a_prompt_file(file: Path, encoding: str) -> None:
     file.write_text('{"prompt": "How many légumes?"}\n"one more"\n', encoding, newline="\r\n")
     assert read_prompts(file) == ["How many légumes?", "one more"]

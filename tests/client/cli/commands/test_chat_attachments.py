@@ -45,7 +45,11 @@ def test_file_attaches_several_kinds_and_names_them(attachments, notes):
         ("", "Name a file; write /file PATH."),
         ("gone.txt", "There is no file gone.txt; write /file PATH."),
         ("b.md a.png Why?", "it reads only text."),
-        ("b.md a.bin Why?", "cannot read a.bin: it has binary data, or text in two encodings; save it as UTF-8, or as a PDF."),
+        (
+            "b.md a.bin Why?",
+            "cannot read a.bin: it has binary data, UTF-16 without a BOM, or text in two encodings; "
+            "save it as UTF-8, or as a PDF.",
+        ),
     ],
 )
 def test_nothing_is_attached_or_sent_if_one_file_is_refused(attachments, notes, line, cause):

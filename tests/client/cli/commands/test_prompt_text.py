@@ -46,9 +46,8 @@ def pipe(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pipe]:
         (b"", "one\r\ntwo", "one\ntwo"),
         ("\ufeffMía".encode(), None, "Mía"),
         ("Mía\r\n".encode("utf-16"), None, "Mía"),
-        ("Mía\r\n".encode("utf-16-le"), None, "Mía"),
         ("Tide".encode("utf-32"), None, "Tide"),
-        ("Привет, мир".encode("utf-16-le"), None, "Привет, мир"),
+        ("Привет, мир".encode("utf-16"), None, "Привет, мир"),
     ],
 )
 def test_piped_text_precedes_the_argument(pipe: Pipe, piped: bytes, argument: str | None, asked: str) -> None:
@@ -56,7 +55,7 @@ def test_piped_text_precedes_the_argument(pipe: Pipe, piped: bytes, argument: st
     assert prompt_text(argument) == asked
 
 
-@pytest.mark.parametrize("piped", [b"\0aA", b"caf\xe9", b"Log\r\n" + "End\r\n".encode("utf-16-le")])
+@pytest.mark.parametrize("piped", [b"\0aA", b"caf\xe9", "Mía".encode("utf-16-le"), b"Log\r\n" + "End\r\n".encode("utf-16-le")])
 def test_binary_input_and_code_pages_are_refused(pipe: Pipe, piped: bytes) -> None:
     pipe(piped)
     with pytest.raises(UsageError, match=r"stdin cannot be read: .*; save it as UTF-8"):

@@ -18,7 +18,7 @@ def lines_of(content, monkeypatch):
     return list(piped_lines())
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"], ids=repr)
 @pytest.mark.parametrize("lines", [LINES, ["", *LINES], ["a", "b"]], ids=["text", "empty first line", "short lines"])
 def test_stdin_gives_the_same_lines_in_every_encoding(encoding, newline, lines, monkeypatch):

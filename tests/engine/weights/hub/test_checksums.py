@@ -175,7 +175,7 @@ def test_the_bundled_models_match_their_checksums(directory: Path) -> None:
     require_intact(directory / WEIGHTS, expected)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_checksum_list_is_read_in_utf8_or_utf16_and_comments_are_skipped(tmp_path: Path, encoding: str) -> None:
     lines = [f"{'a' * 64}  módel.gguf", f"#{'b' * 64}  módel.gguf", f"# SHA256 (old.gguf) = {'c' * 64}", ""]
     (tmp_path / "SHA256SUMS").write_bytes("\r\n".join(lines).encode(encoding))

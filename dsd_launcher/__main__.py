@@ -8,7 +8,7 @@ import click
 
 from dsd_core.cli.grouped_help import GroupedCommand
 from dsd_core.cli.option_types import UserPath
-from dsd_core.errors import UsageError
+from dsd_launcher.command_group import PASS_ON, CommandGroup
 from dsd_launcher.up_options import COMMON_UP_FLAGS, SAVED_OPTIONS, UP_OPTIONS, as_text
 from dsd_node.commands.invitation_options import invitation_commands
 from dsd_node.commands.model_options import CHAT_TEMPLATE, YARN, name_with_options
@@ -22,32 +22,6 @@ PROGRAM = "dsd"
 DATA_DIR = click.option(
     "--data-dir", type=UserPath(), metavar="DIR", help="Directory for the join code, keys and log. [default: the user's]"
 )
-PASS_ON = {"ignore_unknown_options": True, "help_option_names": []}
-OTHER_NAMES = {
-    "run": "`dsd up MODEL` serves a model, and `dsd chat` talks to it",
-    "serve": "`dsd up` serves the API",
-    "pull": "`dsd up MODEL` and `dsd use MODEL` download what they need",
-    "list": "`dsd models` lists the models",
-    "ls": "`dsd models` lists the models",
-    "ps": "`dsd status` shows what runs where",
-    "update": "`dsd upgrade` installs the latest version",
-    "stop": "`dsd pause` frees the memory, and `dsd down` stops everything",
-}
-"""The advice for a user who types one of Ollama's commands."""
-SECTIONS = {
-    "Common commands": "up chat status use models launch down",
-    "People and devices": "invite invitations revoke pair relay",
-    "This machine": "pause resume service upgrade setup backup restore rm",
-    "Troubleshooting": "doctor logs bench plan rebalance config",
-}
-"""The commands under each heading of `--help`. Any others come last."""
-
-
-def _passed_on_to(name: str) -> click.Command:
-    from dsd_client.__main__ import cli as client_cli
-    from dsd_node.__main__ import cli as node_cli
-
-    return (node_cli if name in ("plan", "setup") else client_cli).commands[name]
 
 
 def _home(data_dir: Path | None) -> "Home":
@@ -68,47 +42,7 @@ def _instance(data_dir: Path | None) -> "Instance":
     return _home(instance.directory) if isinstance(instance, Home) else instance
 
 
-def _place_of(flag: str, command: str | None) -> str | None:
-    """Return where to set a flag that a message of the node or the gateway may have advised, and that `command` lacks."""
-    from dsd_client.__main__ import cli as client_cli
-
-    key = flag.removeprefix("--")
-    if command == "use" and key in SAVED_OPTIONS:
-        return f"pass it to `dsd up`, as in `dsd up {flag} ...`"
-    if command == "up" and key in client_cli.options:
-        return f"set {key} under [client] in the settings file, which `dsd config show` names"
-    return None
-
-
-class _Commands(click.Group):
-    def invoke(self, ctx: click.Context) -> object:
-        try:
-            return super().invoke(ctx)
-        except click.NoSuchOption as error:
-            if place := _place_of(error.option_name, ctx.invoked_subcommand):
-                raise UsageError(f"`dsd {ctx.invoked_subcommand}` has no {error.option_name}", place) from None
-            raise
-
-    def resolve_command(self, ctx: click.Context, args: list[str]) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[0] in OTHER_NAMES and not ctx.resilient_parsing:
-            raise UsageError(f"there is no `dsd {args[0]}`", f"{OTHER_NAMES[args[0]]}")
-        name, command, rest = super().resolve_command(ctx, args)
-        if ctx.resilient_parsing and name and command and command.context_settings is PASS_ON:
-            command = _passed_on_to(name)  # The shell is completing, and only that command knows the options.
-        return name, command, rest
-
-    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the commands by `SECTIONS`, each with its whole first sentence, and then the options."""
-        rest, width = dict(self.commands), max(map(len, self.commands))
-        for heading, names in {**SECTIONS, "Other commands": " ".join(rest)}.items():
-            rows = [(name.ljust(width), rest.pop(name).get_short_help_str(200)) for name in names.split() if name in rest]
-            if rows:
-                with formatter.section(heading):
-                    formatter.write_dl(rows)
-        click.Command.format_options(self, ctx, formatter)
-
-
-@click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110})
+@click.group(cls=CommandGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110})
 @click.version_option(package_name="dsd", prog_name=PROGRAM)
 def cli() -> None:
     """Run one model on all of your machines.

@@ -50,8 +50,9 @@ from dsd_client.swarm.peers.pipeline_health import require_healthy_pipeline
 from dsd_client.swarm.peers.swarm import Swarm
 from dsd_client.swarm.peers.swarm_choice import SwarmChoice
 from dsd_client.swarm.peers.swarm_listing import SwarmListing
+from dsd_client.swarm.session.audit_checker import pipeline_without
 from dsd_client.swarm.session.audited_stages import AuditedStages
-from dsd_client.swarm.session.auditing import Auditor, pipeline_without
+from dsd_client.swarm.session.auditing import Auditor
 from dsd_client.swarm.session.opening import SessionOpener
 from dsd_client.swarm.session.output_stream import AnswerStream
 from dsd_client.swarm.session.prefix_index import PrefixIndex
@@ -185,7 +186,7 @@ class SwarmClient:
             floor=self.config.audit_rate, arithmetic=target.arithmetic, exclusion_of=swarm.exclusion_of, audited=audited,
             disputes=disputes,
         )  # fmt: skip
-        retrials = Retrials(auditor, swarm, target)
+        retrials = Retrials(auditor.arbiter, swarm, target)
         await retrials.retry_all()  # A command would not live to see a later one.
         cleanup.push_async_callback(cancel_all, [asyncio.create_task(auditor.run()), asyncio.create_task(retrials.run())])
         return auditor

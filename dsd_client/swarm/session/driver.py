@@ -4,7 +4,7 @@
 
 A step's frames reach gRPC first. Deadlines, the output and the session's own upkeep follow, while the stages compute.
 Events are handled as they arrive, however slowly the output is consumed. The session can be replayed from this module's
-DEBUG log. `lane_source.py` performs the actions of the search for lanes.
+DEBUG log. `open_lanes.py` watches and closes the lanes, and `lane_source.py` performs the actions of the search for them.
 """
 
 import asyncio
@@ -15,19 +15,17 @@ from functools import partial
 from typing import Any, TypeVarTuple
 
 from dsd_client.swarm.drafters.remote import peers_behind, swarm_drafter_in
-from dsd_client.swarm.failover.timers import POLL_SECONDS, RECHECK_SECONDS
-from dsd_client.swarm.peers.draft_head import with_head_costs
-from dsd_client.swarm.peers.pipeline_costs import leads_on_own_cores, pipeline_costs
+from dsd_client.swarm.failover.timers import POLL_SECONDS
+from dsd_client.swarm.peers.pipeline_costs import leads_on_own_cores
 from dsd_client.swarm.peers.stage import Stage, are_near
 from dsd_client.swarm.plugins.runner import PluginRunner
 from dsd_client.swarm.session.alarm import Alarm
-from dsd_client.swarm.session.auditing import Auditor
+from dsd_client.swarm.session.audit_arbiter import Arbiter
 from dsd_client.swarm.session.lane_link import LaneLink
-from dsd_client.swarm.session.lane_source import LaneRequest, LaneSource
-from dsd_client.swarm.session.tracing import RequestTrace
-from dsd_core.errors import DsdError, Fault, ProtocolError
+from dsd_client.swarm.session.lane_source import LaneSource
+from dsd_client.swarm.session.open_lanes import OpenLanes
+from dsd_core.errors import ProtocolError
 from dsd_core.speculation.acceptance.zones import Zones
-from dsd_core.speculation.costs import PipelineCosts
 from dsd_core.speculation.drafting.contexts import Contexts, compute_seconds
 from dsd_core.speculation.events import (
     Action,
@@ -42,10 +40,7 @@ from dsd_core.speculation.events import (
     HeadDrafted,
     Judge,
     Judged,
-    LaneDescribed,
-    LaneDraining,
     LaneLost,
-    LaneOpened,
     LanePrefilled,
     LaneWaiting,
     OpenLane,
@@ -55,19 +50,15 @@ from dsd_core.speculation.events import (
     Tick,
     VerdictsArrived,
 )
-from dsd_core.speculation.frames import HeadInfo
-from dsd_core.speculation.ids import LaneId, TokenId, TreeTokenId
+from dsd_core.speculation.ids import LaneId, TokenId
 from dsd_core.speculation.prefix import packed
 from dsd_core.speculation.session import Session
-from dsd_core.system.tasks import TaskSet, first_of, run_shielded
+from dsd_core.system.tasks import TaskSet, run_shielded
 from dsd_engine.drafters.local import SessionDrafter
 
 log = logging.getLogger(__name__)
 
 Given = TypeVarTuple("Given")
-
-EXCLUSION_SECONDS = 5.0
-"""Seconds between checks that no stage of a lane has been revoked or banned. A conversation may stay open for hours."""
 
 
 class Conversation:
@@ -85,7 +76,7 @@ class Conversation:
         drafter: SessionDrafter | None,
         plugins: PluginRunner,
         *,
-        auditor: Auditor | None = None,
+        arbiter: Arbiter | None = None,
         on_prefill: Callable[[int, int], None] | None = None,
     ) -> None:
         self.session = session
@@ -98,8 +89,6 @@ class Conversation:
         """The format of the hidden states on each of that lane's hops."""
         self.heard: dict[LaneId, tuple[Stage, ...]] = {}
         """The stages of each lane that has returned verdicts for the current request."""
-        self.trace: RequestTrace | None = None
-        """The trace that records the rounds of the current request, if tracing is enabled."""
         self.images = source.images
         self.plugins = plugins
         self._source = source
@@ -107,11 +96,8 @@ class Conversation:
         self._budget = source.wait.budget
         self._loop = asyncio.get_running_loop()
         self._now = self._loop.time
-        self._auditor = auditor
         self._on_prefill = on_prefill
         self._is_reporting_wait = False
-        self._unshared_prompt: Sequence[TokenId] = ()
-        """The prompt until its first token is committed. Other requests may then reuse its KV cache."""
         self._committed: list[CommittedToken] = []
         """The committed tokens of the current completion that have not been yielded yet."""
         self._asked = object()
@@ -122,17 +108,12 @@ class Conversation:
         self._alarm = Alarm(self._on_timer)
         self._upkeep: asyncio.Handle | None = None
         """The pending call of `_keep_up`."""
-        self._links: dict[LaneId, LaneLink] = {link.lane: link}
+        self.lanes = OpenLanes(session, link, source, drafter, arbiter, self._on_event, self._start)
+        self._links = self.lanes.links
         self._may_draft = link.answered if are_near(link.stages) and not leads_on_own_cores(link.stages) else link.begun
         """The event is set once drafting may start. Near stages may be on this machine, so that is after the first verdict,
         unless the policy knows when these cores are idle."""
-        self._closed_links_bytes = (0, 0)
-        self._looking = {replica: asyncio.Lock() for replica in (True, False)}
-        """Locks that allow one search for a replica, and one for any other lane, at a time."""
-        self._lacks_lane = asyncio.Event()
-        """The event is set while a request is running with too few lanes. Failed searches for one are retried only then."""
         self._tasks = TaskSet()
-        self._closing = TaskSet()
         self._alive_at = self._now()
         """When the request last advanced, or got a keepalive."""
         self._furthest_prefill = 0
@@ -151,8 +132,8 @@ class Conversation:
 
     async def __aenter__(self) -> "Conversation":
         for link in self._links.values():
-            self._follow(link)
-            self._step(self._opened(link))
+            self.lanes.follow(link)
+            self._step(self.lanes.opened(link))
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -166,21 +147,10 @@ class Conversation:
         if self._upkeep is not None:
             self._upkeep.cancel()
         self._alarm.stop()
-        for lane in list(self._links):
-            self._close(lane)
-        while self._closing:
-            await asyncio.wait(self._closing)
+        await self.lanes.close_all()
         if self._drafter is not None:
             await self._drafter.close()
         await self.plugins.close()
-
-    @property
-    def bytes_sent(self) -> int:
-        return self._closed_links_bytes[0] + sum(link.bytes_sent for link in self._links.values())
-
-    @property
-    def bytes_received(self) -> int:
-        return self._closed_links_bytes[1] + sum(link.bytes_received for link in self._links.values())
 
     async def answer(
         self,
@@ -204,7 +174,7 @@ class Conversation:
         self._note_progress()
         tokens = packed(prompt)
         self._act(Ask(tokens, max_new_tokens, end_tokens, zones, is_exact))
-        self._unshared_prompt = () if is_resumed else tokens
+        self.lanes.unshared_prompt = () if is_resumed else tokens
         asked = self._asked = object()
         self._committed.clear()
         try:
@@ -273,9 +243,9 @@ class Conversation:
         except Exception as error:  # as in `_on_event`
             self._fail(error)
         if self.session.lacks_lane:
-            self._lacks_lane.set()
+            self.lanes.is_lacking.set()
         else:
-            self._lacks_lane.clear()
+            self.lanes.is_lacking.clear()
         if self.session.answering:
             self._set_alarm()
         else:
@@ -294,7 +264,7 @@ class Conversation:
     def _perform(self, action: Action) -> None:
         match action:
             case Send():
-                self._send(action)
+                self.lanes.send(action)
             case Prune():
                 if link := self._links.get(action.lane):
                     link.prune(action.nodes)
@@ -303,11 +273,11 @@ class Conversation:
             case Judge():
                 self._start(self._judge, action)
             case OpenLane():
-                self._start(self._open_lane, action.replica)
+                self._start(self.lanes.open, action.replica)
             case CloseLane():
                 if link := self._links.get(action.lane):
                     self._source.prefixes.left(link)
-                self._close(action.lane)
+                self.lanes.close(action.lane)
             case Finish():
                 self.finish_reason = action.reason
                 self._source.end_request()
@@ -316,9 +286,9 @@ class Conversation:
                 if (judge := action.tokens[0].judge) in self._links:
                     self._source.advanced(self._links[judge])
                     self._time_commit(self._links[judge], len(action.tokens))
-                    if self._unshared_prompt:
-                        self._source.prefixes.prefilled(self._links[judge], self._unshared_prompt[:-1])
-                self._unshared_prompt = ()
+                    if self.lanes.unshared_prompt:
+                        self._source.prefixes.prefilled(self._links[judge], self.lanes.unshared_prompt[:-1])
+                self.lanes.unshared_prompt = ()
                 self._note_progress()
                 self._committed += action.tokens
 
@@ -334,12 +304,12 @@ class Conversation:
         except ProtocolError as error:
             if not isinstance(event, VerdictsArrived | HeadDrafted):
                 raise
-            self._lose(event.lane, error)
+            self.lanes.lose(event.lane, error)
             return self._step(LaneLost(event.lane))
         log.debug("%s -> %s", event, actions)
         if isinstance(event, VerdictsArrived):
-            if self.trace:
-                self.trace.answered(event)
+            if self.lanes.trace:
+                self.lanes.trace.answered(event)
             if event.lane not in self.heard and (link := self._links.get(event.lane)):
                 self.heard[event.lane] = tuple(link.stages)
         if (leading := self.session.leading) in self._links:
@@ -355,126 +325,6 @@ class Conversation:
             self._set_alarm()
         else:
             self._fail(self._budget.error())
-
-    # -- lanes ---------------------------------------------------------------------------------------------------------
-
-    def _send(self, send: Send) -> None:
-        link = self._links.get(send.lane)
-        if link is not None:  # Otherwise the lane is lost, and the session will get a LaneLost.
-            link.send(send.frame)
-            if self.trace:
-                self.trace.sent(send.lane, send.frame, link.route)
-
-    def _follow(self, link: LaneLink) -> None:
-        self._start(self._listen, link)
-        self._start(self._watch_exclusions, link)
-        if link.lane in self._source.races:
-            self._start(self._race, link)
-        self._start(self._recheck, link)
-
-    async def _listen(self, link: LaneLink) -> None:
-        try:
-            await link.serve(self._on_event)
-        except DsdError as error:
-            if error.fault < Fault.PEER:
-                raise
-            self._lose(link.lane, error)
-            self._on_event(LaneLost(link.lane))
-
-    async def _watch_exclusions(self, link: LaneLink) -> None:
-        await asyncio.sleep(EXCLUSION_SECONDS)
-        while link.lane in self._links:
-            if error := self._source.exclusion_of(link):
-                self._lose(link.lane, error)
-                return self._on_event(LaneLost(link.lane))
-            await asyncio.sleep(EXCLUSION_SECONDS)
-
-    async def _race(self, link: LaneLink) -> None:
-        """Give up a cold lane's prefill if the warm pipeline is back first. Shared stages may lack KV capacity for both."""
-        is_back = self._source.until_back(self._source.races.pop(link.lane), partial(self.session.computed_tokens, link.lane))
-        await first_of(is_back, link.answered.wait())
-        if not link.answered.is_set():
-            self._source.prefixes.left(link)
-            self._close(link.lane)
-            self._on_event(LaneLost(link.lane))
-
-    async def _recheck(self, link: LaneLink) -> None:
-        """Refresh a lane's advertised costs periodically, and migrate the session's only lane to a much faster pipeline."""
-        may_migrate = self.session.config.lanes + self.session.config.standby == 1
-        stages: Sequence[Stage] = link.stages
-        await asyncio.sleep(RECHECK_SECONDS)
-        while link.lane in self._links:
-            stages = await self._source.remeasure(stages)
-            self._on_event(LaneDescribed(link.lane, self._costs(stages, link.head)))
-            if may_migrate and await self._source.has_faster_pipeline(link, len(self.session.tree.tokens)):
-                return self._on_event(LaneDraining(link.lane))
-            await asyncio.sleep(RECHECK_SECONDS)
-
-    async def _open_lane(self, replica: bool) -> None:
-        async with self._looking[replica]:
-            link = await self._source.open(partial(self._wanted_lane, replica), is_replica=replica)
-        self._links[link.lane] = link
-        self._follow(link)
-        self._on_event(self._opened(link))
-
-    async def _wanted_lane(self, replica: bool) -> LaneRequest:
-        if not (self._links or self._source.has_opened):  # A refusal of the first lane is raised to the caller.
-            return LaneRequest(self.session.tree.tokens)
-        if self._source.wait.search.is_suspended and self._closing:
-            await asyncio.wait(self._closing)  # The stages cache its prefix as it closes.
-        session, links = self.session, list(self._links.values())
-        for link in links:
-            self._source.prefixes.note_cached(link, session.computed_tokens(link.lane))
-        is_stalled = session.answering and not session.has_serving_lane
-        return LaneRequest(
-            session.tree.tokens, links, self._lacks_lane, is_disjoint=replica, is_extra=session.has_staying_lane,
-            is_stalled=is_stalled,
-        )  # fmt: skip
-
-    def _opened(self, link: LaneLink) -> LaneOpened:
-        is_short = link.capacity < self.session.config.capacity
-        costs = self._costs(link.stages, link.head)
-        # Images may take long to reach the first stage, which says nothing meanwhile.
-        sends_keepalives = not self.images
-        return LaneOpened(link.lane, *link.held, link.capacity if is_short else None, costs, sends_keepalives)
-
-    def _costs(self, stages: Sequence[Stage], head: HeadInfo | None) -> PipelineCosts:
-        drafts_locally = self._drafter is not None and self._drafter.is_local and self._drafter.name != "ngram"
-        device = self._drafter.device if self._drafter is not None else ""
-        return with_head_costs(pipeline_costs(stages, drafts_locally=drafts_locally, drafter_device=device), stages, head)
-
-    def _lose(self, lane: LaneId, error: DsdError) -> None:
-        """Close a failed lane."""
-        link = self._links.get(lane)
-        if link is None:
-            return
-        log.debug("the lane by %s failed: %s", " -> ".join(link.route), error)
-        self._source.lost(link, error, is_answering=self.session.answering)
-        if link.refuted and self._auditor is not None:
-            self._auditor.report_invalid_verdict(link.stages[-1].peer, link.refuted)
-        self._close(lane)
-
-    def _close(self, lane: LaneId) -> None:
-        link = self._links.pop(lane, None)
-        if link is None:
-            return
-        if self.trace:
-            self.trace.lost(lane)
-        sent, received = self._closed_links_bytes
-        self._closed_links_bytes = sent + link.bytes_sent, received + link.bytes_received
-        end, tokens = self.session.computed_prefix(lane)
-        if self.session.answering:
-            self._source.prefixes.note_cached(link, len(tokens))
-        if self._unshared_prompt:
-            # The prefill was interrupted. A stage in a long pass confirms the close too late for the retry.
-            self._source.prefixes.prefilled(link, tokens)
-        # Progress may not have been reported yet, but the stages say on closing how much of the prompt they have cached.
-        self._closing.start(self._close_link(link, end, tokens or self._unshared_prompt))
-
-    async def _close_link(self, link: LaneLink, end: TreeTokenId, tokens: Sequence[TokenId]) -> None:
-        """Close a lane whose KV cache is valid up to tree token `end`, and record the prefix that its stages cached."""
-        kept = await link.close(end)
-        self._source.prefixes.ended(link, tokens[:kept])
 
     def _note_stall(self) -> None:
         self._budget.stall(self._now(), since=self._alive_at)
@@ -492,8 +342,6 @@ class Conversation:
             if not is_waiting or (reason := reason or self._source.wait.reason):
                 self._source.wait.report(reason if is_waiting else None)
         self._is_reporting_wait = False
-
-    # -- tasks ---------------------------------------------------------------------------------------------------------
 
     async def _draft(self, draft: Draft, contexts: Contexts) -> None:
         """Ask the drafter. While its drafts only lead to another request, go on here, which saves a turn of the event loop."""

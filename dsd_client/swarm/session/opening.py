@@ -148,9 +148,8 @@ class SessionOpener:
         )  # fmt: skip
         if images and drafter is not None:
             drafter = BlindDrafter(drafter, self.target.tokenizer)
-        conversation = Conversation(
-            session, link, source, drafter, plugins, auditor=self.auditor, on_prefill=given["on_prefill"]
-        )
+        arbiter = self.auditor.arbiter if self.auditor else None
+        conversation = Conversation(session, link, source, drafter, plugins, arbiter=arbiter, on_prefill=given["on_prefill"])
         try:
             async with conversation:
                 traced = Traced(self.target.name, given["speculation"])

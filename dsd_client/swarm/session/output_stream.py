@@ -15,7 +15,8 @@ from dsd_client.processing.output.output_structure import OutputStructure
 from dsd_client.processing.results import Chunk, DraftRecord, Result, Stats, Token
 from dsd_client.processing.target_model import TargetModel
 from dsd_client.swarm.conversation_options import ChatKey
-from dsd_client.swarm.session.auditing import Auditor, Claim
+from dsd_client.swarm.session.audit_claim import Claim
+from dsd_client.swarm.session.auditing import Auditor
 from dsd_client.swarm.session.draft_records import draft_records
 from dsd_client.swarm.session.driver import Conversation
 from dsd_client.swarm.session.output_zones import OutputZones
@@ -143,7 +144,7 @@ class AnswerStream:
         clock, self._called_at = _RequestMeter(self._conversation, self._called_at), None
         reason = FinishReason.CANCELLED
         failure: Exception | None = None
-        trace = self._conversation.trace = begin(self._traced, max_new_tokens)
+        trace = self._conversation.lanes.trace = begin(self._traced, max_new_tokens)
         is_exact, closer = not relaxation.is_lossy, None
         has_callers_grammar = self._rule.grammar is not None and self._rule.grammar.text != structure.grammar
         if structure.form.thoughts is None or has_callers_grammar:
@@ -189,7 +190,7 @@ class AnswerStream:
             stats = self._with_relaxed_note(stats, relaxation)
             stats = self._with_cache_miss(stats, prompt, clock.started, settings or {})
             self._result = Result(tuple(self._tokens), self._text, reason, stats, text.stop_string)
-            self._conversation.trace = None
+            self._conversation.lanes.trace = None
             if trace:
                 trace.end(self._result, self._conversation.route, failure)
             self._offer_for_audit(prompt, stats.cached_tokens)
@@ -221,7 +222,7 @@ class AnswerStream:
     def _require_undisputed(self) -> None:
         """Raise Refused if a stage that has chosen any of the tokens has become the suspect of an audit meanwhile."""
         for lane, pipeline in self._conversation.heard.items():
-            dispute = self._auditor.dispute_in(pipeline) if self._auditor else None
+            dispute = self._auditor.arbiter.dispute_in(pipeline) if self._auditor else None
             if dispute and any(judge == lane for judge, _ in self._claims):
                 raise dispute.error()
 
@@ -336,8 +337,8 @@ class _RequestMeter:
         self._committed_at = array("d")
         """The time at which each token was committed."""
         self._counts_before = conversation.session.counts.snapshot()
-        self._sent_before = conversation.bytes_sent
-        self._received_before = conversation.bytes_received
+        self._sent_before = conversation.lanes.bytes_sent
+        self._received_before = conversation.lanes.bytes_received
 
     def commit(self, tokens: int) -> None:
         self._last = self._now()
@@ -370,8 +371,8 @@ class _RequestMeter:
             seconds_to_first_token=first - self.started,
             tokens_per_second=len(tokens) / seconds if seconds > 0 else 0.0,
             decode_tokens_per_second=decoded / decode_seconds if decode_seconds > 0 else 0.0,
-            bytes_sent=conversation.bytes_sent - self._sent_before,
-            bytes_received=conversation.bytes_received - self._received_before,
+            bytes_sent=conversation.lanes.bytes_sent - self._sent_before,
+            bytes_received=conversation.lanes.bytes_received - self._received_before,
             network_seconds=counts.network_seconds,
             reroutes=counts.reroutes,
             lanes=conversation.session.lanes_serving,

@@ -17,8 +17,9 @@ from dsd_client.swarm.peers.disputes import Dispute
 from dsd_client.swarm.peers.pipeline_choice import select_pipeline
 from dsd_client.swarm.peers.stage import Stage, names_of
 from dsd_client.swarm.peers.swarm import Swarm
+from dsd_client.swarm.session.audit_arbiter import Arbiter
+from dsd_client.swarm.session.audit_claim import Claim, Pipeline
 from dsd_client.swarm.session.audit_reports import report_audit
-from dsd_client.swarm.session.auditing import Auditor, Claim, Pipeline
 from dsd_core.errors import DsdError
 from dsd_core.membership.ids import PeerId
 from dsd_core.speculation.audit import Severity
@@ -48,10 +49,11 @@ MAX_SAMPLE_TOKENS = 200
 
 
 class Retrials:
-    """Pursues the auditor's disputes while `run` is active."""
+    """Pursues the arbiter's disputes while `run` is active."""
 
-    def __init__(self, auditor: Auditor, swarm: Swarm, target: TargetModel) -> None:
-        self._auditor = auditor
+    def __init__(self, arbiter: Arbiter, swarm: Swarm, target: TargetModel) -> None:
+        self._arbiter = arbiter
+        self._checks = arbiter.checks
         self._swarm = swarm
         self._target = target
         self._disputes = swarm.disputes
@@ -60,7 +62,7 @@ class Retrials:
         tasks = TaskSet()
         try:
             while True:
-                tasks.start(self._pursue(await self._auditor.new_disputes.get()))
+                tasks.start(self._pursue(await self._arbiter.new_disputes.get()))
         finally:
             await cancel_all(list(tasks))
 
@@ -77,7 +79,7 @@ class Retrials:
                 await asyncio.sleep(pause)
                 seconds = await self._retry(dispute)
                 pause = min(max(PAUSE_FACTOR * seconds, MIN_PAUSE_SECONDS), MAX_PAUSE_SECONDS)
-        self._auditor.evidence.pop(dispute, None)
+        self._arbiter.evidence.pop(dispute, None)
 
     async def _repeat_weight_checks(self, dispute: Dispute) -> None:
         """Keep a call open to each suspect, since one with a large model takes minutes to find its damage, and then leaves."""
@@ -99,7 +101,7 @@ class Retrials:
     async def _retry(self, dispute: Dispute) -> float:
         """Try to clear each side of a dispute, and return the seconds that recomputation has taken."""
         present = await self._stages(dispute)
-        precise = [stage for stage in present if self._auditor.greedy_tolerance([stage]) <= dispute.tolerance_nats]
+        precise = [stage for stage in present if self._checks.greedy_tolerance([stage]) <= dispute.tolerance_nats]
         began = time.monotonic()
         for peers in dispute.claimant, dispute.checker:
             try:
@@ -113,21 +115,21 @@ class Retrials:
         tried = [stage for stage in stages if stage.peer in suspects]
         if not tried:
             return
-        earlier = self._auditor.evidence.get(dispute)
+        earlier = self._arbiter.evidence.get(dispute)
         claim = earlier or await self._sample_claim()
         side = _pipeline_through(tried, stages, dispute, claim)
         claim = replace(claim, pipeline=side)
         checker = _independent_pipeline(stages, suspects, dispute, claim)
-        if self._auditor.greedy_tolerance(side, checker) > dispute.tolerance_nats:
+        if self._checks.greedy_tolerance(side, checker) > dispute.tolerance_nats:
             return
         offsets = list(claim.choices)
-        if await self._auditor.compare(await self._auditor.recomputed(claim), offsets, checker) > Severity.TIE:
+        if await self._checks.compare(await self._checks.recomputed(claim), offsets, checker) > Severity.TIE:
             return
         cleared = dispute.suspects.keys() & {stage.peer for stage in (*side, *checker)}
         if earlier and cleared == dispute.suspects.keys():
-            was_right = await self._auditor.compare(claim, offsets, checker) is Severity.TIE
+            was_right = await self._checks.compare(claim, offsets, checker) is Severity.TIE
             for peer in cleared.intersection(dispute.checker if was_right else dispute.claimant):
-                self._auditor.strike(peer, "it changed its result after a failed audit")
+                self._arbiter.strike(peer, "it changed its result after a failed audit")
         log.info("a recomputation has cleared %s", " and ".join(dispute.suspects.get(peer, peer) for peer in cleared))
         self._disputes.release(dispute, cleared)
 

@@ -9,7 +9,7 @@ from dsd_client.swarm.failover.timers import PROBE_WAIT_SECONDS
 from dsd_client.swarm.peers.peer_list import FOR_ROUTING, MAX_NEARBY, list_stages
 from dsd_client.swarm.peers.pipeline_choice import ANY, RouteConstraints
 from dsd_client.swarm.peers.roster import PEER_CACHE_SECONDS
-from dsd_client.swarm.session.auditing import pipeline_without
+from dsd_client.swarm.session.audit_checker import pipeline_without
 from dsd_core.membership.ids import HANDLE_BYTES
 from dsd_core.network.transport import Secure
 from dsd_core.planning.partition.sample import sample_pipelines

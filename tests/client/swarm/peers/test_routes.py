@@ -12,7 +12,7 @@ from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.peers.pipeline_choice import RouteConstraints, links_of
 from dsd_client.swarm.peers.stage import Decoding, Stage
 from dsd_client.swarm.peers.swarm import Swarm
-from dsd_client.swarm.session import driver
+from dsd_client.swarm.session import open_lanes
 from dsd_client.swarm.session.lane_source import LaneSource
 from dsd_core.address import Address
 from dsd_core.membership.ids import handle_of
@@ -103,7 +103,7 @@ async def test_new_conversations_follow_changes_in_link_latency(
 async def test_a_running_conversation_moves_to_a_clearly_faster_pipeline(
     target: TinyModel, new_swarm: InProcessSwarm, prompt: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(driver, "RECHECK_SECONDS", 0.05)
+    monkeypatch.setattr(open_lanes, "RECHECK_SECONDS", 0.05)
     for _ in range(2):
         await new_swarm.start(target, range(LAYERS))
     async with AsyncExitStack() as stack:

@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 
 from dsd_client.swarm.session import auditing
-from dsd_client.swarm.session.auditing import MAX_QUEUED_AUDITS, Auditor, Claim
+from dsd_client.swarm.session.audit_claim import Claim
+from dsd_client.swarm.session.auditing import MAX_QUEUED_AUDITS, Auditor
 from dsd_client.swarm.session.prefix_index import PrefixIndex
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
 from dsd_core.speculation.audit import AuditBook, Severity, blocks_of

@@ -16,7 +16,9 @@ from dsd_client import Origin, SamplingParams
 from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.peers.contact import Contact
 from dsd_client.swarm.peers.stage import Stage
-from dsd_client.swarm.session.auditing import Auditor, Claim
+from dsd_client.swarm.session.audit_checker import ClaimChecker
+from dsd_client.swarm.session.audit_claim import Claim
+from dsd_client.swarm.session.auditing import Auditor
 from dsd_core.address import Address
 from dsd_core.errors import NotCovered, Refused, UsageError
 from dsd_core.membership.ids import PeerId
@@ -179,8 +181,8 @@ async def test_a_mismatch_within_the_bf16_judges_tolerance_is_a_dispute(monkeypa
         best = Candidate(TokenId(7), -1.0, 2.0), Candidate(TokenId(8), -1.0, 1.8)
         return {0: Verdict(TreeTokenId(1), TokenId(7), 0.2, best)}
 
-    monkeypatch.setattr(Auditor, "_verdicts", a_fifth_of_a_nat_behind)
-    monkeypatch.setattr("dsd_client.swarm.session.auditing.report_audit", AsyncMock())
+    monkeypatch.setattr(ClaimChecker, "_verdicts", a_fifth_of_a_nat_behind)
+    monkeypatch.setattr("dsd_client.swarm.session.audit_arbiter.report_audit", AsyncMock())
     auditor = Auditor(others, BannedPeers(None), StruckPeers(None), floor=1.0)
     await auditor._audit_sample(Claim(claimant, ChoiceRule(SamplingParams()), (5,), (8,), {0: 8}))
     assert [auditor.book.standing(chain[0].peer).strikes for chain in (claimant, checker, judge)] == [0, 0, 0]

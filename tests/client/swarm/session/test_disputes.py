@@ -9,8 +9,8 @@ import pytest
 from dsd_client.swarm.conversation_options import ChatKey
 from dsd_client.swarm.peers.disputes import FILE
 from dsd_client.swarm.peers.pipeline_finder import PipelineFinder
+from dsd_client.swarm.session.audit_checker import ClaimChecker
 from dsd_client.swarm.session.audit_lane import AuditLane
-from dsd_client.swarm.session.auditing import Auditor
 from dsd_client.swarm.session.retrial import MIN_PAUSE_SECONDS
 from dsd_core.errors import Code, InvalidWeights, Refused, TimedOut
 from dsd_core.speculation.audit import STRIKES
@@ -182,14 +182,14 @@ async def test_a_node_that_finds_damage_is_named_and_only_recomputation_clears_a
 @simulated
 async def test_a_third_pipeline_that_fails_leaves_a_dispute(world, monkeypatch):
     await start(world, liar=WHOLE, honest=WHOLE, third=WHOLE)
-    compare = Auditor.compare
+    compare = ClaimChecker.compare
 
-    async def compare_unless_third(auditor, claim, offsets, checker, *others):
+    async def compare_unless_third(checks, claim, offsets, checker, *others):
         if names_of(world, [checker[0].peer]) == {"third"}:
             raise TimedOut("it made no progress")
-        return await compare(auditor, claim, offsets, checker, *others)
+        return await compare(checks, claim, offsets, checker, *others)
 
-    monkeypatch.setattr(Auditor, "compare", compare_unless_third)
+    monkeypatch.setattr(ClaimChecker, "compare", compare_unless_third)
     async with world.client(audit=1.0) as client:
         await ask(client)
         assert (suspects(world, client), await ask(client)) == ({"liar", "honest"}, True)
@@ -204,7 +204,7 @@ def audited_prompts(monkeypatch):
         prompts.append(bytes(text[:3]))
         return AuditLane(link, text, wanted)
 
-    monkeypatch.setattr("dsd_client.swarm.session.auditing.AuditLane", recording_lane)
+    monkeypatch.setattr("dsd_client.swarm.session.audit_checker.AuditLane", recording_lane)
     return prompts
 
 
@@ -221,19 +221,19 @@ async def test_the_retrials_of_a_deleted_chat_go_on_without_its_text(world, audi
         await asyncio.sleep(2 * RETRIAL_SECONDS)
         assert audited_prompts
         assert b"abc" not in audited_prompts
-        assert (suspects(world, client), client._shared.auditor.evidence) == ({"liar", "honest"}, {})
+        assert (suspects(world, client), client._shared.auditor.arbiter.evidence) == ({"liar", "honest"}, {})
 
 
 @simulated
 async def test_an_audit_that_waits_is_dropped_with_its_chat(world, monkeypatch, audited_prompts):
     await start(world, first=WHOLE, second=WHOLE)
-    other_pipeline = Auditor._other_pipeline
+    other_pipeline = ClaimChecker.other_pipeline
 
     async def found_late(*arguments):
         await asyncio.sleep(1.0)
         return await other_pipeline(*arguments)
 
-    monkeypatch.setattr(Auditor, "_other_pipeline", found_late)
+    monkeypatch.setattr(ClaimChecker, "other_pipeline", found_late)
     async with world.client(audit=1.0) as client:
         await client.generate(list(b"abc"), max_new_tokens=8, chat_key=ChatKey("secret"))
         await client.forget_chats(["secret"])

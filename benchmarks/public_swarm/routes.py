@@ -16,7 +16,7 @@ from benchmarks.public_swarm.volunteers import (
     unpunched_seconds,
 )
 from dsd_client.swarm.peers.directory import PeerDirectory
-from dsd_client.swarm.peers.peer_list import FOR_ROUTING, PeerList
+from dsd_client.swarm.peers.peer_list import ROUTING_LIMIT, PeerList
 from dsd_client.swarm.peers.pipeline_choice import select_pipeline
 from dsd_client.swarm.peers.stage import Stage
 from dsd_core.membership.ids import handle_of
@@ -49,7 +49,7 @@ class Routing:
         self._records = [record_of(node, nodes) for node in nodes]
 
     def rounds(self, clients: Sequence[Machine]) -> Rounds:
-        first = {client: PeerList(tuple(sample_pipelines(self._records, FOR_ROUTING, client.peer))) for client in clients}
+        first = {client: PeerList(tuple(sample_pipelines(self._records, ROUTING_LIMIT, client.peer))) for client in clients}
         later = {client: self._with_nearby(client, first[client]) for client in clients}
 
         def mean_round(route_of: Callable[[Machine], Sequence[Machine]]) -> float:
@@ -66,7 +66,7 @@ class Routing:
         """Return the list that follows the `first`, whose probes still go through relays."""
         measured = {record.peer: unpunched_seconds(client, self._nodes[record.peer]) for record in first.alive}
         landmarks = set(map(handle_of, choose_landmarks(measured)))
-        drawn, nearby = sample_halves(self._records, FOR_ROUTING, client.peer, frozenset(), landmarks)
+        drawn, nearby = sample_halves(self._records, ROUTING_LIMIT, client.peer, frozenset(), landmarks)
         return PeerList((*drawn, *nearby), nearby=frozenset(record.peer for record in nearby))
 
     def _route(self, client: Machine, listed: PeerList) -> list[Machine]:

@@ -8,7 +8,7 @@ from itertools import permutations
 
 from dsd_client.swarm.peers.contact import Contact
 from dsd_client.swarm.peers.dialler import Dialler
-from dsd_client.swarm.peers.peer_list import FOR_ROUTING, PeerList, list_stages
+from dsd_client.swarm.peers.peer_list import ROUTING_LIMIT, PeerList, list_stages
 from dsd_client.swarm.peers.swarm import Swarm
 from dsd_core.errors import DsdError
 from dsd_core.membership.departures import Departure
@@ -40,7 +40,7 @@ async def probe_swarm(seeds: Seeds, own: PeerId | None) -> ExaminedSwarm:
         lists = [answer for answer in answers if isinstance(answer, PeerList)]
         if not any(lists) and seeds.may_be_on_lan:
             with suppress(DsdError):
-                lists.append(await swarm.roster.discovery.stages("", FOR_ROUTING) or PeerList())
+                lists.append(await swarm.roster.discovery.stages("", ROUTING_LIMIT) or PeerList())
 
         departures = {each.record.peer: each for listed in lists for each in reversed(listed.departed)}
         known = [record for listed in lists for record in (*listed.alive, *listed.suspected, *listed.relays)]
@@ -67,7 +67,7 @@ async def _ask_seed(
         try:
             _, shared = await dialler.dial(Contact(address, peer))
             with shared as channel:
-                return await list_stages(channel, "", swarm, FOR_ROUTING, [own] if own else [])
+                return await list_stages(channel, "", swarm, ROUTING_LIMIT, [own] if own else [])
         except DsdError as error:
             failures.append(SeedFailure(address, peer, error))
     return failures[0]  # Its further addresses are of its LAN, and may be other machines' in this one.

@@ -84,7 +84,7 @@ async def club_with_a_fast_responder(world):
         if contact.address != revoked.address:
             await asyncio.sleep(0.3)
         elif club.ledger.access.revocations.sequence:  # To it, the members seem gone.
-            return found.of(lambda record: record.peer == revoked.peer_id)
+            return found.filtered(lambda record: record.peer == revoked.peer_id)
         return found
 
     def learn_unless_revoked(access, signed):

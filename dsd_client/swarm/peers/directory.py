@@ -1,11 +1,13 @@
 """The client's view of swarm membership, built from peer lists. It does no I/O and reads no clock."""
 
 import math
-from collections import Counter
+import random
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Set
+from itertools import chain, zip_longest
 
 from dsd_client.swarm.peers.contact import Contact
-from dsd_client.swarm.peers.peer_list import PeerList, sample_per_span
+from dsd_client.swarm.peers.peer_list import MAX_PROBED_PEERS, PeerList
 from dsd_core.address import Address
 from dsd_core.membership.ids import PeerId
 from dsd_core.membership.record import PeerRecord, State
@@ -13,6 +15,8 @@ from dsd_core.wire.records import MAX_LISTED_RELAYS
 
 Records = Mapping[PeerId, PeerRecord]
 
+MAX_PEERS_PER_SPAN = 8
+"""The maximum number of peers with the same span that are probed."""
 MAX_FOUND = 64
 """The maximum number of contacts from mDNS. A long-lived client sees its peers at ever new addresses."""
 MAX_UNLISTED_SECONDS = 120.0
@@ -172,6 +176,21 @@ class PeerDirectory:
 
 def _lifetime(record: PeerRecord) -> float:
     return min(record.ttl_seconds, MAX_UNLISTED_SECONDS)
+
+
+def sample_per_span(records: Iterable[PeerRecord], kept: Collection[PeerId] = ()) -> list[PeerRecord]:
+    """Return a bounded random sample of records to probe, taking one peer of each span before a second of any.
+
+    Within a span, the `kept` peers come first.
+    """
+    by_span: defaultdict[range, list[PeerRecord]] = defaultdict(list)
+    for record in records:
+        by_span[record.holding.span].append(record)
+    shuffled = (random.sample(replicas, len(replicas)) for replicas in by_span.values())
+    chosen = [sorted(replicas, key=lambda record: record.peer not in kept)[:MAX_PEERS_PER_SPAN] for replicas in shuffled]
+    random.shuffle(chosen)
+    in_turn = chain.from_iterable(zip_longest(*chosen))
+    return [record for record in in_turn if record is not None][:MAX_PROBED_PEERS]
 
 
 def _by_peer(records: Iterable[PeerRecord]) -> Records:

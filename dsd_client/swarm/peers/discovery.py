@@ -16,7 +16,7 @@ from dsd_client.swarm.peers.contact import Contact, PeerName
 from dsd_client.swarm.peers.dialler import Dialler
 from dsd_client.swarm.peers.directory import PeerDirectory
 from dsd_client.swarm.peers.drafter_peer import DrafterPeer
-from dsd_client.swarm.peers.peer_list import WHOLE, PeerList, list_drafters, list_stages
+from dsd_client.swarm.peers.peer_list import NO_LIMIT, PeerList, list_drafters, list_stages
 from dsd_client.swarm.peers.revocation_watch import RevocationWatch
 from dsd_core.address import Address
 from dsd_core.errors import Code, DsdError, ErrorText, NoPeers, OutOfCapacity, ProtocolError, Refused
@@ -91,7 +91,7 @@ class PeerDiscovery:
     async def stages(
         self,
         manifest_hash: str,
-        limit: int = WHOLE,
+        limit: int = NO_LIMIT,
         wanted: Sequence[PeerId] = (),
         landmarks: Sequence[PeerId] = (),
         *,

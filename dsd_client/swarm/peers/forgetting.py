@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from dsd_client.swarm.peers.contact import Contact
-from dsd_client.swarm.peers.peer_list import FOR_STATUS
+from dsd_client.swarm.peers.peer_list import MAX_PROBED_PEERS
 from dsd_client.swarm.peers.swarm import Swarm
 from dsd_core.errors import DsdError
 from dsd_core.membership.record import PeerRecord
@@ -40,7 +40,7 @@ async def _list_all(swarm: Swarm) -> list[PeerRecord]:
 
     async def add_stages() -> None:
         with suppress(DsdError):
-            found = await swarm.roster.list_nodes(FOR_STATUS)
+            found = await swarm.roster.list_nodes(MAX_PROBED_PEERS)
             records.extend([*found.alive, *found.suspected, *found.relays])
         if paused := swarm.roster.discovery.all_paused:
             records.extend(paused.relays)

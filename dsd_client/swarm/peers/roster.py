@@ -18,7 +18,7 @@ from dsd_client.swarm.peers.drafter_peer import DrafterPeer
 from dsd_client.swarm.peers.exclusions import Exclusions
 from dsd_client.swarm.peers.list_watch import ListWatch
 from dsd_client.swarm.peers.other_models import refusals_of_other_models
-from dsd_client.swarm.peers.peer_list import FOR_MODELS, FOR_ROUTING, FOR_STATUS, WHOLE, PeerList
+from dsd_client.swarm.peers.peer_list import MAX_PROBED_PEERS, MODEL_LIMIT, NO_LIMIT, ROUTING_LIMIT, PeerList
 from dsd_client.swarm.peers.revocation_watch import RevocationWatch
 from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_core.address import Address
@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 
 PEER_CACHE_SECONDS = 2.0
 """The time for which a peer list and a selected pipeline stay cached unless something fails, in seconds."""
-MAX_USED = FOR_ROUTING // 2
+MAX_USED = ROUTING_LIMIT // 2
 """How many of its recent stages a client keeps in its sample of a large swarm."""
 CHOOSING_SECONDS = 35.0
 """The time that a client without a model name waits for reachable peers to advertise a model, in seconds.
@@ -74,7 +74,7 @@ class Roster:
         """The peer that gave the last list to watch, if its lists tell of new revocations."""
         self._key = str(transport.peer_id)
         self.looked_at = self._widened_at = -math.inf
-        self.listed, self._listed_limit = PeerList(), WHOLE
+        self.listed, self._listed_limit = PeerList(), NO_LIMIT
         """The last list of a model's peers, and the size that was asked for."""
         self.on_list: Callable[[PeerList], None] = lambda _: None
         self._silence: str | None = None
@@ -160,14 +160,14 @@ class Roster:
         if self._responder and not self.is_closed and self.revocations.catch_up(found.revocations_sequence):
             self._watch.start(found)
 
-    async def refresh(self, model: ModelShape, limit: int = FOR_ROUTING, *, to_watch: bool = False) -> bool:
+    async def refresh(self, model: ModelShape, limit: int = ROUTING_LIMIT, *, to_watch: bool = False) -> bool:
         """Refresh the peer list unless it is recent and long enough, and return whether a new list arrived."""
         now = asyncio.get_running_loop().time()
         is_too_short = self.listed.omitted and limit > self._listed_limit
         if (is_recent(self.looked_at) and not is_too_short) or not self.gossips:
             return False
         self._refresh_revocations(to_watch=to_watch)
-        landmarks = self._landmarks() if limit == FOR_ROUTING else []
+        landmarks = self._landmarks() if limit == ROUTING_LIMIT else []
         found = await self.discovery.stages(model.manifest_hash, limit, self._wanted(), landmarks, to_watch=to_watch)
         if found is None:
             if self.discovery.is_unanswered:
@@ -176,7 +176,7 @@ class Roster:
             return False
         await self.revocations.reconsider(found)
         self.looked_at = now
-        await self._adopt(found.of(lambda record: is_same_model(record.holding, model)), limit, self._key)
+        await self._adopt(found.filtered(lambda record: is_same_model(record.holding, model)), limit, self._key)
         return True
 
     @property
@@ -206,9 +206,9 @@ class Roster:
             return False
         self._widened_at = now
         if found := await self.discovery.stages(model.manifest_hash):
-            usable = found.of(lambda record: is_same_model(record.holding, model) and record.peer not in self._excluded)
+            usable = found.filtered(lambda record: is_same_model(record.holding, model) and record.peer not in self._excluded)
             self.looked_at, others = now, len(found.alive) - len(usable.alive)
-            await self._adopt(replace(usable, omitted=found.omitted + others), FOR_STATUS, secrets.token_hex(8))
+            await self._adopt(replace(usable, omitted=found.omitted + others), MAX_PROBED_PEERS, secrets.token_hex(8))
         return bool(found)
 
     async def _adopt(self, found: PeerList, limit: int, key: str) -> None:
@@ -273,12 +273,12 @@ class Roster:
 
     async def _list_models(self) -> PeerList | None:
         """List enough nodes to tell which models the swarm serves, and which of them is the most widespread."""
-        found = await self.discovery.stages("", FOR_MODELS)
+        found = await self.discovery.stages("", MODEL_LIMIT)
         if found and found.omitted and len(held_models(found.alive)) > 1:
-            return await self.discovery.stages("", FOR_STATUS)
+            return await self.discovery.stages("", MAX_PROBED_PEERS)
         return found
 
-    async def list_nodes(self, limit: int = WHOLE, *, to_watch: bool = False) -> PeerList:
+    async def list_nodes(self, limit: int = NO_LIMIT, *, to_watch: bool = False) -> PeerList:
         """List the target nodes. If no known peer answers, raise Refused if all refuse this client, and otherwise NoPeers."""
         self._refresh_revocations(to_watch=to_watch)
         if found := await self.discovery.stages("", limit, self._wanted(), to_watch=to_watch):
@@ -294,8 +294,8 @@ class Roster:
 
     async def weight_sources(self) -> tuple[PeerRecord, ...]:
         """List some nodes like `list_nodes`, and among them the founder, which vouches for the weights."""
-        known, listing = self._order, self._listing(found := await self.list_nodes(FOR_MODELS))
-        return (await self.list_nodes(FOR_MODELS)).alive if found.omitted and listing.order != known else found.alive
+        known, listing = self._order, self._listing(found := await self.list_nodes(MODEL_LIMIT))
+        return (await self.list_nodes(MODEL_LIMIT)).alive if found.omitted and listing.order != known else found.alive
 
     async def follow(self) -> SwarmListing:
         """List the nodes, or a sample of a large swarm, and ask them in later calls too, so that the list outlasts the seeds.
@@ -305,7 +305,7 @@ class Roster:
         """
         if (unchanged := self._unchanged()) is not None:
             return self._listing(unchanged or PeerList(relays=unchanged.incompatible))
-        found = await self.list_nodes(FOR_ROUTING, to_watch=True)
+        found = await self.list_nodes(ROUTING_LIMIT, to_watch=True)
         self._start_watch(found or self.discovery.all_paused)
         if found:
             self.directory.update_from(found, asyncio.get_running_loop().time())
@@ -341,12 +341,12 @@ class Roster:
     async def all_models(self) -> SwarmListing:
         """List the nodes of all models for a status, or none if no peer answers."""
         with suppress(DsdError):
-            if self.gossips and (found := await self.discovery.stages("", FOR_STATUS)):
+            if self.gossips and (found := await self.discovery.stages("", MAX_PROBED_PEERS)):
                 return self._listing(found)
         return SwarmListing()
 
     async def other_models(self, model: ModelShape) -> dict[Contact, Refused]:
-        found = await self.discovery.stages("", FOR_STATUS) if self.gossips else None
+        found = await self.discovery.stages("", MAX_PROBED_PEERS) if self.gossips else None
         return refusals_of_other_models(found.alive if found else (), model)
 
     # -- drafters ------------------------------------------------------------------------------------------------------

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 
 from dsd_client.swarm.failover.wakes import WAKE_WAIT_SECONDS
 from dsd_client.swarm.peers.contact import Contact, PeerName, name_of
-from dsd_client.swarm.peers.peer_list import require_matching_record
 from dsd_core.activations.choice import LAN_ROUND_TRIP
 from dsd_core.address import Address
 from dsd_core.errors import Code, DsdError, ProtocolError, Refused
@@ -110,7 +109,7 @@ class Stage:
         require_valid_description(said, address)
         if record is not None:
             _require_current(record, said, address)
-            require_matching_record(record, said)
+            _require_matching_record(record, said)
         require_model(said, address, model)
         return cls(address, peer, channel, said, round_trip, record, described_at=asked_at)
 
@@ -214,6 +213,15 @@ def names_of(stages: Iterable[Stage]) -> Names:
 def are_near(stages: Sequence[Stage]) -> bool:
     """Test whether all stages respond so fast that they may share this machine with the drafter."""
     return max(stage.round_trip for stage in stages) < NEAR_SECONDS
+
+
+def _require_matching_record(record: PeerRecord, said: stage_pb2.DescribeResponse) -> None:
+    """Raise ProtocolError unless a stage's description matches its signed record."""
+    holding = record.holding
+    stated = (holding.manifest_hash, holding.span, holding.num_layers, holding.hidden_size, holding.vocab_size)
+    span = range(said.first_layer, said.end_layer)
+    if stated != (said.manifest_hash.hex(), span, said.num_layers, said.hidden_size, said.vocab_size):
+        raise ProtocolError(f"the peer at {record.addresses[0]} does not match its advertised record", "it is left out")
 
 
 def _require_current(record: PeerRecord, said: stage_pb2.DescribeResponse, address: Address) -> None:

@@ -16,7 +16,7 @@ from dsd_client.swarm.peers.drafter_peer import DrafterPeer
 from dsd_client.swarm.peers.exclusions import Exclusions
 from dsd_client.swarm.peers.known_stages import KnownStages
 from dsd_client.swarm.peers.load import SwarmLoad
-from dsd_client.swarm.peers.peer_list import FOR_STATUS
+from dsd_client.swarm.peers.peer_list import MAX_PROBED_PEERS
 from dsd_client.swarm.peers.pipeline_choice import ANY, RouteConstraints, select_pipeline
 from dsd_client.swarm.peers.pipeline_finder import PipelineFinder, Selection
 from dsd_client.swarm.peers.roster import Roster, is_recent
@@ -286,7 +286,7 @@ class Swarm:
         The results include a refusal for each node that was probably meant to serve the model, but holds another.
         """
         self.roster.require_peers()
-        refreshed, others = await asyncio.gather(self.roster.refresh(model, FOR_STATUS), self.roster.other_models(model))
+        refreshed, others = await asyncio.gather(self.roster.refresh(model, MAX_PROBED_PEERS), self.roster.other_models(model))
         answers = await self._finder.answers(self.roster.directory.all_contacts, model)
         if refreshed:
             await self.roster.save_seeds()

@@ -15,6 +15,7 @@ import pytest_asyncio
 from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.peers import peer_list
 from dsd_client.swarm.peers.contact import Contact
+from dsd_client.swarm.peers.directory import sample_per_span
 from dsd_client.swarm.peers.model_choice import find_target
 from dsd_client.swarm.peers.peer_list import PeerList, list_drafters
 from dsd_client.swarm.peers.peer_view import survey
@@ -391,7 +392,7 @@ def test_the_probe_sample_includes_every_span(members: Members) -> None:
     """A span without a probed peer could leave layers uncovered."""
     spans = [range(first, end) for first in range(20) for end in range(first + 1, 21)]
     records = [claim(Address("127.0.0.1", 1), members.holding(span)) for span in spans[:100] for _ in range(9)]
-    drawn = peer_list.sample_per_span(records)
+    drawn = sample_per_span(records)
     assert len(drawn) == peer_list.MAX_PROBED_PEERS
     assert len({record.holding.span for record in drawn}) == 100
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.swarm.peers.peer_list import FOR_ROUTING
+from dsd_client.swarm.peers.peer_list import ROUTING_LIMIT
 from dsd_client.swarm.peers.pipeline_finder import Selection
 from dsd_client.swarm.peers.stage import Decoding
 from dsd_client.swarm.peers.swarm import Swarm
@@ -31,7 +31,7 @@ def test_every_node_of_a_sample_is_in_a_pipeline_of_that_sample(records):
 
 
 def test_clients_spread_over_all_nodes_and_share_only_the_fastest_pipeline(records):
-    seen = Counter(record.peer for key in range(48) for record in sample_pipelines(records, FOR_ROUTING, str(key)))
+    seen = Counter(record.peer for key in range(48) for record in sample_pipelines(records, ROUTING_LIMIT, str(key)))
     assert len(seen) == len(records)
     assert sum(count == 48 for count in seen.values()) == 4
 
@@ -53,7 +53,7 @@ async def test_a_request_fetches_one_sample_however_large_the_swarm_is():
     async with large_swarm(120) as (members, seeds):
         found = await fetches(members, seeds)
     (first, _), (request, known), (whole, everyone) = found.values()
-    assert (everyone, FOR_ROUTING - 4 < known <= FOR_ROUTING) == (120, True)
+    assert (everyone, ROUTING_LIMIT - 4 < known <= ROUTING_LIMIT) == (120, True)
     assert request < 1.05 * whole * known / everyone
     assert first + request < 100_000
 
@@ -76,4 +76,4 @@ async def test_a_sample_without_a_usable_pipeline_is_widened_once(monkeypatch):
         with pytest.raises(NotCovered):
             await swarm.pipeline(HOLDING)
         await swarm.close()
-    assert (sizes[0] <= FOR_ROUTING, sizes[1], len(sizes)) == (True, 80, 3)
+    assert (sizes[0] <= ROUTING_LIMIT, sizes[1], len(sizes)) == (True, 80, 3)

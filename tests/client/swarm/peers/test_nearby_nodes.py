@@ -6,7 +6,7 @@ import time
 import pytest
 
 from dsd_client.swarm.failover.timers import PROBE_WAIT_SECONDS
-from dsd_client.swarm.peers.peer_list import FOR_ROUTING, MAX_NEARBY, list_stages
+from dsd_client.swarm.peers.peer_list import MAX_NEARBY, ROUTING_LIMIT, list_stages
 from dsd_client.swarm.peers.pipeline_choice import ANY, RouteConstraints
 from dsd_client.swarm.peers.roster import PEER_CACHE_SECONDS
 from dsd_client.swarm.session.audit_checker import pipeline_without
@@ -24,7 +24,7 @@ from tests.client.swarm.peers.continents import ABROAD, MODEL, STAGES, Continent
 def usual_sample(swarm):
     """Return the peers that the client would get without landmarks."""
     records = [signed.record for signed in swarm.listed.records]
-    return {record.peer for record in sample_pipelines(records, FOR_ROUTING, swarm.client_key)}
+    return {record.peer for record in sample_pipelines(records, ROUTING_LIMIT, swarm.client_key)}
 
 
 @simulated
@@ -64,7 +64,7 @@ async def test_liars_cannot_hide_the_other_half_of_the_sample(world):
         await client.pipeline(MODEL)
         drawn = {record.peer for record in client.roster.listed.drawn}
         assert client.roster.listed.nearby & liars
-        assert len(drawn) > FOR_ROUTING // 2 - STAGES
+        assert len(drawn) > ROUTING_LIMIT // 2 - STAGES
         assert drawn <= usual_sample(swarm)
         assert drawn <= client.roster.directory.serving.keys()
 
@@ -118,7 +118,7 @@ async def test_nearby_nodes_give_the_list_once_all_others_are_gone(world):
 @simulated
 async def test_a_node_that_was_used_for_its_nearness_is_no_auditor_in_a_list_without_halves(world, monkeypatch, cause):
     monkeypatch.setattr(
-        "dsd_client.swarm.peers.roster.FOR_STATUS", FOR_ROUTING + 1
+        "dsd_client.swarm.peers.roster.MAX_PROBED_PEERS", ROUTING_LIMIT + 1
     )  # This swarm is then too large to list whole.
     swarm = Continents(world)
     async with swarm.client() as client:
@@ -129,7 +129,7 @@ async def test_a_node_that_was_used_for_its_nearness_is_no_auditor_in_a_list_wit
         if cause == "an older member":
             swarm.as_read = lambda request: peer_pb2.ListPeersRequest(limit=request.limit, wanted=request.wanted)
         elif cause == "a status":
-            await client.roster.refresh(MODEL, FOR_ROUTING + 1)
+            await client.roster.refresh(MODEL, ROUTING_LIMIT + 1)
         else:
             await client.roster.widen(MODEL)
         await client.context_length(MODEL)
@@ -150,7 +150,7 @@ async def test_probes_are_bounded_in_count_and_time_and_go_only_to_members(world
         assert time.monotonic() - began == pytest.approx(PROBE_WAIT_SECONDS, abs=0.01)
         assert set(swarm.members_of(await client.pipeline(MODEL))) <= set(swarm.abroad)
     assert set(swarm.dialled) <= {member.machine.address for member in swarm.members}
-    assert len(set(swarm.dialled)) <= 1 + FOR_ROUTING + FOR_ROUTING // 2
+    assert len(set(swarm.dialled)) <= 1 + ROUTING_LIMIT + ROUTING_LIMIT // 2
 
 
 @pytest.mark.parametrize("kind", ["trust", "club", "home"])
@@ -200,5 +200,5 @@ async def test_a_client_reads_few_nearby_records_and_none_that_it_has_not_asked_
     await swarm.start()
     member = swarm.members[0]
     async with Secure.from_data_dir(None).channel(member.machine.address, member.peer) as channel:
-        assert not await list_stages(channel, "", b"", FOR_ROUTING)
-        assert len((await list_stages(channel, "", b"", FOR_ROUTING, landmarks=[member.peer])).nearby) == MAX_NEARBY
+        assert not await list_stages(channel, "", b"", ROUTING_LIMIT)
+        assert len((await list_stages(channel, "", b"", ROUTING_LIMIT, landmarks=[member.peer])).nearby) == MAX_NEARBY

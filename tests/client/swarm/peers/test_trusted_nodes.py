@@ -138,8 +138,8 @@ async def test_an_open_conversation_leaves_a_revoked_node_that_serves_on(members
 @pytest.mark.faults("sessions")
 @simulated
 async def test_a_trusted_node_is_found_among_more_replicas_than_are_probed(members, target, monkeypatch):
-    monkeypatch.setattr("dsd_client.swarm.peers.peer_list.MAX_PEERS_PER_SPAN", 1)
-    monkeypatch.setattr("dsd_client.swarm.peers.peer_list.random", SimpleNamespace(sample=lambda same, _: same, shuffle=len))
+    monkeypatch.setattr("dsd_client.swarm.peers.directory.MAX_PEERS_PER_SPAN", 1)
+    monkeypatch.setattr("dsd_client.swarm.peers.directory.random", SimpleNamespace(sample=lambda same, _: same, shuffle=len))
     first, *_ = await club(members, "north", "east", "south")
     await eventually(lambda: len(members.memberships[0].gossiper.records) == 3)
     for name in ("east", "south"):

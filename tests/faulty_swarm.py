@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from dsd_client import Result
-from dsd_client.cli.emulation.link import EmulatedLink
 from dsd_client.cli.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_client.swarm.client import SwarmClient
 from dsd_core.address import Address
+from testbed.emulation.faulty_link import FaultyLink
 from tests import blockable_node
 
 PROMPT = [5, 6, 7, 40, 41]
@@ -52,7 +52,7 @@ class FaultySwarm(LocalSwarm):
 class LinkedFaultySwarm(FaultySwarm):
     """The same, each node behind a link: whoever dials it goes through that. The first node is the seed of the others."""
 
-    def __init__(self, model: str, make_link: Callable[[], EmulatedLink] = EmulatedLink) -> None:
+    def __init__(self, model: str, make_link: Callable[[], FaultyLink] = FaultyLink) -> None:
         super().__init__(model)
         self.links = [make_link() for _ in self._spans]
 
@@ -71,7 +71,7 @@ class LinkedFaultySwarm(FaultySwarm):
         for link in self.links:
             await link.close()
 
-    def link_of(self, node: LocalNode) -> EmulatedLink:
+    def link_of(self, node: LocalNode) -> FaultyLink:
         return self.links[self.nodes.index(node)]
 
     def slow_down(self, delay: float) -> None:

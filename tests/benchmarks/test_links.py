@@ -9,9 +9,10 @@ from dataclasses import dataclass
 
 import pytest
 
-from dsd_client.cli.emulation.link import MAX_BUFFERED_BYTES, EmulatedLink
+from dsd_client.cli.emulation.link import MAX_BUFFERED_BYTES
 from dsd_client.cli.emulation.link_process import LinkProcess
 from dsd_core.address import Address
+from testbed.emulation.faulty_link import FaultyLink
 from tests.conftest import eventually, time_limit
 
 
@@ -19,7 +20,7 @@ from tests.conftest import eventually, time_limit
 class Line:
     """A connection to an echo over a link."""
 
-    link: EmulatedLink
+    link: FaultyLink
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
 
@@ -50,7 +51,7 @@ async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> No
         writer.close()
 
 
-async def dial(link: EmulatedLink) -> Line:
+async def dial(link: FaultyLink) -> Line:
     return Line(link, *await asyncio.open_connection(link.address.host, link.address.port))
 
 
@@ -59,7 +60,7 @@ async def line(delay: float = 0.0) -> AsyncIterator[Line]:
     async with AsyncExitStack() as stack:
         server = await stack.enter_async_context(await asyncio.start_server(echo, "127.0.0.1", 0))
         target = Address(*server.sockets[0].getsockname())
-        link = await stack.enter_async_context(EmulatedLink(target, delay=delay))
+        link = await stack.enter_async_context(FaultyLink(target, delay=delay))
         made = await dial(link)
         yield made
         made.writer.close()
@@ -156,7 +157,7 @@ async def test_the_connection_is_reset_if_the_target_is_not_listening() -> None:
     target = Address(*listener.sockets[0].getsockname())
     listener.close()
     await listener.wait_closed()
-    async with EmulatedLink(target) as link:
+    async with FaultyLink(target) as link:
         made = await dial(link)
         with pytest.raises(ConnectionResetError):
             await made.hear(1)

@@ -9,11 +9,12 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from dsd_client.cli.emulation.link import EmulatedLink, Way
+from dsd_client.cli.emulation.link import Way
 from dsd_client.cli.emulation.local_swarm import LocalNode, LocalSwarm
 from dsd_client.swarm.client import SwarmClient
 from dsd_core.address import Address
 from dsd_core.wire.v1 import stage_pb2
+from testbed.emulation.faulty_link import FaultyLink
 from tests.conftest import TinyModel
 from tests.faults.promises import BACK_SECONDS, PARTITION_SECONDS
 from tests.faulty_swarm import PROMPT, LinkedFaultySwarm, Reader
@@ -71,7 +72,7 @@ async def _seconds_until_answered_by(client: SwarmClient, node: LocalNode) -> fl
     return time.monotonic() - since
 
 
-class BadLink(EmulatedLink):
+class BadLink(FaultyLink):
     """Slow, unsteady, and now and then it holds everything back for a while."""
 
     chance = random.Random(6)
@@ -118,7 +119,7 @@ async def test_answers_stay_exact_despite_jitter_stalls_and_resets(target: TinyM
         assert stalls
 
 
-class Tap(EmulatedLink):
+class Tap(FaultyLink):
     """Keeps what passes."""
 
     def __init__(self) -> None:

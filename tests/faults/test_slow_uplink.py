@@ -6,12 +6,12 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from dsd_client.cli.emulation.link import EmulatedLink
 from dsd_client.cli.emulation.local_swarm import LocalSwarm
 from dsd_client.swarm.client import SwarmClient
 from dsd_core.address import Address
 from dsd_core.wire.activations import Activations
 from dsd_engine.weights import toy_model
+from testbed.emulation.faulty_link import FaultyLink
 from tests.swarm_client import swarm_client
 
 pytestmark = [pytest.mark.faults("sessions"), pytest.mark.rotating]
@@ -37,7 +37,7 @@ def save_wide_model(directory: str, width: int) -> None:
 @asynccontextmanager
 async def slow_swarm(model: str, activations: Activations, bandwidth: float) -> AsyncIterator[LocalSwarm]:
     """Start two nodes behind links of `bandwidth` bytes per second."""
-    first, second = (EmulatedLink(delay=DELAY_SECONDS, bandwidth=bandwidth) for _ in range(2))
+    first, second = (FaultyLink(delay=DELAY_SECONDS, bandwidth=bandwidth) for _ in range(2))
     async with first, second:
         options = [["--activations", activations.value], ["--join", str(first.address)]]
         for link, given in zip((first, second), options, strict=True):

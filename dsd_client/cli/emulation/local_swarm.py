@@ -40,7 +40,7 @@ class LocalSwarm:
     """A local pipeline with one node process per span. Use `async with`; exiting stops every process.
 
     `spans` are `--layers` values, and `threads` is the thread count per node. `options` holds extra command-line arguments for
-    each node, and `program` is the module to run. With `default_threads`, each node chooses its own thread count.
+    each node, and `program` is the module to run.
     """
 
     def __init__(
@@ -51,7 +51,6 @@ class LocalSwarm:
         threads: int | None = None,
         options: Sequence[Sequence[str]] = (),
         program: str = "dsd_node",
-        default_threads: bool = False,
         start_seconds: float = START_SECONDS,
     ) -> None:
         self._model = os.fspath(model)
@@ -59,8 +58,7 @@ class LocalSwarm:
         self._options = options or [()] * len(spans)
         self._program = program
         self._start_seconds = start_seconds
-        threads = threads or max(1, (os.cpu_count() or 1) // len(spans))
-        self._thread_limit = {} if default_threads else {"OMP_NUM_THREADS": str(threads)}
+        self._threads = threads or max(1, (os.cpu_count() or 1) // len(spans))
         self._keys = tempfile.TemporaryDirectory(prefix="dsd-")
         self.nodes: list[LocalNode] = []
 
@@ -108,7 +106,7 @@ class LocalSwarm:
         arguments = ["--model", self._model, "--layers", span, "--listen", "127.0.0.1:0", "--json"]
         arguments += ["--data-dir", f"{self._keys.name}/{index}", *self._options[index]]
         # Benchmarks repeat prompts and must prefill each time, so prefix caching is off unless `options` enables it.
-        env = self._thread_limit | {"DSD_KEEP": "0", "DSD_NO_PORT_MAPPING": "1"}
+        env = {"OMP_NUM_THREADS": str(self._threads), "DSD_KEEP": "0", "DSD_NO_PORT_MAPPING": "1"}
         # The nodes must not join the user's swarm. A space is an empty list, whereas "" would let config.toml name one.
         env["DSD_JOIN"] = " "
         process = await start_child(self._program, "start", *arguments, stdout=asyncio.subprocess.PIPE, stderr=log, env=env)

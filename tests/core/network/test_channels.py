@@ -6,9 +6,10 @@ import socket
 import grpc.aio
 import pytest
 
-from dsd_client.cli.emulation.link import EmulatedLink, Way
+from dsd_client.cli.emulation.link import Way
 from dsd_core.address import Address
 from dsd_core.network.channels import CLIENT_OPTIONS, GOSSIP_OPTIONS, SERVER_OPTIONS, settled
+from testbed.emulation.faulty_link import FaultyLink
 from tests.conftest import time_limit
 from tests.ports import free_port
 
@@ -44,7 +45,7 @@ async def test_waiting_for_a_silent_peer_is_bounded(bound: float) -> None:
     assert state is not grpc.ChannelConnectivity.READY
 
 
-class CountingLink(EmulatedLink):
+class CountingLink(FaultyLink):
     passed = 0
 
     def on_the_way(self, data: bytes, way: Way) -> bytes:

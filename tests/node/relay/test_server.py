@@ -8,7 +8,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 import grpc.aio
 import pytest
 
-from dsd_client.cli.emulation.link import EmulatedLink
 from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity, Refused
 from dsd_core.network.banned_peers import BannedPeers
@@ -31,6 +30,7 @@ from dsd_node.relay import server as relay_server
 from dsd_node.relay.limits import RelayConfig
 from dsd_node.relay.server import Relay
 from dsd_node.rpc.interceptor import Admission
+from testbed.emulation.faulty_link import FaultyLink
 from testbed.machines.relayed_echo import ANY_PORT, ECHO, relayed_echo
 from tests.conftest import CALLER, eventually, time_limit
 from tests.node.relay.test_client_hello import openssl_hello
@@ -111,8 +111,8 @@ async def test_a_relay_at_its_traffic_limit_drops_its_nodes_and_refuses_new_ones
 async def test_calls_pass_unchanged_and_the_relay_sees_only_ciphertext(monkeypatch):
     payload = random.Random(0).randbytes(1 << 20) + b"a secret prompt"
     seen = bytearray()
-    monkeypatch.setattr(EmulatedLink, "on_the_way", lambda self, data, way: seen.extend(data) or data)
-    async with running(megabits=1000) as relay, EmulatedLink(relay.address) as tap:
+    monkeypatch.setattr(FaultyLink, "on_the_way", lambda self, data, way: seen.extend(data) or data)
+    async with running(megabits=1000) as relay, FaultyLink(relay.address) as tap:
         node, _ = await relay.node()
         async with CALLER.channel(RelayAddress(tap.address.host, tap.address.port), node) as channel:
             assert await channel.unary_unary(ECHO)(payload) == payload
@@ -122,7 +122,7 @@ async def test_calls_pass_unchanged_and_the_relay_sees_only_ciphertext(monkeypat
 
 
 async def test_an_altered_byte_fails_the_call():
-    async with running() as relay, EmulatedLink(relay.address) as link:
+    async with running() as relay, FaultyLink(relay.address) as link:
         node, _ = await relay.node()
         async with CALLER.channel(RelayAddress(link.address.host, link.address.port), node) as channel:
             await channel.unary_unary(ECHO)(b"first")
@@ -268,7 +268,7 @@ async def test_a_dead_relay_is_replaced_and_a_direct_path_replaces_both(monkeypa
     monkeypatch.setattr(shared_channels, "DIRECT_RETRY_SECONDS", 0.05)
     async with running() as relay:
         node, local = await relay.node()
-        async with EmulatedLink(local) as direct, EmulatedLink(relay.address) as first, EmulatedLink(relay.address) as second:
+        async with FaultyLink(local) as direct, FaultyLink(relay.address) as first, FaultyLink(relay.address) as second:
             pool, paths = SharedChannels(CALLER), paths_of([direct.address], [first.address, second.address])
             relay.stack.push_async_callback(pool.close)
 
@@ -292,7 +292,7 @@ async def test_a_dead_relay_is_replaced_and_a_direct_path_replaces_both(monkeypa
 
 
 async def test_concurrent_sessions_spread_over_a_nodes_relays():
-    async with running() as relay, EmulatedLink(relay.address) as first, EmulatedLink(relay.address) as second:
+    async with running() as relay, FaultyLink(relay.address) as first, FaultyLink(relay.address) as second:
         node, _ = await relay.node()
         pool, paths = SharedChannels(CALLER), paths_of([], [first.address, second.address])
         relay.stack.push_async_callback(pool.close)

@@ -9,7 +9,6 @@ from unittest.mock import NonCallableMock
 import pytest
 import pytest_asyncio
 
-from dsd_client.cli.emulation.link import EmulatedLink
 from dsd_core.address import Address
 from dsd_core.errors import Code, ProtocolError, Refused, TimedOut
 from dsd_core.network.links.paths import RelayAddress
@@ -22,6 +21,7 @@ from dsd_node.uplink import links, reassembly, schedule, striped_link
 from dsd_node.uplink.schedule import UplinkSchedule
 from dsd_node.uplink.striped_link import CONNECTIONS
 from dsd_node.uplink.window import FIRST_WINDOW_BYTES
+from testbed.emulation.faulty_link import FaultyLink
 from testbed.simulation.world import simulated
 from tests.conftest import dial, eventually, swarm_of
 from tests.node.conftest import close_session, open_raw
@@ -47,7 +47,7 @@ async def two_stages(target):
 async def distant(swarm):
     """Yield the nodes, of which the second is behind a long link, and that link. The first has measured it."""
     first, second = swarm.nodes
-    async with EmulatedLink(Address.parse(second.address), delay=0.006) as link:
+    async with FaultyLink(Address.parse(second.address), delay=0.006) as link:
         nodes = [first, replace(second, address=str(link.address))]
         async with open_raw(nodes) as session:
             await eventually(lambda: not next_stage(first).is_undecided)
@@ -85,7 +85,7 @@ async def test_concurrent_sessions_share_the_connections_and_decode_exactly(two_
 async def test_a_first_session_moves_to_pieces_in_the_middle_of_its_answer(two_stages, target):
     first, second = two_stages.nodes
     async with (
-        EmulatedLink(Address.parse(second.address), delay=0.006) as link,
+        FaultyLink(Address.parse(second.address), delay=0.006) as link,
         open_raw([first, replace(second, address=str(link.address))]) as session,
     ):
         target.greedy(PROMPT[:8], 30).assert_same(await session.greedy(PROMPT[:8], 30))
@@ -114,7 +114,7 @@ async def test_only_connections_that_have_carried_no_session_close_at_once(kind,
 async def test_a_near_link_that_is_slow_gets_a_window_that_starts_small(two_stages, target, monkeypatch):
     monkeypatch.setattr(links, "LAN_ROUND_TRIP", 0.05)
     first, second = two_stages.nodes
-    async with EmulatedLink(Address.parse(second.address), bandwidth=125_000) as link:
+    async with FaultyLink(Address.parse(second.address), bandwidth=125_000) as link:
         found = []
         for _ in range(2):
             async with open_raw([first, replace(second, address=str(link.address))]) as session:
@@ -131,7 +131,7 @@ async def test_a_lan_keeps_one_connection(two_stages, target, monkeypatch):
     monkeypatch.setattr(links, "SLOW_BYTES_PER_SECOND", links.RATE_PIECE_BYTES)
     first, second = two_stages.nodes
     async with (
-        EmulatedLink(Address.parse(second.address)) as link,
+        FaultyLink(Address.parse(second.address)) as link,
         open_raw([first, replace(second, address=str(link.address))]) as session,
     ):
         await eventually(lambda: not next_stage(first).is_undecided)
@@ -174,7 +174,7 @@ async def test_a_stage_gets_whole_frames_only_while_it_refuses_pieces(target, mo
 @pytest.mark.parametrize("fault", ["reset", "silence"])
 async def test_the_pieces_of_failed_connections_take_the_others(two_stages, target, monkeypatch, fault):
     last = Address.parse(two_stages.nodes[1].address)
-    async with EmulatedLink(last, delay=0.006) as faulty, distant(two_stages) as (nodes, _):
+    async with FaultyLink(last, delay=0.006) as faulty, distant(two_stages) as (nodes, _):
         monkeypatch.setattr(links, "parallel_paths", lambda chosen, _, count: (chosen, faulty.address) * (count // 2))
         async with open_raw(nodes) as session:
             await eventually(lambda: connections_up(nodes[0]) == CONNECTIONS)

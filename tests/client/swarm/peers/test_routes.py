@@ -7,7 +7,6 @@ from unittest.mock import NonCallableMock
 import grpc.aio
 import pytest
 
-from dsd_client.cli.emulation.link import EmulatedLink
 from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.peers.pipeline_choice import RouteConstraints, links_of
 from dsd_client.swarm.peers.stage import Decoding, Stage
@@ -26,6 +25,7 @@ from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_core.wire.hidden import DType, dtype_to_wire
 from dsd_core.wire.v1 import stage_pb2
+from testbed.emulation.faulty_link import FaultyLink
 from tests.conftest import CALLER, LAYERS, InProcessSwarm, TinyModel
 from tests.core.membership.conftest import record_of
 from tests.swarm_client import swarm_client
@@ -39,9 +39,9 @@ PEERS = {name: Identity.ephemeral() for name in "abc"}
 ports = itertools.count(4100)
 
 
-async def behind_links(stack: AsyncExitStack, swarm: InProcessSwarm) -> list[EmulatedLink]:
+async def behind_links(stack: AsyncExitStack, swarm: InProcessSwarm) -> list[FaultyLink]:
     """A link in front of each node."""
-    return [await stack.enter_async_context(EmulatedLink(Address.parse(address))) for address in swarm.addresses]
+    return [await stack.enter_async_context(FaultyLink(Address.parse(address))) for address in swarm.addresses]
 
 
 async def route(client: SwarmClient, prompt: list[int]) -> list[str]:

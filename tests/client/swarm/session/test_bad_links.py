@@ -12,7 +12,7 @@ import grpc.aio
 import pytest
 import pytest_asyncio
 
-from dsd_client.cli.emulation.link import EmulatedLink, Way
+from dsd_client.cli.emulation.link import Way
 from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.failover import search
 from dsd_client.swarm.peers import pipeline_finder
@@ -25,6 +25,7 @@ from dsd_core.network.transport import Secure
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_node.rpc import stage as service
+from testbed.emulation.faulty_link import FaultyLink
 from tests.conftest import LAYERS, InProcessSwarm, TinyModel, eventually
 from tests.swarm_client import swarm_client
 
@@ -32,14 +33,14 @@ TOKENS = 40
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def links(two_stages: InProcessSwarm) -> AsyncIterator[list[EmulatedLink]]:
+async def links(two_stages: InProcessSwarm) -> AsyncIterator[list[FaultyLink]]:
     async with AsyncExitStack() as stack:
         targets = [Address.parse(address) for address in two_stages.addresses]
-        yield [await stack.enter_async_context(EmulatedLink(target)) for target in targets]
+        yield [await stack.enter_async_context(FaultyLink(target)) for target in targets]
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def client(links: list[EmulatedLink], target: TinyModel, drafter: TinyModel) -> AsyncIterator[SwarmClient]:
+async def client(links: list[FaultyLink], target: TinyModel, drafter: TinyModel) -> AsyncIterator[SwarmClient]:
     async with swarm_client([str(link.address) for link in links], str(target), str(drafter)) as client:
         yield client
 
@@ -68,7 +69,7 @@ async def disturbed(
 @pytest.mark.faults("sessions")
 @pytest.mark.parametrize("index", [0, 1])
 async def test_a_stalled_link_does_not_change_the_output(
-    client: SwarmClient, links: list[EmulatedLink], two_stages: InProcessSwarm, target: TinyModel, prompt: list[int], index: int
+    client: SwarmClient, links: list[FaultyLink], two_stages: InProcessSwarm, target: TinyModel, prompt: list[int], index: int
 ) -> None:
     link, loop = links[index], asyncio.get_running_loop()
 
@@ -82,15 +83,15 @@ async def test_a_stalled_link_does_not_change_the_output(
 
 
 @pytest.mark.faults("sessions")
-@pytest.mark.parametrize("trouble", [EmulatedLink.reset, EmulatedLink.corrupt], ids=["reset", "corrupt"])
+@pytest.mark.parametrize("trouble", [FaultyLink.reset, FaultyLink.corrupt], ids=["reset", "corrupt"])
 @pytest.mark.parametrize("index", [0, 1])
 async def test_a_broken_link_never_commits_a_wrong_token(
     client: SwarmClient,
-    links: list[EmulatedLink],
+    links: list[FaultyLink],
     two_stages: InProcessSwarm,
     target: TinyModel,
     prompt: list[int],
-    trouble: Callable[[EmulatedLink], None],
+    trouble: Callable[[FaultyLink], None],
     index: int,
 ) -> None:
     """The request either completes or fails with the text so far, and the nodes free its sessions."""
@@ -120,7 +121,7 @@ async def test_opening_a_session_is_retried_when_the_connection_breaks(
 
     node.engine.reserve = break_and_reserve  # type: ignore[method-assign]
     async with (
-        EmulatedLink(Address.parse(node.address)) as link,
+        FaultyLink(Address.parse(node.address)) as link,
         swarm_client([str(link.address)], str(target), str(drafter)) as client,
     ):
         result = await client.generate(prompt, max_new_tokens=TOKENS, speculation=speculation)
@@ -139,7 +140,7 @@ async def test_a_session_is_closed_even_if_the_connection_breaks_during_the_clos
         link.reset()
         link.resume()
 
-    async with EmulatedLink(Address.parse(node.address)) as link:
+    async with FaultyLink(Address.parse(node.address)) as link:
         swarm = Swarm(Seeds.parse([str(link.address)]), Secure.from_data_dir(None))
         lane = await LaneSource(swarm, target.source.shape, ChoiceRule(SamplingParams()), 16).open_first()
         assert node.sessions == 1
@@ -163,7 +164,7 @@ async def test_opening_a_session_gives_up_when_the_connection_keeps_breaking(
 
     node.engine.reserve = break_and_reserve  # type: ignore[method-assign]
     async with (
-        EmulatedLink(Address.parse(node.address)) as link,
+        FaultyLink(Address.parse(node.address)) as link,
         swarm_client([str(link.address)], str(target), "none") as client,
     ):
         with pytest.raises(NoPeers, match="went away"):
@@ -186,7 +187,7 @@ async def test_probing_a_known_peer_is_retried_when_the_connection_breaks(
 
     check = service.require_current_caller
     monkeypatch.setattr(service, "require_current_caller", check_once_it_broke)
-    async with EmulatedLink(Address.parse(node.address)) as link:
+    async with FaultyLink(Address.parse(node.address)) as link:
         swarm = Swarm(Seeds.parse([str(link.address)]), Secure.from_data_dir(None))
         (stage,) = await swarm.pipeline(target.source.shape)
         swarm.invalidate_pipelines()
@@ -201,7 +202,7 @@ async def test_probing_a_known_peer_is_retried_when_the_connection_breaks(
 
 
 async def test_a_peer_that_is_back_is_found_without_waiting_for_the_reconnect_backoff(
-    links: list[EmulatedLink], target: TinyModel, monkeypatch: pytest.MonkeyPatch
+    links: list[FaultyLink], target: TinyModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     backoff = {f"grpc.{name}_reconnect_backoff_ms": 60_000 for name in ("initial", "max")}
     connect = grpc.aio.secure_channel

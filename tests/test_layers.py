@@ -228,3 +228,19 @@ def test_a_part_imports_only_the_parts_that_its_package_lists_below_it(imports: 
             if used in levels and used != user and levels[used] <= levels[user]:
                 wrong.append(f"{module} imports {name}")
     assert wrong == []
+
+
+def test_the_parts_of_the_llama_cpp_backend_import_in_the_order_of_its_docstring() -> None:
+    backend = "dsd_engine.llama_cpp"
+    docstring = ast.get_docstring(ast.parse((ROOT / "dsd_engine/llama_cpp/__init__.py").read_text("utf-8")))
+    rows = [re.split(r" {3,}", line.strip())[0].split() for line in docstring.splitlines() if line.startswith("    ")]
+    depth = {part: number for number, parts in enumerate(rows) for part in parts}
+    parts = {path: path.relative_to(ROOT).with_suffix("").parts[2] for path in modules("dsd_engine/llama_cpp")}
+    assert set(parts.values()) - {"__init__"} == depth.keys()
+    upwards = [
+        f"{path.relative_to(ROOT)} imports {name}"
+        for path, part in parts.items()
+        for name in imported(path.read_text("utf-8"), packages_of(path))
+        if is_under(name, (backend,)) and (used := name.split(".")[2]) != part and depth[used] <= depth[part]
+    ]
+    assert upwards == []

@@ -50,27 +50,29 @@ def held_to(cache: PlannedCache) -> ExitStack:
     """
     from unittest.mock import patch  # Every worker imports this file.
 
-    from dsd_engine.llama_cpp.recurrent.sizing import StateSizingSpan
+    from dsd_engine.llama_cpp.kv_manager.resizer import Resizer
     from dsd_engine.llama_cpp.runtime import GgufRuntime
+    from dsd_engine.llama_cpp.sizing.recurrent import RecurrentSizing
 
-    laid_out, preallocate = GgufRuntime._laid_out, StateSizingSpan.preallocate
+    laid_out, preallocate = GgufRuntime._laid_out, Resizer.preallocate
 
     def laid_out_as_planned(runtime: GgufRuntime, layout: Any) -> GgufRuntime:
         with_states = replace(layout, sessions=cache.sequences - 1, snapshots=cache.snapshots)
         with_type = replace(runtime, options=runtime.options.with_kv_setting(cache.kv_cache_type))
         return laid_out(with_type, replace(with_states, tokens=cache.cells, pass_rows=cache.pass_rows))
 
-    def preallocate_all_cells(span: StateSizingSpan, nbytes: int) -> None:
-        preallocate(span, nbytes)
-        span._planned_cells = cache.cells if nbytes else 0
+    def preallocate_all_cells(resizer: Resizer, nbytes: int) -> None:
+        preallocate(resizer, nbytes)
+        if isinstance(resizer.sizing, RecurrentSizing):
+            resizer._planned_cells = cache.cells if nbytes else 0
 
-    def fits(span: StateSizingSpan, size: Any, copied_bytes: int) -> bool:
+    def fits(sizing: RecurrentSizing, size: Any, copied_bytes: int) -> bool:
         return cache.holds(size.cells, size.sequences * (1 + size.snapshots))
 
     patches = ExitStack()
     patches.enter_context(patch.object(GgufRuntime, "_laid_out", laid_out_as_planned))
-    patches.enter_context(patch.object(StateSizingSpan, "preallocate", preallocate_all_cells))
-    patches.enter_context(patch.object(StateSizingSpan, "_fits", fits))
+    patches.enter_context(patch.object(Resizer, "preallocate", preallocate_all_cells))
+    patches.enter_context(patch.object(RecurrentSizing, "fits", fits))
     return patches
 
 

@@ -22,8 +22,9 @@ from rich.table import Table
 
 from dsd_core.wire.hidden import DType, HiddenStates
 from dsd_engine.llama_cpp.runtime import GgufRuntime
+from dsd_engine.llama_cpp.sizing.full_attention import INITIAL_CELLS
 from dsd_engine.llama_cpp.source import find
-from dsd_engine.llama_cpp.span import INITIAL_CELLS, LlamaSpan
+from dsd_engine.llama_cpp.span import LlamaSpan
 from dsd_engine.llama_cpp.worker.context import MAX_PASS_ROWS
 from dsd_engine.model.interface import SessionKvCache, TreeRows, compute_alone
 from dsd_engine.model.memory_options import MemoryOptions
@@ -46,7 +47,7 @@ def random_runtime(path: Path, architecture: str, settings: dict[str, Value], vo
 
 def worker_bytes(span: LlamaSpan, field: str = "VmRSS") -> int:
     """Return the resident memory of the span's whole worker process, or with "VmHWM" its peak."""
-    found = re.search(rf"{field}:\s*(\d+) kB", Path(f"/proc/{span._worker.pid}/status").read_text("ascii"))
+    found = re.search(rf"{field}:\s*(\d+) kB", Path(f"/proc/{span.context.worker.pid}/status").read_text("ascii"))
     assert found is not None, "Linux reports it"
     return int(found[1]) * 1024
 

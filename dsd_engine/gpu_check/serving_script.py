@@ -118,7 +118,7 @@ class ServingScript:
         """Swap a session out, let the other one overwrite some of its cells, and resume it."""
         span, length = self._span, len(session.line)
         span.keep(session.kv_cache, session.line)
-        span.swap_out(require_open(session.kv_cache))
+        span.pool.swap_out(require_open(session.kv_cache))
         self._extend(self._second, [PROMPT_ROWS])
         span.resume(session.kv_cache, length, CAPACITY)
         session.line, session.last_id = list(range(1, length + 1)), length

@@ -2,10 +2,10 @@
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable
 
 from dsd_core.wire.profile import ExpertCacheStats
+from dsd_engine.llama_cpp.ipc.replies import Resized
 from dsd_engine.model.expert_cache import WITHOUT_CACHE
 from dsd_engine.model.memory_options import MemoryOptions
 
@@ -32,15 +32,15 @@ class SpanExpertCache:
             return None
         return cls(layout.expert_cache_bytes, layout.cached_expert_bytes, options.expert_cache_cpu_share, rebuild)
 
-    def on_resize(self, report: Mapping[str, Any]) -> None:
+    def on_resize(self, report: Resized) -> None:
         """Take the worker's report on the context that it has freed, and on the new one."""
-        self._counts.update(report["counts"])
-        self._upload_speed = report["upload_speed"]
-        if report["problem"] and not self.problem:
-            log.warning(WITHOUT_CACHE, report["problem"])
-        elif self.problem and not report["problem"]:
+        self._counts.update(report.expert_counts)
+        self._upload_speed = report.upload_bytes_per_second
+        if report.expert_problem and not self.problem:
+            log.warning(WITHOUT_CACHE, report.expert_problem)
+        elif self.problem and not report.expert_problem:
             log.info("the expert cache is in use again")
-        self.problem = report["problem"]
+        self.problem = report.expert_problem
 
     def enable(self, is_enabled: bool) -> None:
         self.is_enabled = is_enabled

@@ -15,6 +15,7 @@ from dsd_core.speculation.audit import MIXTURE, QUANTISED
 from dsd_core.system import atomic_file
 from dsd_core.system.storage_errors import OTHER_HOME, cannot_store
 from dsd_engine.chat.generation_settings import UNSUPPORTED_SETTINGS
+from dsd_engine.llama_cpp.ipc.process import OwnHandler
 from dsd_engine.llama_cpp.runtime import GgufRuntime, require_dtype
 from dsd_engine.model.interface import Tokenizer
 from dsd_engine.model.shape import ModelShape
@@ -89,9 +90,9 @@ class GgufModel:
             shape = replace(shape, max_positions=min(int(yarn[0] * yarn[1]), MAX_NUMBER))
         return replace(self, shape=shape)
 
-    def runtime(self, device: str = "auto", dtype: str = "auto") -> GgufRuntime:
+    def runtime(self, device: str = "auto", dtype: str = "auto", own_handler: OwnHandler | None = None) -> GgufRuntime:
         require_dtype(dtype)
-        return replace(GgufRuntime.on(device, self.shape, self.weights, self.cutter), name=self.name)
+        return replace(GgufRuntime.on(device, self.shape, self.weights, self.cutter, own_handler), name=self.name)
 
     def sampled_ranges(self) -> list[tuple[str, int, int]]:
         """Return the tensor name, file offset and length of each sample that `of` reads."""

@@ -18,7 +18,7 @@ from dsd_core.planning.memory.model_parts import ModelParts, ModelSize
 from dsd_core.planning.memory.packing import MASK_BYTES
 from dsd_core.planning.memory.workload import Workload
 from dsd_core.wire.hidden import DType
-from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.ipc.process import OwnHandler, WorkerProcess
 from dsd_engine.llama_cpp.loans.projector import without_projectors
 from dsd_engine.llama_cpp.native.devices import CPU, Device, choose_all
 from dsd_engine.llama_cpp.native.library import too_old_for
@@ -27,10 +27,9 @@ from dsd_engine.llama_cpp.planning import blank_weights
 from dsd_engine.llama_cpp.planning.footprint import Footprint, require_quantisable_cache, suits_quantised_cache
 from dsd_engine.llama_cpp.planning.hollow_loads import runnable_options
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
-from dsd_engine.llama_cpp.recurrent.span import RecurrentSpan
 from dsd_engine.llama_cpp.self_test import check_rollback, check_state_reset
-from dsd_engine.llama_cpp.sliding_window import WindowedSpan
-from dsd_engine.llama_cpp.span import MIN_CELLS, LlamaSpan
+from dsd_engine.llama_cpp.sizing.full_attention import MIN_CELLS
+from dsd_engine.llama_cpp.span import LlamaSpan
 from dsd_engine.model.expert_cache import WITHOUT_CACHE
 from dsd_engine.model.interface import Progress
 from dsd_engine.model.load_attempt import abandonable
@@ -84,11 +83,15 @@ class GgufRuntime:
     """Gets the progress of a load from the disk into memory."""
     span_root: Path | None = None
     """The directory for the span files of a temporary model, which do not belong in the shared cache."""
+    own_handler: OwnHandler | None = field(default=None, repr=False, compare=False)
+    """Runs the spans in this process, which is a worker itself."""
 
     @classmethod
-    def on(cls, wanted: str, shape: ModelShape, weights: Weights, cutter: Cutter) -> "GgufRuntime":
+    def on(
+        cls, wanted: str, shape: ModelShape, weights: Weights, cutter: Cutter, own_handler: OwnHandler | None = None
+    ) -> "GgufRuntime":
         """Create a runtime on the device `wanted`. Raises UsageError if llama.cpp is not installed or lacks that device."""
-        with closing(WorkerProcess.start()) as worker:
+        with closing(WorkerProcess.start(own_handler=own_handler)) as worker:
             devices = worker.devices(wanted)
         feature, needed = cutter.newest_feature
         if LlamaVersion.of(worker.build) < needed:
@@ -100,7 +103,8 @@ class GgufRuntime:
         others = [device.name for device in devices if device not in chosen]
         cutter = cutter.with_quirks(worker.quirks)
         machine = MachineMemory.of(wanted, devices)
-        return cls(chosen[0], shape, weights, cutter, others, further_gpus=chosen[1:], build=worker.build, machine=machine)
+        runtime = cls(chosen[0], shape, weights, cutter, others, further_gpus=chosen[1:], build=worker.build, machine=machine)
+        return replace(runtime, own_handler=own_handler)
 
     def planned(self, machine: MachineMemory, workload: Workload) -> "GgufRuntime":
         """Return a runtime that fills `machine`: the memory planner lays out each span that it loads."""
@@ -309,10 +313,17 @@ class GgufRuntime:
         return span
 
     def _checked_span(self, file: SpanFile, options: MemoryOptions) -> LlamaSpan:
-        span = _span_class(file)(file, self.device, deterministic=self.is_deterministic, options=options, on_read=self.on_read)
+        span = LlamaSpan(
+            file,
+            self.device,
+            deterministic=self.is_deterministic,
+            options=options,
+            on_read=self.on_read,
+            own_handler=self.own_handler,
+        )
         if not file.family.is_listed:
             check_rollback(span, self.cutter.model.architecture)
-        if isinstance(span, RecurrentSpan) and self.chosen.kind != CPU:
+        if file.family.is_recurrent and self.chosen.kind != CPU:
             check_state_reset(span, self.device)
             span.check_snapshots()
         return span
@@ -342,7 +353,7 @@ class GgufRuntime:
             cleanup.callback(shutil.rmtree, path.parent, ignore_errors=True)
             blank_weights.write_blank(path, cut)
             file = self._describe(layers, cut, path)
-            span = _span_class(file)(file, self.chosen.name, options=self._runnable_options(layers))
+            span = LlamaSpan(file, self.chosen.name, options=self._runnable_options(layers))
             span.on_close = cleanup.pop_all().close
         return span
 
@@ -398,12 +409,6 @@ class GgufRuntime:
 
 def _is_out_of_memory(error: DsdError) -> bool:
     return isinstance(error, OutOfCapacity) or (isinstance(error, UnsupportedModel) and bool(OUT_OF_MEMORY.search(str(error))))
-
-
-def _span_class(file: SpanFile) -> type[LlamaSpan]:
-    if file.family.is_recurrent:
-        return RecurrentSpan
-    return WindowedSpan if file.window else LlamaSpan
 
 
 def _head_directory(plan: HeadPlan, vocab_size: int) -> Path:

@@ -6,8 +6,9 @@ itself. Callers use these methods to split a long replay into chunks, and to lea
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from typing import Protocol
 
-from dsd_engine.model.interface import SessionKvCache
+from dsd_engine.model.interface import SessionKvCache, Span
 
 
 class CheckpointingCache:
@@ -31,24 +32,24 @@ class ReplayingCache(CheckpointingCache, ABC):
         """Return the positions to recompute before a child of tree token `row`; none if that is unknown. Thread-safe."""
 
 
-class CheckpointingSpan:
-    """A `Span` whose sessions have a `CheckpointingCache`."""
-
-    rewind_tokens = 0
-    """The tokens at the end of a cached prefix that a prompt may change without needing a checkpoint."""
-
-
-class ReplayingSpan(CheckpointingSpan, ABC):
-    """A `Span` whose sessions have a `ReplayingCache`."""
+class Replayer(Protocol):
+    """The part of a `Span` whose sessions have a `ReplayingCache`."""
 
     @property
-    @abstractmethod
     def rollback_rows(self) -> int:
         """The most drafts after a frame's first row that can be rejected without a replay. Thread-safe."""
 
-    @abstractmethod
     def replay(self, kv_cache: SessionKvCache, row: int, rows: int) -> None:
         """Recompute up to `rows` of the positions in `to_replay(node)`, treating `row` as the last committed token."""
+
+
+def replayer_of(span: Span) -> Replayer | None:
+    return getattr(span, "replayer", None)
+
+
+def rewind_tokens_of(span: Span) -> int | None:
+    """Return the tokens at the end of a cached prefix that a prompt may change without a checkpoint, or None if any may."""
+    return getattr(span, "rewind_tokens", None)
 
 
 def to_replay(kv_cache: SessionKvCache, row: int) -> range:

@@ -30,8 +30,10 @@ class SwappingSpan(ABC):
     The methods of `Span` finish any swap that they need. A caller with running sessions does it in steps between their passes.
     """
 
-    copy_seconds = 0.0
-    """The longest that the copy under way may take, or 0 if there is none. Thread-safe."""
+    @property
+    @abstractmethod
+    def copy_seconds(self) -> float:
+        """The longest that the copy under way may take, or 0 if there is none. Thread-safe."""
 
     @abstractmethod
     def preallocate(self, nbytes: int) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from dsd_core.errors import DsdError
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess, gpus_of, preferred_library
+from dsd_engine.llama_cpp.ipc.replies import Text
 from dsd_engine.llama_cpp.native import library
 from dsd_engine.llama_cpp.native.backend_libraries import UNBLOCK, is_blocked
 from dsd_engine.llama_cpp.native.fallback import fallback_note
@@ -70,7 +71,7 @@ def unused_cpu_build() -> str | None:
 def kernels_in_use() -> str:
     """Name the CPU kernels that a worker would use now, and their build. Raises a DsdError if no library loads."""
     with closing(WorkerProcess.start()) as worker:
-        return f"{worker.ask('kernels').fields['kernels']}, of {worker.build}"
+        return f"{Text(**worker.ask('kernels').fields).text}, of {worker.build}"
 
 
 def fallback_in_use(architecture: str = "") -> str:
@@ -94,6 +95,6 @@ def load_error(path: Path) -> str:
     """Return the first error in loading a library or its GPU backends, without advice, or "" if there is none."""
     try:
         with closing(WorkerProcess.start(path)) as worker:
-            return str(worker.ask("backend_error").fields["error"])
+            return Text(**worker.ask("backend_error").fields).text
     except DsdError as error:
         return error.cause

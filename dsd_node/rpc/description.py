@@ -13,7 +13,7 @@ from dsd_engine.grammar import RELEASE
 from dsd_engine.model.draft_head import head_of, passes_taps
 from dsd_engine.model.images import image_support_of
 from dsd_engine.model.interface import Model
-from dsd_engine.model.replay import CheckpointingSpan, ReplayingSpan
+from dsd_engine.model.replay import replayer_of, rewind_tokens_of
 from dsd_engine.weights.hub.weights_id import weights_id_to_wire
 from dsd_node.stage.scheduler import Scheduler
 
@@ -43,9 +43,9 @@ def describe_span(source: Model, scheduler: Scheduler, cpu_salt: bytes) -> stage
         cpu_tag=cpu_tag(cpu_salt) if scheduler.uses_cpu else b"",
         gpu_tags=gpu_tags(cpu_salt, scheduler.device),
         state_width=span.hidden_size,
-        prefers_chains=isinstance(span, ReplayingSpan),
-        rollback_rows=span.rollback_rows if isinstance(span, ReplayingSpan) else 0,
-        rewind_tokens=span.rewind_tokens if isinstance(span, CheckpointingSpan) else None,
+        prefers_chains=replayer_of(span) is not None,
+        rollback_rows=replayer.rollback_rows if (replayer := replayer_of(span)) else 0,
+        rewind_tokens=rewind_tokens_of(span),
         head=head_info_to_wire(head.info) if (head := head_of(span)) else None,
         passes_taps=passes_taps(span),
         images=image_support_to_wire(image_support_of(span)),

@@ -26,7 +26,7 @@ from dsd_core.wire.heads import BLOCK_KINDS
 from dsd_engine.drafters.local import DraftModelSource, SessionDrafter
 from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.model.draft_head import head_of
-from dsd_engine.model.replay import ReplayingSpan
+from dsd_engine.model.replay import replayer_of
 from dsd_node.stage.prefix_cache import Caller
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.session_options import SessionOptions
@@ -156,8 +156,8 @@ class SessionDrafts:
         head = head_of(span) if self._options.taps.depth else None
         return PipelineCosts(
             stages=(scheduler.costs.curve(),),
-            prefers_chains=isinstance(span, ReplayingSpan),
-            rollback_rows=span.rollback_rows if isinstance(span, ReplayingSpan) else 0,
+            prefers_chains=replayer_of(span) is not None,
+            rollback_rows=replayer.rollback_rows if (replayer := replayer_of(span)) else 0,
             has_head=head is not None,
             head_drafts_blocks=head is not None and head.info.kind in BLOCK_KINDS,
             drafter_stage=0 if has_drafter else None,

@@ -13,7 +13,7 @@ from dsd_core.speculation.ids import TreeTokenId
 from dsd_core.speculation.stage_tree import StageTree
 from dsd_core.wire.v1 import stage_pb2
 from dsd_engine.model.interface import SessionKvCache
-from dsd_engine.model.replay import CheckpointingCache, ReplayingCache, ReplayingSpan, to_replay
+from dsd_engine.model.replay import CheckpointingCache, ReplayingCache, replayer_of, to_replay
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.session_options import SessionOptions
 
@@ -56,7 +56,7 @@ class Replay:
         span, missing = self._scheduler.span, to_replay(self._kv_cache, row)
         if missing:
             self.note(missing.start)
-        if len(missing) <= MAX_INLINE_ROWS or not isinstance(span, ReplayingSpan):
+        if len(missing) <= MAX_INLINE_ROWS or (replayer := replayer_of(span)) is None:
             return
         loop = asyncio.get_running_loop()
         due = loop.time()
@@ -65,7 +65,7 @@ class Replay:
                 due = loop.time() + self._keepalive_seconds
                 await keep_alive()
             rows = self._scheduler.chunk_tokens_for(tree)
-            await self._scheduler.run(partial(span.replay, self._kv_cache, row, rows))
+            await self._scheduler.run(partial(replayer.replay, self._kv_cache, row, rows))
 
     def note(self, position: int) -> None:
         """Record that committed tokens are recomputed from `position` on."""

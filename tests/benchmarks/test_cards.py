@@ -81,11 +81,11 @@ def test_a_stage_has_the_planned_cache_and_further_sessions_take_its_snapshots(h
 
         def size_with_another_session():
             sessions.enter_context(closing(span.reserve(300)))
-            return span._size.cells, span._size.sequences, span._size.snapshots
+            return span.context.size.cells, span.context.size.sequences, span.context.size.snapshots
 
         span.preallocate(1 << 30)
         assert size_with_another_session() == (8192, 2, 3)
-        assert (span.max_pass_rows, span._options.kv_cache_type) == (256, "q8_0")
+        assert (span.max_pass_rows, span.context.options.kv_cache_type) == (256, "q8_0")
         assert [size_with_another_session()[2] for _ in range(3)][-1] == 0
         with pytest.raises(OutOfCapacity):
             size_with_another_session()

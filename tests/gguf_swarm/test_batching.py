@@ -8,6 +8,7 @@ import pytest
 from dsd_core.address import Address
 from dsd_core.errors import OutOfCapacity
 from dsd_core.membership.record import Role, State
+from dsd_engine.llama_cpp.context import LlamaContext
 from dsd_engine.llama_cpp.kv_cache.sequences import Pass
 from dsd_engine.llama_cpp.planning import offload
 from dsd_engine.llama_cpp.span import LlamaSpan
@@ -28,14 +29,14 @@ PROMPT = [5, 6, 7, 40, 41]
 def passes(monkeypatch: pytest.MonkeyPatch) -> list[list[int]]:
     """How many rows each session has in each pass."""
     seen: list[list[int]] = []
-    run = LlamaSpan._run
+    run = LlamaContext.run
 
-    def watched(span: LlamaSpan, planned: Pass, frames: object) -> None:
+    def watched(context: LlamaContext, planned: Pass, frames: object) -> None:
         owners = [row.branches for row in planned.rows]
         seen.append(sorted(owners.count(each) for each in set(owners)))
-        run(span, planned, frames)  # type: ignore[arg-type]
+        run(context, planned, frames)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(LlamaSpan, "_run", watched)
+    monkeypatch.setattr(LlamaContext, "run", watched)
     return seen
 
 
@@ -151,7 +152,7 @@ async def test_the_whole_kv_cache_budget_can_be_reserved(
     node = await new_swarm.start(target, range(4))
     llama = node.engine.span
     assert isinstance(llama, LlamaSpan)
-    monkeypatch.setattr(offload, "available_bytes", lambda: llama.kv_bytes(10_000 - llama._cells))
+    monkeypatch.setattr(offload, "available_bytes", lambda: llama.kv_bytes(10_000 - llama.context.size.cells))
     promised = kv_budget_bytes(llama, target.source) // llama.kv_bytes(1)
     memories = [await node.engine.reserve(500) for _ in range(promised // 500)]
     assert len(memories) >= 6

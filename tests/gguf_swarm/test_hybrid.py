@@ -45,11 +45,11 @@ def computed(halves: InProcessSwarm, monkeypatch: pytest.MonkeyPatch) -> list[in
     positions: list[int] = []
     for span in (node.engine.span for node in halves.nodes):
 
-        def run(planned, frames, original=span._run):
+        def run(planned, frames, original=span.context.run):
             positions.extend(row.position for row in planned.rows)
             return original(planned, frames)
 
-        monkeypatch.setattr(span, "_run", run)
+        monkeypatch.setattr(span.context, "run", run)
     return positions
 
 

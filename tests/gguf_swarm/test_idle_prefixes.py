@@ -44,7 +44,7 @@ async def test_canaries_and_calibration_copy_nothing_but_notice_a_frozen_worker(
         await calibrate(scheduler)
         assert (await client.generate([*PROMPT, 9], max_new_tokens=1)).stats.cached_tokens == len(PROMPT)
         assert not requests.keys() & {"swap out", "swap in", "resize", "read blocks"}
-        worker = scheduler.span._worker.pid
+        worker = scheduler.span.context.worker.pid
         os.kill(worker, signal.SIGSTOP)
         canary = asyncio.create_task(scheduler.canary())
         _, late = await asyncio.wait([canary], timeout=0.3)
@@ -62,7 +62,7 @@ async def test_a_prefix_that_exceeds_host_memory_reaches_the_disk(machines, disp
     async with machines.running() as client:
         await client.generate(PROMPT, max_new_tokens=4)
         if displaced_by == "a larger KV cache":
-            monkeypatch.setattr(LlamaSpan, "displaced_by", lambda span, _: span._prefixes)
+            monkeypatch.setattr(LlamaSpan, "displaced_by", lambda span, _: span.pool.prefixes)
         if displaced_by != "an eviction":
             await client.generate([9, 8, 7], max_new_tokens=1)
     result = await machines.ask(PROMPT)

@@ -8,6 +8,7 @@ import pytest
 
 from dsd_core.address import Address
 from dsd_core.system.tasks import cancel_all
+from dsd_engine.llama_cpp.context import LlamaContext
 from dsd_engine.llama_cpp.ipc import process
 from dsd_engine.llama_cpp.span import LlamaSpan
 from dsd_node.commands.start import serve
@@ -25,7 +26,7 @@ TOKENS = 60
 
 def kill(node: InProcessNode) -> None:
     assert isinstance(node.engine.span, LlamaSpan)
-    os.kill(node.engine.span._worker.pid, signal.SIGKILL)
+    os.kill(node.engine.span.context.worker.pid, signal.SIGKILL)
 
 
 async def test_sessions_recover_on_the_same_node_after_the_worker_is_killed(
@@ -69,7 +70,7 @@ async def test_an_idle_session_is_freed_after_the_worker_is_killed(new_swarm: In
         async for _ in waiting.ask(PROMPT, max_new_tokens=3):
             pass
         kill(node)
-        await eventually(lambda: node.engine.span._worker.ended)  # type: ignore[attr-defined]
+        await eventually(lambda: node.engine.span.context.worker.ended)  # type: ignore[attr-defined]
         await node.engine.canary()
         await eventually(lambda: node.sessions == 0)
     tidying.cancel()
@@ -101,10 +102,10 @@ async def test_health_recovers_after_the_worker_is_killed(new_swarm: InProcessSw
 async def test_all_sessions_go_on_after_the_worker_fails_in_mid_pass(new_swarm, target, monkeypatch, fate):
     node = await new_swarm.start(target, range(LAYERS))
     await node.engine.probe(1)  # A pass's timeout derives from earlier ones, such as those of a real node's calibration.
-    worker, shared_passes, read = node.engine.span._worker, [], process.read
-    run = LlamaSpan._run
+    worker, shared_passes, read = node.engine.span.context.worker, [], process.read
+    run = LlamaContext.run
 
-    def run_and_freeze(span, planned, frames):
+    def run_and_freeze(context, planned, frames):
         if len(frames) > 1 and not shared_passes:
             shared_passes.append(planned)
             os.kill(worker.pid, signal.SIGSTOP)
@@ -113,10 +114,10 @@ async def test_all_sessions_go_on_after_the_worker_fails_in_mid_pass(new_swarm, 
                     patch.setattr(process, "read", lambda stream: os.kill(worker.pid, signal.SIGKILL) or read(stream))
                 else:
                     patch.setattr(process, "PASS_GRACE_SECONDS", 0.3)  # Its earlier passes give the rest of the timeout.
-                return run(span, planned, frames)
-        return run(span, planned, frames)
+                return run(context, planned, frames)
+        return run(context, planned, frames)
 
-    monkeypatch.setattr(LlamaSpan, "_run", run_and_freeze)
+    monkeypatch.setattr(LlamaContext, "run", run_and_freeze)
     prompts = [PROMPT, PROMPT[::-1], PROMPT[1:], PROMPT[:3]]
     async with swarm_client(new_swarm.addresses, str(target), "none", timeout=20) as client:
         results = await asyncio.gather(*(client.generate(each, max_new_tokens=20, speculation="off") for each in prompts))
@@ -138,7 +139,7 @@ async def test_a_node_with_a_hung_worker_stops_long_before_the_watchdog_would_en
     await eventually(lambda: schedulers)
     async with swarm_client([str(address)], str(target), "none") as client:
         await client.generate(PROMPT, max_new_tokens=2)
-        scheduler, worker = schedulers[0], schedulers[0].span._worker
+        scheduler, worker = schedulers[0], schedulers[0].span.context.worker
         os.kill(worker.pid, signal.SIGSTOP)
         job = client.generate(PROMPT[::-1], max_new_tokens=2) if has_session else scheduler.run(lambda: worker.ask("devices"))
         hanging = asyncio.create_task(job)

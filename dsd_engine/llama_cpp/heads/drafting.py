@@ -13,6 +13,7 @@ from dsd_engine.llama_cpp.heads.head import LlamaHead
 from dsd_engine.llama_cpp.heads.taps import BatchTaps
 from dsd_engine.llama_cpp.ipc.draft_head import TappedPart
 from dsd_engine.llama_cpp.ipc.messages import PARTIAL, Message
+from dsd_engine.llama_cpp.ipc.replies import Drafted
 from dsd_engine.llama_cpp.kv_cache.branches import Row, SessionTree
 from dsd_engine.model.interface import TreeRows
 from dsd_engine.model.sampler import SampleRequest
@@ -62,8 +63,9 @@ class BatchDrafting:
         reply = follow(None)
         while reply.kind == PARTIAL:
             reply = follow(self._mask(**reply.fields))
-        work = reply.fields["seconds"], self._head.is_batched, reply.fields["range_size"]
-        for session, after, steps in reply.fields["drafts"]:
+        drafted = Drafted(**reply.fields)
+        work = drafted.seconds, self._head.is_batched, drafted.range_size
+        for session, after, steps in drafted.drafts:
             candidates = tuple([tuple(map(tuple, step)) for step in steps])
             self._complete[session].request.on_drafts(HeadDrafts(after, candidates, *work))
 

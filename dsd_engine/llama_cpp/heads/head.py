@@ -15,6 +15,7 @@ from dsd_engine.llama_cpp.heads.step_check import step_fault
 from dsd_engine.llama_cpp.ipc.bfloat16 import to_bfloat16
 from dsd_engine.llama_cpp.ipc.draft_head import HeadInput, HeadLogits, TapLayout
 from dsd_engine.llama_cpp.ipc.messages import Message
+from dsd_engine.llama_cpp.ipc.replies import HeadSize, HeadSteps
 from dsd_engine.llama_cpp.kv_cache.session_kv import LlamaSessionCache
 from dsd_engine.model.interface import SessionKvCache
 from dsd_engine.model.load_attempt import raise_if_abandoned
@@ -136,8 +137,8 @@ class LlamaHead:
     def step(self, steps: Sequence[tuple[int, int | None]], kept: TokenRange | None = None) -> list[HeadLogits | None]:
         """Run `HeadSession.step_together` on sessions and their drafts without a pass of the target, to check the head."""
         reply = self._ask("head step", steps=steps, kept=kept)
-        arrays = map(np.array, reply.arrays)
-        return [HeadLogits(*itertools.islice(arrays, length)) if length else None for length in reply.fields["lengths"]]
+        arrays, counts = map(np.array, reply.arrays), HeadSteps(**reply.fields).array_counts
+        return [HeadLogits(*itertools.islice(arrays, count)) if count else None for count in counts]
 
     def copy(self, source: SessionKvCache, target: SessionKvCache, length: int) -> None:
         if original := self._sessions.get(source):
@@ -161,6 +162,6 @@ class LlamaHead:
         """Return the bytes that the head holds for a session."""
         if (session := self._sessions.get(kv_cache)) is None:
             return 0
-        size = self._ask("head size", session=session.id).fields
-        cells = min(size["cells"], self._file.cells or size["cells"])
-        return int(cells * self._file.position_bytes + size["pending_bytes"])
+        size = HeadSize(**self._ask("head size", session=session.id).fields)
+        cells = min(size.cells, self._file.cells or size.cells)
+        return cells * self._file.position_bytes + size.pending_bytes

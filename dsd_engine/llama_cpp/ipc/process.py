@@ -10,13 +10,14 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, BinaryIO, ClassVar, cast
+from typing import Any, BinaryIO, cast
 
 from numpy.typing import NDArray
 
 from dsd_core.errors import Code, DsdError, PeerLost, TimedOut
 from dsd_core.system import piped_process
 from dsd_engine.llama_cpp.ipc.messages import PARTIAL, Message, RequestHandler, copy_of, error_of, read, write
+from dsd_engine.llama_cpp.ipc.replies import Devices, Ready
 from dsd_engine.llama_cpp.ipc.watchdog import Watchdog
 from dsd_engine.llama_cpp.ipc.worker_warnings import WARNING_MARK, log_warning
 from dsd_engine.llama_cpp.native import library
@@ -60,6 +61,8 @@ FIRST_NTSTATUS_ERROR = 0xC000_0000
 
 Sequel = Callable[[], Message]
 """Returns the second message of a request. It is called while the worker already works on the first."""
+OwnHandler = Callable[[Iterator[Message]], RequestHandler]
+"""Makes a handler in a worker that hosts a span itself (`worker/draft_server.py`), given the sequels to come."""
 
 
 class PassTimeout:
@@ -85,9 +88,6 @@ class PassTimeout:
 class WorkerProcess:
     """A thread-safe handle to a llama.cpp worker process. Requests run one at a time."""
 
-    own_handler: ClassVar[Callable[[Iterator[Message]], RequestHandler] | None] = None
-    """Set in a worker that hosts a span itself (`worker/draft_server.py`). It makes a handler, given the sequels to come."""
-
     def __init__(self, path: Path, environment: Mapping[str, str] = {}) -> None:
         """Spawn the worker without waiting for it to be ready. Callers should use `start`."""
         self.quirks = NO_QUIRKS
@@ -107,10 +107,12 @@ class WorkerProcess:
         self._listener.start()
 
     @classmethod
-    def start(cls, path: Path | None = None, environment: Mapping[str, str] = {}) -> "WorkerProcess":
-        """Start a worker and wait until it is ready. Raises UsageError if llama.cpp is missing or unsupported."""
-        if cls.own_handler is not None:
-            return _OwnProcess(cls.own_handler)
+    def start(
+        cls, path: Path | None = None, environment: Mapping[str, str] = {}, own_handler: OwnHandler | None = None
+    ) -> "WorkerProcess":
+        """Start a worker, or use `own_handler` in this process. Raises UsageError if llama.cpp is missing or unsupported."""
+        if own_handler is not None:
+            return _OwnProcess(own_handler)
         process = cls(path or preferred_library(library.candidates()), environment)
         try:
             end_if_abandoned(process.close)
@@ -143,7 +145,7 @@ class WorkerProcess:
 
     def devices(self, wanted: str) -> list[Device]:
         """List the library's devices. Only those that `wanted`, a `--device` value, may select are asked for their memory."""
-        return [Device(*row) for row in self.ask("devices", wanted=wanted).fields["devices"]]
+        return [Device(*row) for row in Devices(**self.ask("devices", wanted=wanted).fields).devices]
 
     def follow(self, answer: Message | None) -> Message:
         """Send what a PARTIAL reply has asked for, if anything, and return the next reply. It waits and raises as `ask` did."""
@@ -212,8 +214,9 @@ class WorkerProcess:
             raise self._lost(patience)
         return _checked(reply)
 
-    def _take_ready(self, ready: Message) -> None:
-        self.quirks, self.build = Quirks(**ready.fields["quirks"]), ready.fields["build"]
+    def _take_ready(self, reply: Message) -> None:
+        ready = Ready(**reply.fields)
+        self.quirks, self.build = Quirks(**ready.quirks), ready.build
 
     def _lost(self, patience: float) -> DsdError:
         """Reap the worker. Return TimedOut if it was just killed for that, or else PeerLost with its last words or status."""
@@ -240,7 +243,7 @@ class WorkerProcess:
 class _OwnProcess(WorkerProcess):
     """A worker's handle to itself. Messages are encoded as for a pipe, so that both ends get the usual types and copies."""
 
-    def __init__(self, make_handler: Callable[[Iterator[Message]], RequestHandler]) -> None:
+    def __init__(self, make_handler: OwnHandler) -> None:
         self._sequels: list[Message] = []
         self._handler = make_handler(iter(self._sequels.pop, None))
         self._lock = threading.Lock()

@@ -5,9 +5,10 @@ Forward passes are not among them: they consist of arrays, and are described wit
 
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Generic, Protocol, Self, TypeVar, get_args
 
 from dsd_core.planning.memory.layout import PASS_ROWS, TILE_ROWS
+from dsd_engine.llama_cpp.ipc import replies
 from dsd_engine.llama_cpp.ipc.messages import Message
 from dsd_engine.weights.gguf.span_file import SpanFile
 
@@ -17,14 +18,21 @@ HELD = "held"
 """A block that is in host memory already. It is shared, not copied."""
 
 OPEN_CONTROL = "open control"
-"""The request on the pipe that names the node's loopback port. The reply has the port from which the worker has connected."""
+"""The request on the pipe that names the node's loopback port."""
+
+Reply = TypeVar("Reply")
 
 
 @dataclass(frozen=True)
-class Request:
-    """A request whose fields are JSON values."""
+class Request(Generic[Reply]):
+    """A request whose fields are JSON values. Its type argument names its reply in `replies.py`."""
 
     KIND: ClassVar[str]
+
+    def reply_of(self, message: Message) -> Reply:
+        [reply_class] = get_args(vars(type(self))["__orig_bases__"][0])
+        reply: Reply = reply_class(**message.fields)
+        return reply
 
     def to_fields(self) -> dict[str, Any]:
         return dict(vars(self))
@@ -35,12 +43,13 @@ class Request:
         return cls(**{each.name: message.fields[each.name] for each in fields(cls) if each.name in message.fields})
 
 
-@dataclass(frozen=True, kw_only=True)
-class LoadWeights(Request):
-    """Load the weights. It must come first, with the fields of `Offload.request` added.
+class Send(Protocol):
+    def __call__(self, request: Request[Reply]) -> Reply: ...
 
-    The reply has `window`, the sliding window in tokens or 0, `has_indexer`, and `free`, the free bytes of each GPU.
-    """
+
+@dataclass(frozen=True, kw_only=True)
+class LoadWeights(Request[replies.Loaded]):
+    """Load the weights. It must come first, with the fields of `Offload.request` added."""
 
     KIND = "load"
     path: str
@@ -65,7 +74,7 @@ class LoadWeights(Request):
     taps_last_layer: bool = False
     yarn: tuple[float, int] | None = None
     reports_progress: bool = False
-    """Whether PARTIAL replies come first, each with the `percent` of the weights that are in memory."""
+    """Whether PARTIAL replies with a `LoadProgress` come first."""
 
     @classmethod
     def of_file(cls, file: SpanFile, kv_cache_type: str, *, threads: int, deterministic: bool) -> Self:
@@ -73,7 +82,7 @@ class LoadWeights(Request):
             path=str(file.path),
             entry=file.entry,
             exit=file.exit,
-            ends=file.layers.stop == file.num_layers,
+            ends=file.ends,
             width=file.hidden_size,
             merged_streams=file.family.merged_streams,
             recurrent=file.family.is_recurrent,
@@ -91,37 +100,31 @@ class LoadWeights(Request):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Resize(Request):
-    """Reallocate the KV cache, and preserve its contents unless `empty`.
-
-    The reply has `rows` and `asked`, the most rows and rows with logits of a pass, `free`, and `snapshots`, which is 0 if
-    llama.cpp cannot roll this architecture's states back.
-    """
+class Resize(Request[replies.Resized]):
+    """Reallocate the KV cache, and preserve its contents unless `empty`."""
 
     KIND = "resize"
     cells: int
     sequences: int
     empty: bool
     windows: int | None = None
-    """If sliding layers evict tokens, their size in windows, or 0 for all cells (`sliding_window.py`)."""
+    """If sliding layers evict tokens, their size in windows, or 0 for all cells (`kv_manager/sliding_window.py`)."""
     rows: int = PASS_ROWS
     """The rows of the largest pass. They are halved, down to `min_rows`, until its buffers fit."""
     min_rows: int = TILE_ROWS
     snapshots: int = 0
     """The earlier recurrent states that each sequence keeps of its latest pass."""
     with_expert_cache: bool = True
-    """Whether the context gets the expert cache, if the span has one. The reply then has `expert_cache`."""
+    """Whether the context gets the expert cache, if the span has one."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class AskFree(Request):
-    """The reply has `free`."""
-
+class AskFree(Request[replies.FreeMemory]):
     KIND = "ask free"
 
 
 @dataclass(frozen=True, kw_only=True)
-class CheckInvariance(Request):
+class CheckInvariance(Request[replies.Done]):
     """Test on an empty cache that one pass and several passes give identical bits."""
 
     KIND = "check"
@@ -129,30 +132,30 @@ class CheckInvariance(Request):
 
 
 @dataclass(frozen=True, kw_only=True)
-class UseGraphKeys(Request):
-    """Let each shape of a pass keep its CUDA graph. The cache must be empty. The reply has the relative `error` of a trial."""
+class UseGraphKeys(Request[replies.TrialError]):
+    """Let each shape of a pass keep its CUDA graph. The cache must be empty."""
 
     KIND = "use graph keys"
     starts: bool
 
 
 @dataclass(frozen=True, kw_only=True)
-class CountGraphs(Request):
-    """The reply has `passes`, the forward passes so far, and `reused`, those that reused a graph."""
+class CountGraphs(Request[replies.CountedGraphs]):
+    """Count the forward passes so far, and those that reused a graph."""
 
     KIND = "count graphs"
 
 
 @dataclass(frozen=True, kw_only=True)
-class TimePlainPasses(Request):
-    """Time llama.cpp alone on a span with an LM head. The reply has `points`, pairs of rows and seconds, and `new_graph`."""
+class TimePlainPasses(Request[replies.TimedPasses]):
+    """Time llama.cpp alone on a span with an LM head."""
 
     KIND = "time plain passes"
     starts: bool
 
 
 @dataclass(frozen=True, kw_only=True)
-class Slide(Request):
+class Slide(Request[replies.Done]):
     """Evict positions [start, stop) of `source` from the sliding layers."""
 
     KIND = "slide"
@@ -164,14 +167,14 @@ class Slide(Request):
 
 
 @dataclass(frozen=True, kw_only=True)
-class UseThreads(Request):
+class UseThreads(Request[replies.Done]):
     KIND = "threads"
     threads: int
 
 
 @dataclass(frozen=True, kw_only=True)
-class SwapOut(Request):
-    """Save the first `length` tokens of a sequence to host memory under the id `number`. The reply has the blocks' `sizes`."""
+class SwapOut(Request[replies.SavedBlocks]):
+    """Save the first `length` tokens of a sequence to host memory under the id `number`."""
 
     KIND = "swap out"
     number: int
@@ -183,7 +186,7 @@ class SwapOut(Request):
 
 
 @dataclass(frozen=True, kw_only=True)
-class SwapIn(Request):
+class SwapIn(Request[replies.Done]):
     """Restore the first `length` saved tokens into each of these empty sequences."""
 
     KIND = "swap in"
@@ -196,8 +199,8 @@ class SwapIn(Request):
 
 
 @dataclass(frozen=True, kw_only=True)
-class SaveWindow(Request):
-    """Save some positions of a sequence's sliding-window layers to host memory under the id `number`. The reply has `sizes`."""
+class SaveWindow(Request[replies.SavedBlocks]):
+    """Save some positions of a sequence's sliding-window layers to host memory under the id `number`."""
 
     KIND = "save window"
     number: int
@@ -207,7 +210,7 @@ class SaveWindow(Request):
 
 
 @dataclass(frozen=True, kw_only=True)
-class RestoreWindow(Request):
+class RestoreWindow(Request[replies.Done]):
     """Add the result of `SaveWindow` to sequences whose sliding-window layers have evicted it."""
 
     KIND = "restore window"
@@ -217,8 +220,8 @@ class RestoreWindow(Request):
 
 
 @dataclass(frozen=True, kw_only=True)
-class SaveStates(Request):
-    """Save a session of a recurrent span: its anchor, then its checkpoints. The reply has the blocks' `sizes`."""
+class SaveStates(Request[replies.SavedBlocks]):
+    """Save a session of a recurrent span: its anchor, then its checkpoints."""
 
     KIND = "save states"
     number: int
@@ -231,14 +234,18 @@ class SaveStates(Request):
 
 
 @dataclass(frozen=True, kw_only=True)
-class RestoreStates(SaveStates):
-    """Load the result of `SaveStates` into empty sequences."""
+class RestoreStates(Request[replies.Done]):
+    """Load the result of a `SaveStates` with the same fields into empty sequences."""
 
     KIND = "restore states"
+    number: int
+    states: Sequence[tuple[int, int]]
+    block_tokens: int = 0
+    unused: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
-class SaveBlocks(Request):
+class SaveBlocks(Request[replies.SavedBlocks]):
     """Copy some blocks of resident sequences to host memory under the id `number`, and leave the sequences as they are."""
 
     KIND = "save blocks"
@@ -253,7 +260,7 @@ class SaveBlocks(Request):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Free(Request):
+class Free(Request[replies.Done]):
     """Free a saved prefix."""
 
     KIND = "free"
@@ -261,7 +268,7 @@ class Free(Request):
 
 
 @dataclass(frozen=True, kw_only=True)
-class WriteBlocks(Request):
+class WriteBlocks(Request[replies.Done]):
     """Start writing blocks of a saved prefix to files, as the job `job`. The prefix may be freed at once."""
 
     KIND = "write blocks"
@@ -272,7 +279,7 @@ class WriteBlocks(Request):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ReadBlocks(Request):
+class ReadBlocks(Request[replies.Done]):
     """Start loading files as the blocks of a new saved prefix."""
 
     KIND = "read blocks"
@@ -282,8 +289,8 @@ class ReadBlocks(Request):
 
 
 @dataclass(frozen=True, kw_only=True)
-class PollBlocks(Request):
-    """Ask whether a job's files are written, or a prefix's read. Once they are, the reply's `files` lists the written ones."""
+class PollBlocks(Request[replies.PolledBlocks]):
+    """Ask whether a job's files are written, or a prefix's read."""
 
     KIND = "poll blocks"
     number: int

@@ -10,7 +10,7 @@ from dsd_core.errors import PeerLost
 from dsd_core.speculation.images import PlacedImages
 from dsd_engine.llama_cpp.kv_cache.branches import SessionTree
 from dsd_engine.llama_cpp.kv_cache.image_inputs import ImageInputs
-from dsd_engine.model.interface import SessionKvCache
+from dsd_engine.model.interface import SessionKvCache, TreeRows
 
 MAX_SAVED_INPUTS = 1024
 """The number of recent tokens whose inputs are saved for recomputation: a full frame, and as many drafts before it."""
@@ -105,3 +105,8 @@ def require_open(kv_cache: SessionKvCache) -> LlamaSessionCache:
     if kv_cache.closed:
         raise PeerLost("the session's KV cache is gone", "open it again")
     return kv_cache
+
+
+def first_position(tree: SessionTree, rows: TreeRows) -> int:
+    """Return the lowest position of a frame's new rows."""
+    return 1 + min(tree.tokens[parent].position for parent in rows.parents[rows.parents < rows.ids[0]].tolist())

@@ -14,6 +14,7 @@ from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers, PeerLost
 from dsd_engine.llama_cpp.ipc.messages import error_of
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.ipc.replies import ControlOpened
 from dsd_engine.llama_cpp.ipc.requests import OPEN_CONTROL
 from dsd_engine.model.worker_link import CONNECT_SECONDS, LinkKeys
 
@@ -164,7 +165,7 @@ def _open(worker: WorkerProcess) -> socket.socket:
     try:
         with socket.create_server(("127.0.0.1", 0)) as listener:
             listener.settimeout(CONNECT_SECONDS)
-            expected = "127.0.0.1", worker.ask(OPEN_CONTROL, port=listener.getsockname()[1]).fields["port"]
+            expected = "127.0.0.1", ControlOpened(**worker.ask(OPEN_CONTROL, port=listener.getsockname()[1]).fields).port
             while True:
                 connection, caller = listener.accept()
                 if caller == expected:

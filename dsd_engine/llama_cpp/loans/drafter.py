@@ -37,7 +37,7 @@ FreeBytes = Callable[[], int]
 """Measures the free memory of the lender's GPUs."""
 
 
-class Recall:
+class Reclaim:
     """A lender's wait for its memory. Create it before taking the lock that ends the borrowers.
 
     A driver frees a process's memory some time after its end. A lender that cannot measure `free_bytes` waits the typical lag.
@@ -86,7 +86,7 @@ class DrafterLoan:
     def __init__(self, directory: Path | None, limit: int) -> None:
         self._directory = directory
         self.limit = limit
-        self._reclaim: Lease | None = None
+        self._lock: Lease | None = None
 
     @classmethod
     def of(cls, file: SpanFile, options: MemoryOptions) -> "DrafterLoan":
@@ -98,29 +98,33 @@ class DrafterLoan:
 
     @property
     def is_reclaimed(self) -> bool:
-        return self._reclaim is not None
+        return self._lock is not None
+
+    @property
+    def lent_from_bytes(self) -> int | None:
+        """The size beyond which a KV cache would take memory that the drafter may be using, if there is one."""
+        return None if self._directory is None or self.is_reclaimed else self.limit
 
     def allows(self, cache_bytes: int) -> bool:
-        """Return whether a KV cache of this size takes no memory that the drafter may be using."""
-        return self._directory is None or self.is_reclaimed or cache_bytes <= self.limit
+        return self.lent_from_bytes is None or cache_bytes <= self.limit
 
     def reclaim_for(self, cache_bytes: int, free_bytes: FreeBytes | None = None) -> None:
         """Have the drafter unloaded if a KV cache of this size needs its memory, and wait for that memory."""
         if self._directory is None or self.allows(cache_bytes):
             return
         log.info("the KV cache takes the draft model's memory")
-        recall = Recall(self._directory, free_bytes)
+        reclaim = Reclaim(self._directory, free_bytes)
         try:
-            self._reclaim = Lease.take(self._directory / RECLAIMED, alone=True)
+            self._lock = Lease.take(self._directory / RECLAIMED, alone=True)
         except OSError as error:
             log.warning("cannot ask the draft model for its memory (%s); run `dsd up --drafter recall`", error)
             return
-        recall.wait()
+        reclaim.wait()
 
     def lend_beside(self, cache_bytes: int) -> None:
         """Let the drafter load again if it fits beside the KV cache that is allocated now."""
-        if cache_bytes <= self.limit and (lock := self._reclaim):
-            self._reclaim = None
+        if cache_bytes <= self.limit and (lock := self._lock):
+            self._lock = None
             lock.close()
 
 

@@ -33,7 +33,7 @@ def run_pass(
     `ask` sends a request. `follow` sends what its argument returns after a PARTIAL reply, and returns the next reply.
     """
     rows, runs = planned.rows, runs_of(planned.rows, frames)
-    marks = [row.is_asked for row in rows] if file.layers.stop == file.num_layers else [True] * len(rows)
+    marks = [row.is_asked for row in rows] if file.ends else [True] * len(rows)
     operations = list(map(_packed, planned.operations))
     plan = pack_plan(operations, [row.position for row in rows], [row.sequences for row in rows], marks)
     image_arrays, fields = image_request(file.family, rows, frames)

@@ -15,8 +15,8 @@ from dsd_core.planning.memory.packing import MemoryDemand
 from dsd_engine.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS
 from dsd_engine.llama_cpp.native.devices import CPU, Device
 from dsd_engine.llama_cpp.native.tensor_names import EXPERTS, FEED_FORWARD
-from dsd_engine.llama_cpp.sliding_window import max_window_tokens
-from dsd_engine.llama_cpp.span import INITIAL_SEQUENCES
+from dsd_engine.llama_cpp.sizing.full_attention import INITIAL_SEQUENCES
+from dsd_engine.llama_cpp.sizing.sliding_window import max_window_tokens
 from dsd_engine.model.memory_options import KV_CACHE_BITS, MemoryOptions
 from dsd_engine.weights.gguf.cuts import EMBEDDING, HEAD, PER_LAYER_EMBEDDING, WINDOW, Cut, Cutter
 from dsd_engine.weights.gguf.format import TENSOR_TYPES
@@ -157,7 +157,7 @@ class Footprint:
 
     def describe(self, file: SpanFile, cut: Cut) -> SpanFile:
         """Return `file` with its KV cache sizes and the placement of its tensors."""
-        layers, ends = file.layers, file.layers.stop == file.num_layers
+        layers, ends = file.layers, file.ends
         cpu_layers = self._layout.cpu_layers if self._layout and self._on_gpu else 0
         host_experts = self._layout.host_experts if self._layout else len(layers) * self._cpu_moe
         host_ffn = self._layout.host_ffn if self._layout else 0

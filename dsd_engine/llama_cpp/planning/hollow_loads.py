@@ -9,6 +9,7 @@ from pathlib import Path
 
 from dsd_core.errors import PeerLost, StorageFull, UnsupportedModel
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
+from dsd_engine.llama_cpp.ipc.replies import DryRun
 from dsd_engine.llama_cpp.planning.blank_weights import write_hollow
 from dsd_engine.model.memory_options import DEFAULT_MEMORY_OPTIONS, MemoryOptions
 from dsd_engine.weights.gguf.cuts import Cut
@@ -31,7 +32,7 @@ class HollowLoader:
 
     def load_file(self, path: Path, name: str, only: str) -> bool:
         fields = {"path": str(path), "name": name, "only": only, "kv_cache_type": self.kv_cache_type}
-        return bool(self.worker.ask("dry run", patience=DRY_RUN_SECONDS, sequel=None, **fields).fields["has_state"])
+        return DryRun(**self.worker.ask("dry run", patience=DRY_RUN_SECONDS, sequel=None, **fields).fields).has_state
 
 
 @contextmanager

@@ -9,6 +9,7 @@ from dsd_core.errors import OutOfCapacity
 from dsd_core.planning.memory.layout import PASS_ROWS
 from dsd_engine.llama_cpp.native.devices import CPU, Device
 from dsd_engine.llama_cpp.planning.machine import dedicated_bytes, pages_out
+from dsd_engine.model.block_files import fits_in_host_memory
 from dsd_engine.model.host_memory import available_bytes, total_bytes, without_headroom
 from dsd_engine.model.memory_options import MemoryOptions
 from dsd_engine.weights.gguf.span_file import SpanFile
@@ -125,6 +126,9 @@ class Offload:
         host, (share, dedicated) = self._host_free(), self._cache_in_host()
         growth = share * (nbytes - allocated)
         return host is None or copied + min(growth, max(0, growth - dedicated)) <= host
+
+    def can_copy(self, nbytes: int) -> bool:
+        return not self.counts_host or fits_in_host_memory(nbytes)
 
     def displaces_programs(self, nbytes: int, allocated: int) -> bool:
         """Return whether a KV cache that grows to `nbytes` would push other programs into swap, although it `fits`.

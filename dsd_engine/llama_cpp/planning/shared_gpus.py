@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
 from dsd_engine.llama_cpp.loans.drafter import borrow
-from dsd_engine.llama_cpp.loans.projector import drafter_loan, projector_loan, recalled
+from dsd_engine.llama_cpp.loans.projector import drafter_loan, projector_loan, reclaimed
 from dsd_engine.llama_cpp.native.devices import GPU, Device
 from dsd_engine.llama_cpp.native.other_processes import nvml_memory
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
@@ -66,7 +66,7 @@ def probe_beside(planned: MachineMemory, own_bytes: Mapping[str, int]) -> Machin
 @contextmanager
 def without_borrowers() -> Iterator[None]:
     """Keep draft models and projectors off the GPUs during the block, so that a plan counts their memory as its own."""
-    with recalled(drafter_loan()), recalled(projector_loan()):
+    with reclaimed(drafter_loan()), reclaimed(projector_loan()):
         yield
 
 

@@ -7,7 +7,7 @@ from functools import partial
 from dsd_core.sizes import format_bytes
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
 from dsd_engine.llama_cpp.loans.drafter import borrow, is_borrowed
-from dsd_engine.llama_cpp.loans.projector import drafter_loan, projector_loan, recalled, wait_until_lent
+from dsd_engine.llama_cpp.loans.projector import drafter_loan, projector_loan, reclaimed, wait_until_lent
 from dsd_engine.llama_cpp.native.devices import CPU, Device, choose
 
 HEADROOM_BYTES = 512 << 20
@@ -41,7 +41,7 @@ class GpuPlace:
             borrow(projector_loan(), worker, GAVE_WAY)
         place = self._on_emptiest_gpu(worker, weight_bytes)
         if place is None and self._may_displace_drafter and is_borrowed(drafter_loan()):
-            self._drafter_recall.enter_context(recalled(drafter_loan(), partial(_free_bytes, worker)))
+            self._drafter_recall.enter_context(reclaimed(drafter_loan(), partial(_free_bytes, worker)))
             place = self._on_emptiest_gpu(worker, weight_bytes)
             self._may_displace_drafter = place is not None
         return place

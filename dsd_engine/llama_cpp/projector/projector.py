@@ -15,6 +15,7 @@ from dsd_core.errors import Code, DsdError, PeerLost, TimedOut, UnsoundLibrary, 
 from dsd_core.speculation.images import Image
 from dsd_engine.llama_cpp.ipc.messages import Message
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess, preferred_library
+from dsd_engine.llama_cpp.ipc.replies import ImageChunks
 from dsd_engine.llama_cpp.model import GgufModel, write_vocabulary
 from dsd_engine.llama_cpp.native import library
 from dsd_engine.llama_cpp.projector.gpu_place import GpuPlace
@@ -105,7 +106,7 @@ class GgufProjector:
     def split(self, pixels: NDArray[np.uint8]) -> list[ImageChunk]:
         self._pixels = pixels
         reply: Message = self._with_worker(lambda worker, is_new: worker.ask("split image", pixels))
-        chunks = [tuple(chunk) if isinstance(chunk, list) else Image(0, **chunk) for chunk in reply.fields["chunks"]]
+        chunks = [tuple(each) if isinstance(each, list) else Image(0, **each) for each in ImageChunks(**reply.fields).chunks]
         if any(token < 0 for chunk in chunks if isinstance(chunk, tuple) for token in chunk):
             cause = "the vocabulary lacks its image tags"
             raise UnsupportedModel(f"{self._request['name']} is a projector for another model ({cause})", "name this model's")

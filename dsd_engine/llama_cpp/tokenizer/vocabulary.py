@@ -13,6 +13,7 @@ from typing import Any
 from dsd_core.errors import UsageError
 from dsd_engine.chat.template_process import OWN_TEMPLATE, TemplateProcess
 from dsd_engine.llama_cpp.ipc.byte_strings import unpack
+from dsd_engine.llama_cpp.ipc.replies import VocabularyFields
 from dsd_engine.llama_cpp.tokenizer.token_table import TokenTable
 from dsd_engine.llama_cpp.tokenizer.vocabulary_process import VocabularyProcess
 
@@ -89,8 +90,7 @@ class Vocabulary:
         self._templates = TemplateProcess() if is_from_peers else TemplateProcess(*OWN_TEMPLATE)
         weakref.finalize(self, self._templates.close)
         loaded = self._process.load()
-        self._ends: Sequence[int] = loaded.fields["ends"]
-        self._metadata: Mapping[str, str] = loaded.fields["metadata"]
+        self._metadata, self._ends = VocabularyFields(**loaded.fields)
         attributes, *texts, piece_ends, pieces = loaded.arrays
         is_sentencepiece = self._metadata.get(MODEL) == SENTENCEPIECE
         self._tokens = TokenTable.of(

@@ -31,6 +31,7 @@ from typing import BinaryIO
 from dsd_core.errors import DsdError
 from dsd_engine.llama_cpp.ipc.linked_pass import LINKED
 from dsd_engine.llama_cpp.ipc.messages import Message, RequestHandler, error_fields, read, write
+from dsd_engine.llama_cpp.ipc.replies import Ready, reply_with
 from dsd_engine.llama_cpp.ipc.requests import OPEN_CONTROL
 from dsd_engine.llama_cpp.native.library import Library, open_library
 from dsd_engine.llama_cpp.worker import context, devices, dry_run, error_log, loaded_vocabulary, mtmd
@@ -102,15 +103,15 @@ class _Handlers:
         self.sampler.prepare()
 
     def _describe_build(self, request: Message) -> Message:
-        return Message("ready", {"quirks": asdict(self._library.release.quirks), "build": self._library.build})
+        return reply_with(Ready(asdict(self._library.release.quirks), self._library.build), kind="ready")
 
     def _load_drafter(self, request: Message) -> Message:
-        # Other workers need none of these modules.
-        from dsd_engine.llama_cpp.ipc.process import WorkerProcess
-        from dsd_engine.llama_cpp.worker.draft_server import DraftServer
+        from dsd_engine.llama_cpp.worker.draft_server import DraftServer  # Other workers need none of its modules.
 
-        WorkerProcess.own_handler = lambda sequels: _Handlers(self._library, sequels, self._reply).handle
-        self._answers |= DraftServer(**request.fields, vocabularies=request.arrays).answers()
+        def own_handler(sequels: Iterator[Message]) -> RequestHandler:
+            return _Handlers(self._library, sequels, self._reply).handle
+
+        self._answers |= DraftServer(own_handler, **request.fields, vocabularies=request.arrays).answers()
         gc.freeze()
         return Message("done")
 

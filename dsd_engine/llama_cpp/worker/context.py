@@ -26,6 +26,16 @@ from dsd_core.errors import OutOfCapacity, UnsupportedModel
 from dsd_core.planning.memory.layout import PASS_ROWS, TILE_ROWS
 from dsd_engine.llama_cpp.ipc.messages import PARTIAL, Message, RequestHandler
 from dsd_engine.llama_cpp.ipc.pass_plan import REMOVE
+from dsd_engine.llama_cpp.ipc.replies import (
+    CountedGraphs,
+    FreeMemory,
+    Loaded,
+    LoadProgress,
+    Resized,
+    TimedPasses,
+    TrialError,
+    reply_with,
+)
 from dsd_engine.llama_cpp.ipc.requests import (
     AskFree,
     CheckInvariance,
@@ -104,7 +114,7 @@ def answers(
     return {
         LoadWeights.KIND: span.load,
         Resize.KIND: span.resize,
-        AskFree.KIND: lambda _: Message("free", {"free": span.memory.free_bytes()}),
+        AskFree.KIND: lambda _: reply_with(FreeMemory(span.memory.free_bytes())),
         "compute": span.compute,
         CheckInvariance.KIND: span.check_invariance,
         UseGraphKeys.KIND: span.use_graph_keys,
@@ -153,7 +163,7 @@ class _Span:
         self._fallbacks = CpuFallbacks(self._calls, self._gpus, self._device)
         self._placement = TensorPlacement(self._calls, devices, fields)
         if request.reports_progress:
-            self._placement.on_progress = lambda percent: self.reply(Message(PARTIAL, {"percent": percent}))
+            self._placement.on_progress = lambda percent: self.reply(reply_with(LoadProgress(percent), kind=PARTIAL))
         self._kv_cache_type = request.kv_cache_type
         self._cpu_moe: bool = fields["cpu_moe"]
         self._deterministic = request.deterministic
@@ -179,7 +189,7 @@ class _Span:
         self._has_entry = bool(request.entry)
         self._vocabulary: int = self._calls.llama_vocab_n_tokens(self._calls.llama_model_get_vocab(self._model))
         self.window: int = self._calls.llama_model_n_swa(self._model)
-        return Message("loaded", {"window": self.window, "has_indexer": self._has_indexer(), "free": self.memory.free_bytes()})
+        return reply_with(Loaded(self.window, self._has_indexer(), self.memory.free_bytes()))
 
     def resize(self, message: Message) -> Message:
         """Reallocate the KV cache, freeing the old one first so that both need not fit in memory."""
@@ -204,11 +214,12 @@ class _Span:
             raise load_failure("create the draft head's context", errors)
         self._size = size
         self._put_state(state)
-        limits = {"rows": self._rows, "asked": max(sequences, MIN_LOGIT_ROWS), "snapshots": 0, **self._expert_cache.report()}
+        snapshots = 0
         if request.snapshots:
             self._calls.declare({"llama_n_rs_seq": (C.c_uint32, C.c_void_p)})
-            limits["snapshots"] = self._calls.llama_n_rs_seq(self._context)
-        return Message("sized", {**limits, "has_kv_rows": self._has_kv_rows, "free": self.memory.free_bytes()})
+            snapshots = self._calls.llama_n_rs_seq(self._context)
+        resized = Resized(self._rows, max(sequences, MIN_LOGIT_ROWS), snapshots, self._has_kv_rows, self.memory.free_bytes())
+        return reply_with(self._expert_cache.report(resized))
 
     def compute(self, request: Message) -> Message:
         packed, rows, *images = request.arrays
@@ -242,11 +253,11 @@ class _Span:
         error = trials.graph_keys_error(partial(setattr, self._runner, "uses_graph_keys", True))
         self._may_use_graph_keys = True
         self._choose_graph_keys()
-        return Message("checked", {"error": error})
+        return reply_with(TrialError(error))
 
     def count_graphs(self, _: Message) -> Message:
         reused = self._reused_graphs + reused_graphs(self._calls, self._context)
-        return Message("counted", {"passes": self._passes, "reused": reused})
+        return reply_with(CountedGraphs(self._passes, reused))
 
     def time_plain_passes(self, message: Message) -> Message:
         starts, random = TimePlainPasses.of(message).starts, np.random.default_rng(0)
@@ -260,7 +271,7 @@ class _Span:
         with self._turns.turn(self._threads, self._pass_threads.max_threads):
             points, new_graph = time_plain_passes(self._calls, self._model, self._threads, inputs)
             self._library.release_threads()
-        return Message("timed", {"points": points, "new_graph": new_graph})
+        return reply_with(TimedPasses(points, new_graph))
 
     def slide(self, message: Message) -> Message:
         request = Slide.of(message)

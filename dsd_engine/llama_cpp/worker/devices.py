@@ -5,6 +5,7 @@ import re
 from dataclasses import astuple, replace
 
 from dsd_engine.llama_cpp.ipc.messages import Message, RequestHandler
+from dsd_engine.llama_cpp.ipc.replies import Devices, Text, reply_with
 from dsd_engine.llama_cpp.native import backend_libraries
 from dsd_engine.llama_cpp.native.cpu_kernels import describe_kernels
 from dsd_engine.llama_cpp.native.devices import ACCELERATOR, CPU, GPU, INTEGRATED, Device, names_in
@@ -77,14 +78,14 @@ def answers(library: Library) -> dict[str, RequestHandler]:
 
     def devices(request: Message) -> Message:
         found = devices_of(library, request.fields.get("wanted", "all"))
-        return Message("devices", {"devices": [astuple(device) for device in found]})
+        return reply_with(Devices([astuple(device) for device in found]))
 
     def backend_error(request: Message) -> Message:
         errors = [*backend_libraries.load_errors(library.path.parent), error_log.first_error()]
-        return Message("backend_error", {"error": errors[0]})
+        return reply_with(Text(errors[0]))
 
     def kernels(request: Message) -> Message:
-        return Message("kernels", {"kernels": describe_kernels(library.calls, library.path.parent)})
+        return reply_with(Text(describe_kernels(library.calls, library.path.parent)))
 
     return {"devices": devices, "backend_error": backend_error, "kernels": kernels}
 

@@ -39,6 +39,7 @@ from dsd_core.speculation.drafting.translation.translator import Translator
 from dsd_core.speculation.events import DraftedToken
 from dsd_core.speculation.prefix import Trunk
 from dsd_engine.llama_cpp.ipc.messages import Message, RequestHandler
+from dsd_engine.llama_cpp.ipc.process import OwnHandler
 from dsd_engine.llama_cpp.source import GgufModel, find
 from dsd_engine.llama_cpp.worker.cpu_turns import CpuTurns
 from dsd_engine.llama_cpp.worker.sampler import sampler_of
@@ -66,12 +67,14 @@ class _Session:
 class DraftServer:
     """A loaded draft model and its sessions."""
 
-    def __init__(self, path: str, device: str, cache_bytes: int, vocabularies: Sequence[NDArray[Any]] = ()) -> None:
+    def __init__(
+        self, own_handler: OwnHandler, path: str, device: str, cache_bytes: int, vocabularies: Sequence[NDArray[Any]] = ()
+    ) -> None:
         """Load the model, whose KV cache never exceeds `cache_bytes`. Raises what `Runtime.load` raises."""
         is_linked = path.endswith(SUFFIX)
         model = GgufModel.of(path, Weights.of([LinkedModel.open(Path(path))])) if is_linked else find(path)
         assert model is not None, "the path is that of a GGUF file"
-        runtime = model.runtime(device).with_memory(MemoryOptions(cache_limit=cache_bytes))
+        runtime = model.runtime(device, own_handler=own_handler).with_memory(MemoryOptions(cache_limit=cache_bytes))
         self._span = runtime.load(range(model.shape.num_layers))
         self._memory = DrafterMemory(self._span, cache_bytes)
         self._span.use_few_cores()

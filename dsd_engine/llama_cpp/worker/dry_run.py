@@ -11,6 +11,7 @@ import os
 from functools import partial
 
 from dsd_engine.llama_cpp.ipc.messages import Message, RequestHandler
+from dsd_engine.llama_cpp.ipc.replies import DryRun, reply_with
 from dsd_engine.llama_cpp.native.library import Library
 from dsd_engine.llama_cpp.worker.context import GGML_TYPES
 from dsd_engine.llama_cpp.worker.error_log import collect_errors, load_failure
@@ -45,6 +46,6 @@ def _dry_run(library: Library, request: Message) -> Message:
             if context is None:
                 raise load_failure(f"run {fields['name']}", errors)
             calls.llama_free(context)
-        return Message("done", {"has_state": calls.llama_model_is_recurrent(model) or calls.llama_model_is_hybrid(model)})
+        return reply_with(DryRun(bool(calls.llama_model_is_recurrent(model) or calls.llama_model_is_hybrid(model))))
     finally:
         calls.llama_model_free(model)

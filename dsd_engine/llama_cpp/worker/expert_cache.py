@@ -13,6 +13,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from dsd_core.sizes import MIB
+from dsd_engine.llama_cpp.ipc.replies import Resized
 from dsd_engine.llama_cpp.native.layouts import F32, InitParams
 from dsd_engine.llama_cpp.worker.error_log import collect_errors, reason_of, watch_log
 
@@ -78,12 +79,12 @@ class ExpertCache:
         with watch_log(on_line):
             yield
 
-    def report(self) -> dict[str, Any]:
-        """Return the further fields of the reply to a `Resize`. Each count is reported once."""
+    def report(self, resized: Resized) -> Resized:
+        """Complete the reply to a `Resize`. Each count is reported once."""
         if not self._nbytes:
-            return {}
+            return resized
         counts, self._counts = self._counts, Counter()
-        return {"expert_cache": {"problem": self._problem, "counts": counts, "upload_speed": self._upload_speed}}
+        return resized._replace(expert_problem=self._problem, expert_counts=counts, upload_bytes_per_second=self._upload_speed)
 
 
 def _time_upload(calls: Any, gpu: int) -> float:

@@ -14,6 +14,7 @@ from dsd_core.errors import ModelNotFound
 from dsd_core.system.large_stack import on_large_stack
 from dsd_engine.llama_cpp.ipc.byte_strings import pack, unpack
 from dsd_engine.llama_cpp.ipc.messages import Message, RequestHandler
+from dsd_engine.llama_cpp.ipc.replies import VocabularyFields, reply_with
 from dsd_engine.llama_cpp.native.library import Library
 from dsd_engine.llama_cpp.worker.error_log import collect_errors, outdated_library, reason_of
 
@@ -76,7 +77,7 @@ class LoadedVocabulary:
         ends = [token for token, is_end in enumerate(self._map_tokens(self._calls.llama_vocab_is_eog)) if is_end]
         attributes = np.array(self._map_tokens(self._calls.llama_vocab_get_attr), np.int32)
         texts, pieces = self._map_tokens(self._calls.llama_vocab_get_text), self._map_tokens(self._piece)
-        return Message("vocabulary", {"metadata": metadata, "ends": ends}, [attributes, *pack(texts), *pack(pieces)])
+        return reply_with(VocabularyFields(metadata, ends), attributes, *pack(texts), *pack(pieces))
 
     def tokenize(self, request: Message) -> Message:
         """Tokenize the request's packed UTF-8 texts. The reply has the end of each one's tokens, and all tokens.

@@ -10,6 +10,7 @@ import numpy as np
 
 from dsd_core.errors import DsdError, UnsoundLibrary, UnsupportedModel, UsageError
 from dsd_engine.llama_cpp.ipc.messages import Message, RequestHandler
+from dsd_engine.llama_cpp.ipc.replies import ImageChunks, reply_with
 from dsd_engine.llama_cpp.native.library import SUFFIX, Library, OnLog, setup_advice
 from dsd_engine.llama_cpp.worker.error_log import collect_errors, load_failure, on_log, reason_of
 from dsd_engine.llama_cpp.worker.host_weights import weights_on_host
@@ -121,7 +122,7 @@ class LoadedProjector:
         return Message("done")
 
     def split(self, request: Message) -> Message:
-        """Preprocess RGB pixels [height, width, 3]. Each of the reply's `chunks` is a list of tokens or describes a tile."""
+        """Preprocess RGB pixels [height, width, 3]."""
         mtmd, pixels = self._mtmd, request.arrays[0]
         if self._chunks:
             mtmd.mtmd_input_chunks_free(self._chunks)
@@ -135,7 +136,7 @@ class LoadedProjector:
         if failed:
             raise UsageError(f"the model cannot take this image ({reason_of(errors)})", "crop it or scale it")
         count = mtmd.mtmd_input_chunks_size(self._chunks)
-        return Message("chunks", {"chunks": [self._describe(index) for index in range(count)]})
+        return reply_with(ImageChunks([self._describe(index) for index in range(count)]))
 
     def encode(self, request: Message) -> Message:
         """Encode the tile at `index` of the latest image. The reply has its embeddings, float32 of shape [rows, width]."""

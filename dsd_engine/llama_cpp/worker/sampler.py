@@ -43,6 +43,7 @@ from dsd_core.speculation.sampling.token_mask import TokenMask, allows_most
 from dsd_engine.llama_cpp.ipc.bfloat16 import to_bfloat16
 from dsd_engine.llama_cpp.ipc.draft_head import TappedPart
 from dsd_engine.llama_cpp.ipc.messages import PARTIAL, Message, RequestHandler, error_fields
+from dsd_engine.llama_cpp.ipc.replies import Drafted, reply_with
 from dsd_engine.llama_cpp.worker.heads.drafter import Chain, HeadDrafter, TappedRow
 from dsd_engine.llama_cpp.worker.heads.sessions import HeadSessions
 from dsd_engine.model.sampler import Sampler
@@ -114,7 +115,7 @@ class WorkerSampler:
         self._parts = []
         range_size = self._heads.draft([chain for chain in chains.values() if chain and chain.depth])
         drafts = [(session, chain.after.id, chain.steps) if chain else (session, ROOT, []) for session, chain in chains.items()]
-        return Message("drafted", {"drafts": drafts, "seconds": time.perf_counter() - began, "range_size": range_size})
+        return reply_with(Drafted(drafts, time.perf_counter() - began, range_size), kind="drafted")
 
     def prepare(self) -> None:
         """Read the running request's readout, and do all that needs no logits. Later calls do nothing."""
@@ -136,8 +137,8 @@ class WorkerSampler:
     def next_tokens(self, reply: Message) -> tuple[int, list[int]] | None:
         """Return a lone frame's last sampled row, and its choice with the head's first candidates in `sample`'s `reply`."""
         chosen = {row_id: row.choice for (_, row_id), row in self._rows.items() if row.choice is not None}
-        after, steps = max(chosen, default=ROOT), []
-        if drafts := reply.fields.get("drafts"):
+        after, steps = max(chosen, default=ROOT), list[Any]()
+        if reply.kind == "drafted" and (drafts := Drafted(**reply.fields).drafts):
             _, after, steps = drafts[0]
         return (after, [chosen[after], *[step[0][0] for step in steps]]) if after in chosen else None
 

@@ -6,6 +6,7 @@ from functools import partial
 from itertools import groupby
 
 from dsd_engine.llama_cpp.ipc.messages import Message, RequestHandler
+from dsd_engine.llama_cpp.ipc.replies import PolledBlocks, SavedBlocks, reply_with
 from dsd_engine.llama_cpp.ipc.requests import (
     CELLS,
     HELD,
@@ -114,7 +115,7 @@ class SavedPrefixes:
 
     def _store(self, number: int, blocks: list[State]) -> Message:
         self._blocks[number] = blocks
-        return Message("done", {"sizes": [block.nbytes for block in blocks]})
+        return reply_with(SavedBlocks([block.nbytes for block in blocks]))
 
     def _free(self, message: Message) -> Message:
         number = Free.of(message).number
@@ -137,9 +138,9 @@ class SavedPrefixes:
         number = PollBlocks.of(message).number
         if number not in self._reading:
             files = self._writing[number].poll()
-            return Message("polled", {"files": None if files is None else [astuple(file) for file in files]})
+            return reply_with(PolledBlocks(None if files is None else [astuple(file) for file in files]))
         if (blocks := self._reading[number].poll()) is None:
-            return Message("polled", {"files": None})
+            return reply_with(PolledBlocks(None))
         del self._reading[number]
         self._blocks[number] = blocks
-        return Message("polled", {"files": []})
+        return reply_with(PolledBlocks([]))

@@ -56,3 +56,11 @@ class SpanFile:
     """The factor and the original context length of a YaRN that is added. The file is the same with and without it."""
     max_blas_features: int = 0
     """The most output features of a matrix that BLAS may multiply by; 0 if the span runs without BLAS."""
+
+    @property
+    def starts(self) -> bool:
+        return self.layers.start == 0
+
+    @property
+    def ends(self) -> bool:
+        return self.layers.stop == self.num_layers

@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 from dsd_core.errors import InvalidWeights, OutOfCapacity
-from dsd_engine.llama_cpp import sliding_window
 from dsd_engine.model.memory_options import MemoryOptions
 from tests.engine.llama_cpp.tiny_models import VOCABULARY, Chain, Frame, write_model
 
@@ -45,7 +44,7 @@ def compute(chain, kv_caches, start, stop):
     ],
 )
 def test_a_loaded_prefix_gives_the_same_logits(family, options, tmp_path, monkeypatch):
-    monkeypatch.setattr(sliding_window, "MAX_ROLLBACK_TOKENS", 256)
+    monkeypatch.setattr("dsd_engine.llama_cpp.sizing.sliding_window.MAX_ROLLBACK_TOKENS", 256)
     model = write_model(tmp_path / "tiny.gguf", family, [True, False] * 2 if family == "gemma3" else (), window=64)
     with closing(Chain(model, 2, **options)) as chain:
         archives, kv_caches = [span.open_archive() for span in chain.spans], chain.open(720)

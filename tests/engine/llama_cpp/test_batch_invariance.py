@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 from dsd_core.errors import UsageError
-from dsd_engine.llama_cpp import span as span_module
 from tests.engine.llama_cpp.tiny_models import VOCABULARY, Chain, Frame, write_model
 
 FILE_TYPES = {"Q4_K_M": (12, 14), "Q5_K_M": (13, 14), "Q6_K": (14,), "IQ4_XS": (23, 13, 14), "Q4_1": (3, 8), "Q8_0": (8,)}
@@ -68,7 +67,7 @@ def test_prefill_decode_and_speculation_agree(tmp_path, name):
 @pytest.mark.faults("gguf")
 def test_the_default_kernels_are_not_batch_invariant(tmp_path):
     with closing(Chain(quantised(tmp_path, "Q4_K_M"))) as chain, pytest.raises(UsageError, match="not batch-invariant"):
-        chain.spans[0]._ask("check", starts=True)  # As at a load, the KV cache is still empty.
+        chain.spans[0].context.ask("check", starts=True)  # As at a load, the KV cache is still empty.
     with closing(Chain(quantised(tmp_path, "Q4_K_M"))) as chain:
         assert not np.array_equal(speculated(chain, 30), in_frames(chain, 0, 30))
 
@@ -76,7 +75,7 @@ def test_the_default_kernels_are_not_batch_invariant(tmp_path):
 @pytest.mark.faults("gguf")
 @pytest.mark.parametrize("slides", [(), (True, False, True, False)])
 def test_compaction_prefix_cache_and_thread_count_leave_the_logits_identical(tmp_path, monkeypatch, slides):
-    monkeypatch.setattr(span_module, "INITIAL_CELLS", 512)
+    monkeypatch.setattr("dsd_engine.llama_cpp.sizing.full_attention.INITIAL_CELLS", 512)
     model = write_model(tmp_path / "tiny.gguf", "gemma3" if slides else "llama", slides)
     with closing(Chain(model, 2, deterministic=True)) as chain:
         expected = in_frames(chain, 0, 600)
@@ -85,10 +84,10 @@ def test_compaction_prefix_cache_and_thread_count_leave_the_logits_identical(tmp
         chain.compute(line(cached, 0, 599))
         for span, memory in zip(chain.spans, cached, strict=True):
             span.keep(memory, range(1, 600))
-            assert span.swap_out(memory)
+            assert span.pool.swap_out(memory)
         np.testing.assert_array_equal(speculated(chain, 200), expected[:200])
         for span, memory in zip(chain.spans, cached, strict=True):
             span.resume(memory, 598, 5000)
-            span._ask("threads", threads=2)
+            span.context.ask("threads", threads=2)
         for position in (598, 599):
             np.testing.assert_array_equal(chain.compute(line(cached, position, position + 1))[0][0], expected[position])

@@ -8,7 +8,7 @@ import pytest
 from dsd_core.sizes import GIB, MIB
 from dsd_engine.llama_cpp.loans import drafter as loan
 from dsd_engine.llama_cpp.loans.drafter import BORROWED, DrafterLoan, borrow, is_reclaimed
-from dsd_engine.llama_cpp.loans.projector import recalled
+from dsd_engine.llama_cpp.loans.projector import reclaimed
 from dsd_engine.weights.retention.lease import Lease
 
 
@@ -32,7 +32,7 @@ def reclaim(directory, free_bytes):
 
 
 def recall(directory, free_bytes):
-    with recalled(directory, free_bytes):
+    with reclaimed(directory, free_bytes):
         pass
 
 

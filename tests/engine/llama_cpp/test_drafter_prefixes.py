@@ -40,8 +40,8 @@ def candidates_after(model, text, *tails):
 @pytest.mark.parametrize("limit", [2000, 320], ids=["whole", "window"])
 def test_two_callers_in_turns_compute_their_new_tokens_and_draft_like_a_new_prefill(span, limit, monkeypatch):
     monkeypatch.setattr("dsd_core.speculation.drafting.window.MIN_TAIL_TOKENS", 32)
-    rows, run = [], span._run
-    monkeypatch.setattr(span, "_run", lambda planned, frames: (rows.append(len(planned.rows)), run(planned, frames)))
+    rows, run = [], span.context.run
+    monkeypatch.setattr(span.context, "run", lambda planned, frames: (rows.append(len(planned.rows)), run(planned, frames)))
     memory = DrafterMemory(span, span.kv_bytes(limit + ROUNDING_TOKENS))
     texts = {caller: np.random.default_rng(seed).integers(1, VOCABULARY, 400).tolist() for seed, caller in enumerate("ab")}
     for length in range(TURN, 401, TURN):
@@ -61,8 +61,8 @@ def test_two_callers_in_turns_compute_their_new_tokens_and_draft_like_a_new_pref
 @SLOW
 def test_further_chats_resume_near_the_end_of_their_system_prompt(span, second, monkeypatch):
     """Each chat ends beyond the sliding window's reach. A drafter is told no boundaries, and learns one from the second."""
-    rows, run = [], span._run
-    monkeypatch.setattr(span, "_run", lambda planned, frames: (rows.append(len(planned.rows)), run(planned, frames)))
+    rows, run = [], span.context.run
+    monkeypatch.setattr(span.context, "run", lambda planned, frames: (rows.append(len(planned.rows)), run(planned, frames)))
     memory, random = DrafterMemory(span), np.random.default_rng(0)
     system = random.integers(4, VOCABULARY, 1000).tolist()
     for chat, most in enumerate((1020, second, 64 + 20), 1):

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from dsd_core.errors import OutOfCapacity, PeerLost
-from dsd_engine.llama_cpp.span import LlamaSpan
+from dsd_engine.llama_cpp.context import LlamaContext
 from dsd_engine.model.memory_options import MemoryOptions
 from tests.engine.llama_cpp import tiny_models
 from tests.engine.llama_cpp.tiny_models import VOCABULARY, WIDTH, Chain, Frame, write_model
@@ -27,13 +27,13 @@ def llama(tmp_path_factory):
 
 @pytest.fixture
 def passes(monkeypatch):
-    seen, run = [], LlamaSpan._run
+    seen, run = [], LlamaContext.run
 
-    def recorded(span, planned, frames):
-        run(span, planned, frames)
+    def recorded(context, planned, frames):
+        run(context, planned, frames)
         seen.append(len(planned.rows))
 
-    monkeypatch.setattr(LlamaSpan, "_run", recorded)
+    monkeypatch.setattr(LlamaContext, "run", recorded)
     return seen
 
 
@@ -68,7 +68,7 @@ def test_a_large_vocabulary_neither_shrinks_a_first_spans_pass_nor_takes_memory(
         monkeypatch.setitem(tiny_models.OUTER, name, (WIDTH, vocab_size))
     with closing(Chain(write_model(tmp_path / "wide.gguf", "llama"), 2, options=LARGE)) as chain:
         prefill(chain, chain.open(2048), 0, 2048)
-        status = Path(f"/proc/{chain.spans[0]._worker.pid}/status").read_text()
+        status = Path(f"/proc/{chain.spans[0].context.worker.pid}/status").read_text()
     assert passes == [2048, 2048]
     assert 1024 * int(re.search(r"VmHWM:\s*(\d+)", status)[1]) < 4 * vocab_size * 2048 / 4
 

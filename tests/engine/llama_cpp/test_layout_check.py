@@ -73,7 +73,7 @@ def test_a_field_appended_to_the_parameters_is_refused(installed, tmp_path):  # 
 def test_the_next_library_takes_over_from_one_with_another_layout(installed, tmp_path):  # noqa: F811
     moved = wrapping(installed, OTHER_LAYOUTS["graph_compute"][1], tmp_path)
     with closing(WorkerProcess.start(preferred_library((moved, installed)))) as worker:
-        assert worker.ask("kernels").fields["kernels"]
+        assert worker.ask("kernels").fields["text"]
 
 
 @pytest.mark.parametrize(

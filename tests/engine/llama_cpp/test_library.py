@@ -170,7 +170,7 @@ def test_a_missing_device_is_refused_by_name() -> None:
 
 
 def test_neither_torch_nor_transformers_is_imported() -> None:
-    modules = "planning.devices", "native.library", "ipc.messages", "ipc.process", "worker"
+    modules = "native.devices", "native.library", "ipc.messages", "ipc.process", "worker"
     imports = "; ".join(f"import dsd_engine.llama_cpp.{module}" for module in modules)
     program = f"{imports}; import sys; print({{'torch', 'transformers'}} & set(sys.modules))"
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout == "set()\n"

@@ -155,7 +155,7 @@ def test_sessions_in_one_pass_keep_their_own_sampling_parameters(span):
     choices = [tuple(verdict.choice for verdict in output.samples) for output in (*together, *alone)]
     assert choices[:3] == choices[3:]
     assert len(set(choices)) == 3
-    assert not span._sampling._sessions
+    assert not span.context.sampling._sessions
 
 
 @pytest.mark.parametrize("length", [3, 70])

@@ -35,16 +35,16 @@ def test_a_rejected_draft_that_changes_the_logits_fails_the_self_test(
     """The fault is that of a recurrent state: a new branch continues from the end of the sequence that it was copied from."""
     with closing(olmo.runtime().load(olmo.layers)) as span:
 
-        def run(planned: Pass, frames: dict, original=span._run) -> None:
+        def run(planned: Pass, frames: dict, original=span.context.run) -> None:
             if copies := [each for each in planned.operations if isinstance(each, Copy)]:
                 planned.operations.append(replace(copies[0], start=copies[0].stop, stop=-1))
                 planned.rows = [replace(row, position=row.position + 4) for row in planned.rows]
             original(planned, frames)
 
-        monkeypatch.setattr(span, "_run", run)
+        monkeypatch.setattr(span.context, "run", run)
         with pytest.raises(UnsupportedModel, match=r"olmo failed the self-test of rollback \(wrong logits beside a draft\)"):
             check_rollback(span, "olmo")
-        assert span._worker.ended
+        assert span.context.worker.ended
 
 
 @pytest.mark.faults("gguf")

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from dsd_core.errors import OutOfCapacity
-from dsd_engine.llama_cpp import shared_cache
 from dsd_engine.llama_cpp.kv_cache.occupancy import SharedCells
+from dsd_engine.llama_cpp.kv_manager import pool
 from dsd_engine.model.memory_options import MemoryOptions
 from tests.counting import python_lines
 from tests.engine.llama_cpp.tiny_models import VOCABULARY, Chain, Frame, write_model
@@ -44,10 +44,10 @@ def test_shared_cells_count_once(chains):
 
 def test_swapping_a_short_prefix_out_reads_the_free_memory_once(chains, monkeypatch):
     [span], reads = chains[0].spans, []
-    monkeypatch.setattr(shared_cache, "fits_in_host_memory", lambda nbytes: reads.append(nbytes) or True)
+    monkeypatch.setattr(pool, "fits_in_host_memory", lambda nbytes: reads.append(nbytes) or True)
     with closing(span.reserve(100)) as prefix:
         span.keep(prefix, append(chains[0], prefix, [1] * 100, 0, 0)[0])
-        assert span.swap_out(prefix)
+        assert span.pool.swap_out(prefix)
         assert not span.would_lose(prefix)
     assert reads == [100 * CELL_BYTES]
 
@@ -111,13 +111,13 @@ def test_a_row_of_a_batch_costs_the_same_work_after_a_burst(chains):
 
 @pytest.mark.faults("gguf")
 @pytest.mark.parametrize("seed", range(count(1, 5, 50)))
-@pytest.mark.parametrize("max_short", [2, shared_cache.MAX_SHORT_PREFIXES])
+@pytest.mark.parametrize("max_short", [2, pool.MAX_SHORT_PREFIXES])
 def test_random_turns_and_interrupted_swaps_keep_every_conversation_intact(chains, seed, max_short, monkeypatch):
     (small, fresh), random, texts, opened, compared = chains, np.random.default_rng(seed), {}, {}, 0
     [span] = small.spans
-    monkeypatch.setattr(shared_cache, "MAX_PIECE_TOKENS", 64)
-    monkeypatch.setattr(shared_cache, "MAX_SHORT_PREFIXES", max_short)
-    monkeypatch.setattr(span, "_block_tokens", 32)
+    monkeypatch.setattr("dsd_engine.llama_cpp.kv_manager.full_attention.MAX_PIECE_TOKENS", 64)
+    monkeypatch.setattr(pool, "MAX_SHORT_PREFIXES", max_short)
+    monkeypatch.setattr(span.manager, "block_tokens", 32)
     for _ in range(100):
         source = list(texts)[random.integers(len(texts))] if texts else None
         action = random.choice(["resume", "copy", "copy", "swap", "close"]) if len(texts) > 1 else "reserve"
@@ -146,6 +146,6 @@ def test_random_turns_and_interrupted_swaps_keep_every_conversation_intact(chain
             with closing(fresh.spans[0].reserve(CELLS)) as alone:
                 np.testing.assert_allclose(logits, append(fresh, alone, texts[session], 0, 0)[1], atol=0.1)
     assert compared > 20
-    assert span._stored
+    assert span.pool.stored
     for kv_cache in (*texts, *opened):
         kv_cache.close()

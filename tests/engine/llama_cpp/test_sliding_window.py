@@ -8,8 +8,7 @@ import numpy as np
 import pytest
 
 from dsd_core.errors import OutOfCapacity, PeerLost
-from dsd_engine.llama_cpp import sliding_window
-from dsd_engine.llama_cpp.sliding_window import WindowedSpan
+from dsd_engine.llama_cpp.kv_manager.sliding_window import SlidingWindowManager
 from dsd_engine.model.memory_options import MemoryOptions
 from tests.engine.llama_cpp.tiny_models import VOCABULARY, Chain, Frame, swap_out_prefixes, write_model
 from tests.scale import count
@@ -110,12 +109,12 @@ def chains(model: Path) -> Iterator[list[Chain]]:
 @contextmanager
 def evicting_and_full(model: Path, *borders: int) -> Iterator[list[Chain]]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sliding_window, "MAX_ROLLBACK_TOKENS", ROLLBACK)
-        patch.setattr(sliding_window, "EVICTION_TOKENS", 16)
-        patch.setattr("dsd_engine.llama_cpp.span.INITIAL_CELLS", 512)
+        patch.setattr("dsd_engine.llama_cpp.sizing.sliding_window.MAX_ROLLBACK_TOKENS", ROLLBACK)
+        patch.setattr("dsd_engine.llama_cpp.kv_manager.sliding_window.EVICTION_TOKENS", 16)
+        patch.setattr("dsd_engine.llama_cpp.sizing.full_attention.INITIAL_CELLS", 512)
         with closing(Chain(model, *borders)) as evicting, closing(Chain(model, options=MemoryOptions(swa_full=True))) as full:
-            assert all(isinstance(span, WindowedSpan) for span in evicting.spans)
-            assert not isinstance(full.spans[0], WindowedSpan)
+            assert all(isinstance(span.manager, SlidingWindowManager) for span in evicting.spans)
+            assert not isinstance(full.spans[0].manager, SlidingWindowManager)
             yield [evicting, full]
 
 
@@ -130,7 +129,7 @@ def long_session(chains: Sequence[Chain], tokens: int = 1200) -> Session:
 def test_logits_match_a_full_cache_with_more_branches_than_sequences(chains: list[Chain]) -> None:
     with closing(long_session(chains)) as session:
         span = chains[0].spans[0]
-        assert span._size.window_cells == WINDOW + ROLLBACK < span._cells
+        assert span.context.size.window_cells == WINDOW + ROLLBACK < span.context.size.cells
         for _ in range(3):
             session.draft(20)
         session.roll_back(200)
@@ -207,7 +206,7 @@ def test_a_rollback_beyond_the_kept_tokens_is_refused(chains: list[Chain]) -> No
         session.roll_back(400)
         with pytest.raises(PeerLost, match="window before token 200 has left the KV cache; open the session again"):
             session.append(1)
-        assert not span._worker.ended
+        assert not span.context.worker.ended
 
 
 def test_a_session_reserves_sliding_layers_only_up_to_its_window(chains: list[Chain]) -> None:

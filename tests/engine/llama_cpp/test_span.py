@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 
 from dsd_core.errors import OutOfCapacity, PeerLost, ProtocolError, UnsupportedModel
 from dsd_core.wire.hidden import DType, HiddenStates
-from dsd_engine.llama_cpp import span as span_module
-from dsd_engine.llama_cpp.span import INITIAL_CELLS, LlamaSpan
+from dsd_engine.llama_cpp.sizing.full_attention import INITIAL_CELLS
+from dsd_engine.llama_cpp.span import LlamaSpan
 from dsd_engine.model.interface import Output, SessionKvCache
 from dsd_engine.weights.gguf.span_file import SpanFile
 from tests.engine.llama_cpp.tiny_models import LAYERS, VOCABULARY, WIDTH, Chain, Frame, rows_of, write_model
@@ -86,8 +86,8 @@ def test_a_tree_gives_the_logits_of_its_branches_computed_separately(
     whole: Chain, sequences: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With two sequences, branches are evicted from the KV cache and recomputed."""
-    monkeypatch.setattr(span_module, "INITIAL_SEQUENCES", sequences)
-    whole.spans[0]._empty_cache(INITIAL_CELLS)
+    monkeypatch.setattr("dsd_engine.llama_cpp.kv_manager.full_attention.INITIAL_SEQUENCES", sequences)
+    whole.spans[0].resizer._allocate_empty()
     memories = whole.open()
     whole.compute(run_on(memories, 0, 3))
     [scores] = whole.compute(Frame(memories, TREE.nodes, TREE.parents, TREE.tokens))
@@ -121,7 +121,7 @@ def test_only_requested_rows_get_logits(whole: Chain) -> None:
 
 
 def test_the_environment_sets_the_thread_count(whole: Chain) -> None:
-    assert whole.spans[0]._threads == int(os.environ["OMP_NUM_THREADS"]) == 1
+    assert whole.spans[0].context.threads == int(os.environ["OMP_NUM_THREADS"]) == 1
 
 
 def test_a_long_prompt_takes_several_passes(whole: Chain, chain: Chain) -> None:
@@ -161,11 +161,11 @@ def test_the_kv_cache_grows_and_shrinks_with_reservations_without_changing_logit
     memories = whole.open()
     np.testing.assert_array_equal(*whole.compute(run_on(memories, 0, 30)), *chain.compute(run_on(steady, 0, 30)))
     others = [span.reserve(INITIAL_CELLS), span.reserve(3 * INITIAL_CELLS)]
-    assert span._cells >= 4 * INITIAL_CELLS + 200
+    assert span.context.size.cells >= 4 * INITIAL_CELLS + 200
     assert others[0].nbytes == span.kv_bytes(INITIAL_CELLS) == INITIAL_CELLS * 4 * 2 * 2 * 16 * 2
     np.testing.assert_array_equal(*whole.compute(run_on(memories, 30, 40)), *chain.compute(run_on(steady, 30, 40)))
     close([*memories, *others, *steady])
-    assert span._cells == INITIAL_CELLS
+    assert span.context.size.cells == INITIAL_CELLS
     assert [memory.nbytes for memory in others] == [0, 0]
 
 
@@ -213,7 +213,7 @@ def test_a_killed_worker_fails_its_sessions_and_new_sessions_work(llama: Path, w
     span = whole.spans[0]
     [memory] = whole.open()
     [before] = whole.compute(run_on([memory], 0, 9))
-    os.kill(span._worker.pid, signal.SIGKILL)
+    os.kill(span.context.worker.pid, signal.SIGKILL)
     with pytest.raises(PeerLost, match=r"llama\.cpp ended"):
         whole.compute(run_on([memory], 9, 10))
     assert memory.closed

@@ -166,8 +166,8 @@ def rows_of(frame: Frame, place: int, hidden: HiddenStates | None) -> TreeRows:
 
 def swap_out_prefixes(*spans: LlamaSpan) -> None:
     for span in spans:
-        for prefix in span._prefixes:
-            span._evict(prefix)
+        for prefix in span.pool.prefixes:
+            span.pool.evict(prefix)
 
 
 def sound(result: Output | DsdError) -> Output:

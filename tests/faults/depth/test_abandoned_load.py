@@ -88,7 +88,7 @@ def test_a_complete_load_keeps_its_worker_and_a_later_one_does_not_begin(node, t
     attempt, runtime = LoadAttempt(), node.current.plan.runtime
     span = attempt.run(lambda: runtime.load(range(2)))
     attempt.abandon()
-    assert not span._worker.ended
+    assert not span.context.worker.ended
     span.close()
     with pytest.raises(LoadAbandoned):
         attempt.run(lambda: runtime.load(range(2)))

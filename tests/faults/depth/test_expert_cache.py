@@ -110,7 +110,7 @@ def test_logits_are_those_of_static_placement_under_trees_and_rollbacks(machine,
             chain = [first, Recorded(last)]
             logit_errors(chain, whole, 9)
             chain_errors(chain, whole, 10)
-            assert family != "qwen35moe" or first.rollback_rows, "rejected drafts were rolled back"
+            assert family != "qwen35moe" or first.replayer.rollback_rows, "rejected drafts were rolled back"
             return np.concatenate(chain[1].logits), [counted(span) for span in (first, last) if span.expert_cache]
 
     with closing(source.runtime("cpu").load(WHOLE)) as whole:
@@ -185,7 +185,7 @@ def test_a_context_without_memory_for_the_cache_keeps_its_session_and_gets_the_c
         prefill(span, TEXT[:-1], memory=memory)
         nbytes = span.expert_cache.stats().nbytes
         span.expert_cache.enable(False)
-        with machine.card.filled(leaving=1), span._pass_limit.keeping(span.max_pass_rows):
+        with machine.card.filled(leaving=1), span.context.pass_limit.keeping(span.max_pass_rows):
             span.expert_cache.enable(True)
             assert counted(span).nbytes == 0
             at = np.array([len(TEXT) - 1])

@@ -105,7 +105,7 @@ def test_a_failed_copy_is_never_taken_for_a_saved_prefix(machine, tmp_path, patc
         compute_alone(span, rows_of(kv_cache := span.reserve(16), 0, 12))
         span.keep(kv_cache, range(1, 13))
         with pytest.raises(PeerLost, match=message):
-            span.swap_out(kv_cache)
+            span.pool.swap_out(kv_cache)
         assert kv_cache.closed
 
 
@@ -116,7 +116,7 @@ def test_a_card_that_has_disappeared_is_named_and_the_node_learns_that_it_cannot
             "listed = devices.devices_of\n"
             "devices.devices_of = lambda *given: [each for each in listed(*given) if each.kind == devices.CPU]"
         )
-        span._worker.end("the card has failed")
+        span.context.worker.end("the card has failed")
         assert span.failure is None
         with pytest.raises(UsageError, match="the GPU 'metal' has disappeared; check the card and its driver") as raised:
             span.reserve(16)

@@ -47,7 +47,7 @@ def many_threads(monkeypatch):
 
 
 def has_woken_threads(span):
-    return psutil.Process(span._worker.pid).num_threads() >= 6
+    return psutil.Process(span.context.worker.pid).num_threads() >= 6
 
 
 def hidden_states(span, hidden=None, taps=None):

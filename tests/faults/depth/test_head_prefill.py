@@ -35,4 +35,4 @@ def test_the_heads_compute_buffer_grows_with_the_context_as_planned(rig, name):
         machine.card.reset_counts()
         span.reserve(120_000)
         buffer = machine.card.counts().allocations[-1].nbytes
-        assert planned * span._cells < buffer < planned * span._cells + (64 << 20)
+        assert planned * span.context.size.cells < buffer < planned * span.context.size.cells + (64 << 20)

@@ -164,7 +164,7 @@ async def test_without_host_memory_for_a_swap_a_displaced_conversation_is_prefil
             first, second = Agent(client, 1), Agent(client, 2)
             await first.turn(10)
         with machine.card.filled():
-            most = node.engine.span._cells * 2 // 3
+            most = node.engine.span.context.size.cells * 2 // 3
             await first.turn(most)
             await second.turn(most)
             assert await first.turn(10) == 0, "swapped out and in"

@@ -35,9 +35,9 @@ def test_a_session_grows_to_the_cards_context_without_a_copy(rig, name, monkeypa
         assert plan.request_bytes(span, budget) >= span.kv_bytes(context)
         span.preallocate(budget)
         session = span.reserve(256)
-        allocated = span._size
+        allocated = span.context.size
         span.grow(session, context)
-        assert (session.capacity, span._size) == (context, allocated)
+        assert (session.capacity, span.context.size) == (context, allocated)
 
 
 @pytest.mark.parametrize("name", [DENSE, HYBRID])
@@ -47,7 +47,7 @@ async def test_a_conversation_that_outgrows_a_cache_which_cannot_be_copied_is_pr
         span, agent = node.engine.span, Agent(client, 1)
         with machine.card.filled(leaving=96 * MIB):  # A game keeps the first request from the planned KV cache.
             await agent.turn(1000)
-        cells = span._cells
+        cells = span.context.size.cells
         machine.set_ram(machine.card.host_bytes + MIB)
         if when == "in a later prompt":
             assert await agent.turn(cells) >= 1000
@@ -55,7 +55,7 @@ async def test_a_conversation_that_outgrows_a_cache_which_cannot_be_copied_is_pr
         else:
             result = await client.generate(text(cells - 600, 2), max_new_tokens=700)
             assert len(result.tokens) == 700
-        assert span._cells >= min(span.layout.tokens, MAX_PREALLOCATED_CELLS) > cells
+        assert span.context.size.cells >= min(span.layout.tokens, MAX_PREALLOCATED_CELLS) > cells
 
 
 async def test_two_answers_that_outgrow_it_together_both_arrive(rig, monkeypatch):
@@ -63,9 +63,9 @@ async def test_two_answers_that_outgrow_it_together_both_arrive(rig, monkeypatch
         with machine.card.filled(leaving=96 * MIB):
             await Agent(client, 1).turn(100)
         span = node.engine.span
-        monkeypatch.setattr(span, "_refusal", refusal := Mock(wraps=span._refusal))
+        monkeypatch.setattr(span.resizer, "_refusal", refusal := Mock(wraps=span.resizer._refusal))
         machine.set_ram(machine.card.host_bytes + MIB)
-        requests = (client.generate(text(span._cells // 2 - 600, seed), max_new_tokens=700) for seed in (2, 3))
+        requests = (client.generate(text(span.context.size.cells // 2 - 600, seed), max_new_tokens=700) for seed in (2, 3))
         assert [len(result.tokens) for result in await asyncio.gather(*requests)] == [700, 700]
         assert refusal.called
 
@@ -76,6 +76,6 @@ async def test_the_context_is_rebuilt_after_a_failed_pass_without_a_copy_that_wo
         await agent.turn(2000)
         await agent.turn(10)
         machine.set_ram(machine.card.host_bytes + MIB)
-        await node.engine.run(node.engine.span._clean)
+        await node.engine.run(node.engine.span.resizer.clean)
         machine.set_ram(GIB)
         assert await agent.turn(10) >= 2000

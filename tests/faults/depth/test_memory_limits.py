@@ -76,12 +76,12 @@ def test_a_hybrids_snapshots_leave_it_its_context_and_the_headroom(rig, gib, sna
     with machine.entered():
         runtime = Planned(rig.model("Qwen3.5-27B", 8), 4096).runtime()
         with closing(runtime.load(range(8))) as span:
-            span._can_roll_back, context = True, runtime.planner().context_tokens(span.layout)
+            span.context.can_roll_back, context = True, runtime.planner().context_tokens(span.layout)
             span.preallocate(span.kv_bytes(span.layout.tokens))
             session = span.reserve(300)
             machine.card.reset_counts()
             span.grow(session, context)
-            assert (span._size.snapshots, machine.card.counts().allocations) == (snapshots, [])
+            assert (span.context.size.snapshots, machine.card.counts().allocations) == (snapshots, [])
             assert machine.card.free_bytes >= headroom(machine.card.total_bytes) - ESTIMATE_ERROR
 
 
@@ -107,7 +107,7 @@ async def test_a_next_turn_near_the_planned_context_stays_on_the_gpus(rig, spec)
 def test_a_later_stage_of_a_hybrid_can_reserve_its_planned_cache_since_its_saved_inputs_lie_on_the_host(rig):
     with span_on(rig.machine(pc(5, ram_gib=60)), rig.model("Qwen3.5-27B", 12), range(4, 12), context=4096) as span:
         # Concurrent sessions may have the memory of the planned snapshots too.
-        cells = (span._planned_bytes(span.layout) - span.kv_bytes(0)) // span._file.position_bytes
+        cells = (span.resizer.sizing.planned_bytes(span.layout) - span.kv_bytes(0)) // span.context.file.position_bytes
         assert cells >= span.layout.tokens
         assert span.free_bytes() == pytest.approx(span.kv_bytes(cells), rel=0.01)
 

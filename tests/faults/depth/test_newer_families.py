@@ -46,7 +46,7 @@ def test_each_card_holds_what_was_planned(rig, tmp_path, caplog, case):
         card.set_time_scale(0)
     with span_on(machine, model, layers, CONTEXT) as span:
         layout, parts = span.layout, Planned(model).runtime().parts()
-        span._resize(CacheSize(layout.tokens, STATES_PER_SESSION))  # By itself, the cache would grow into spare memory.
+        span.resizer.rebuild(CacheSize(layout.tokens, STATES_PER_SESSION))  # By itself, the cache would grow into spare memory.
         with closing(span.reserve(CONTEXT)) as kv_cache:
             if span.starts:
                 compute_alone(span, chain_rows(kv_cache, [7] * 128, None))
@@ -71,6 +71,6 @@ def test_a_loop_stays_on_the_gpu_beside_layers_on_the_cpu(rig, tmp_path, caplog)
         with machine.entered(), closing(beside_cpu_layers(model.source, model.layers, 2)) as span:
             logits = prefill(span, range(40), 40)
         assert np.median(abs(logits - prefill(model.whole, range(40), 40)).max(axis=1)) < 0.02
-        on_gpu = sum(span._file.layer_weight_bytes)
+        on_gpu = sum(span.context.file.layer_weight_bytes)
     assert machine.card.counts().up.weights.nbytes == pytest.approx(on_gpu, rel=0.02)
     assert NO_FLASH_ATTENTION not in caplog.text

@@ -92,5 +92,5 @@ def test_a_macs_pass_that_asks_for_spare_memory_starts_no_program(rig):
         places = np.arange(8)
         assert compute_alone(span, TreeRows(cache, places + 1, places, places, (), places, None, (), Taps((1,)))).taps
         assert not started.exists()
-        span.send(AskFree())
+        span.context.send(AskFree())
         assert started.exists()

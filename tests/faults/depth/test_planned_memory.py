@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from dsd_engine.llama_cpp.kv_cache.occupancy import CacheSize
-from dsd_engine.llama_cpp.sliding_window import BRANCH_SEQUENCES
+from dsd_engine.llama_cpp.sizing.sliding_window import BRANCH_SEQUENCES
 from dsd_engine.model.interface import TreeRows, compute_alone
 from dsd_node.placement.serving_plan import plan_runtime
 from dsd_node.sizing import Sizing
@@ -61,32 +61,32 @@ def cached(span):
 
 
 def test_a_hybrid_advertises_and_allocates_its_layout_from_the_first_request_on(hybrid):
-    assert hybrid.rollback_rows == hybrid.layout.snapshots
+    assert hybrid.replayer.rollback_rows == hybrid.layout.snapshots
     session = prefilled(hybrid)
-    assert (hybrid._size, hybrid.rollback_rows) == (planned_size(hybrid), hybrid.layout.snapshots)
+    assert (hybrid.context.size, hybrid.replayer.rollback_rows) == (planned_size(hybrid), hybrid.layout.snapshots)
     hybrid.grow(session, hybrid.layout.tokens)
-    assert hybrid._size == planned_size(hybrid)
+    assert hybrid.context.size == planned_size(hybrid)
 
 
 def test_a_cached_conversation_moves_to_host_memory_and_takes_no_snapshots(hybrid):
     agent, title = cached(hybrid), cached(hybrid)
-    assert (hybrid.is_resident(agent), agent.closed, hybrid._size) == (False, False, planned_size(hybrid))
+    assert (hybrid.is_resident(agent), agent.closed, hybrid.context.size) == (False, False, planned_size(hybrid))
     hybrid.resume(agent, PROMPT_TOKENS, hybrid.layout.tokens)
-    assert (hybrid.is_resident(title), title.closed, hybrid._size) == (False, False, planned_size(hybrid))
+    assert (hybrid.is_resident(title), title.closed, hybrid.context.size) == (False, False, planned_size(hybrid))
 
 
 @pytest.mark.parametrize("survives", [False, True], ids=["a new session", "the last of them"])
 def test_the_snapshots_that_concurrent_sessions_have_taken_return(hybrid, survives):
     first, *others = (prefilled(hybrid, hybrid.layout.tokens // 4) for _ in range(3))
-    assert hybrid.rollback_rows == hybrid._size.snapshots < hybrid.layout.snapshots
+    assert hybrid.replayer.rollback_rows == hybrid.context.size.snapshots < hybrid.layout.snapshots
     for session in others if survives else [first, *others]:
         hybrid.keep(session, range(1, PROMPT_TOKENS + 1))
     if survives:
         hybrid.grow(first, first.capacity + 256)
     else:
-        assert hybrid.rollback_rows == hybrid.layout.snapshots
+        assert hybrid.replayer.rollback_rows == hybrid.layout.snapshots
         hybrid.resume(first, PROMPT_TOKENS, 2 * PROMPT_TOKENS)
-    assert hybrid._size == planned_size(hybrid)
+    assert hybrid.context.size == planned_size(hybrid)
     assert not any(session.closed for session in others)
 
 
@@ -94,11 +94,11 @@ def test_no_prefix_is_evicted_for_snapshots_that_the_memory_limit_would_refuse(h
     sessions = [prefilled(hybrid, hybrid.layout.tokens // 4) for _ in range(3)]
     for session in sessions:
         hybrid.keep(session, range(1, PROMPT_TOKENS + 1))
-    crowded = hybrid._size
+    crowded = hybrid.context.size
     assert crowded.snapshots < hybrid.layout.snapshots
-    hybrid._options = replace(hybrid._options, budget=hybrid.weight_bytes + hybrid._file.state_bytes)
+    hybrid.context.options = replace(hybrid.context.options, budget=hybrid.weight_bytes + hybrid.context.file.state_bytes)
     hybrid.resume(sessions[0], PROMPT_TOKENS, 2 * PROMPT_TOKENS)
-    assert hybrid._size == crowded
+    assert hybrid.context.size == crowded
     assert all(map(hybrid.is_resident, sessions))
 
 
@@ -108,16 +108,16 @@ def test_a_copy_that_outgrows_the_planned_cells_beside_its_source_keeps_the_snap
     with stage(rig, HYBRID, 4) as (span, context):
         assert span.layout.sessions > 1
         span.copy(cached(span), range(1, PROMPT_TOKENS + 1), context)
-        assert span._size.snapshots == span.layout.snapshots
+        assert span.context.size.snapshots == span.layout.snapshots
 
 
 def test_cached_conversations_leave_a_sliding_window_session_its_branches_and_its_context(rig):
     with stage(rig, SLIDING, 5.0) as (span, context):
         prefixes = [cached(span) for _ in range(8)]
         session = prefilled(span)
-        assert span._sequences.usable - 1 - len(span._kv_caches) >= BRANCH_SEQUENCES
+        assert span.manager.sequences.usable - 1 - len(span.pool.resident) >= BRANCH_SEQUENCES
         span.grow(session, context)
-        assert span._sequences.usable - 1 - len(span._kv_caches) >= BRANCH_SEQUENCES
+        assert span.manager.sequences.usable - 1 - len(span.pool.resident) >= BRANCH_SEQUENCES
         assert not any(prefix.closed for prefix in prefixes)
 
 
@@ -135,8 +135,8 @@ def test_a_request_regains_the_snapshots_that_an_overlapping_ones_cells_have_tak
         pytest.skip(NOT_APPLICABLE + "only llama.cpp 1.0 rolls a hybrid back")
     with stage(rig, HYBRID, 4) as (span, context):
         longer, survivor = span.reserve(context), prefilled(span, 7000)
-        assert span.rollback_rows < span.layout.snapshots
-        assert span._size.sequences <= span.layout.sequences
+        assert span.replayer.rollback_rows < span.layout.snapshots
+        assert span.context.size.sequences <= span.layout.sequences
         longer.close()
         span.grow(survivor, survivor.capacity + 256)
-        assert (span._size, survivor.closed) == (planned_size(span), False)
+        assert (span.context.size, survivor.closed) == (planned_size(span), False)

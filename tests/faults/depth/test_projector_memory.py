@@ -64,7 +64,7 @@ def test_the_first_request_takes_the_projectors_memory_for_the_whole_kv_cache(ri
             span.preallocate(ALL_MEMORY)
             before()
             sessions.enter_context(closing(span.reserve(300)))
-            cells, free = span._cells, card.free_bytes
+            cells, free = span.context.size.cells, card.free_bytes
             projector.load()
             assert free - card.free_bytes < 400 * MIB, "the card is full, so it gets no weights"
             projector.unload()

@@ -19,7 +19,7 @@ def test_a_load_reports_its_progress_and_the_restart_of_its_worker_does_not(rig,
         runtime = model.runtime()
         span = start._load(ServingPlan(model.source, runtime, runtime.size(512), 1 << 40), range(8), status)
         events = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
-        span._worker.end("the test kills it")
+        span.context.worker.end("the test kills it")
         span.reserve(10)
         span.close()
     read = [event["loaded_bytes"] / event["total_bytes"] for event in events if event["event"] == "reading"]

@@ -33,7 +33,7 @@ def test_a_swap_between_the_cells_of_another_session_changes_neither(rig, tmp_pa
                 append(span, sessions, step, (3, 2))
             span.keep(sessions[0], range(1, 301))
             machine.card.reset_counts()
-            assert not is_swapped or span.swap_out(sessions[0])
+            assert not is_swapped or span.pool.swap_out(sessions[0])
             span.resume(sessions[0], 300, 400)
             logits.append(append(span, sessions, 100, (3, 2)))
             assert machine.card.counts().up.kv.count == 2 * LAYERS * is_swapped
@@ -52,7 +52,7 @@ def test_scattered_cells_take_as_few_copies_as_neighbouring_ones(rig, name):
             append(span, (long, other), step, (rows, 1))
         span.keep(long, range(1, steps * rows + 1))
         machine.card.reset_counts()
-        assert span.swap_out(long)
+        assert span.pool.swap_out(long)
         down = machine.card.counts().down.kv
         span.resume(long, steps * rows, (steps + 1) * rows)
         append(span, (long, other), steps, (rows, 1))

@@ -13,7 +13,7 @@ from dsd_engine.llama_cpp.native.devices import GPU, INTEGRATED, Device
 from dsd_engine.llama_cpp.native.other_processes import FULL_CARD_BYTES
 from dsd_engine.llama_cpp.planning.offload import Offload
 from dsd_engine.llama_cpp.recurrent.checkpoints import PROMPT_TAIL
-from dsd_engine.llama_cpp.span import INITIAL_CELLS
+from dsd_engine.llama_cpp.sizing.full_attention import INITIAL_CELLS
 from dsd_engine.llama_cpp.worker import gpu_memory
 from dsd_engine.model import host_memory
 from testbed.emulation.virtual_gpu.card import GIB, MIB, CardSpec
@@ -56,9 +56,9 @@ def test_a_macs_first_request_takes_only_available_memory_and_the_planned_contex
         span.preallocate(ALL_MEMORY)
         span.reserve(300).close()
         first = used_bytes(machine.card)
-        print(f"{loaded / GIB:.2f} GiB when loaded, {first / GIB:.2f} after the first request, with {span._cells} cells")
+        print(f"{loaded / GIB:.2f} GiB when loaded, {first / GIB:.2f} after a request, with {span.context.size.cells} cells")
         assert first - loaded <= max(available, 64 * MIB)
-        assert (span._cells > span.layout.tokens - CELL_STEP) == (free_gib == 16)
+        assert (span.context.size.cells > span.layout.tokens - CELL_STEP) == (free_gib == 16)
         context = int(span.layout.tokens * REQUEST_SHARE)
         assert context > 30_000
         span.reserve(context)
@@ -73,10 +73,10 @@ async def test_on_a_full_mac_a_conversation_grows_in_few_steps_and_is_never_pref
         for _ in range(20):
             assert await agent.turn(1000) <= PROMPT_TAIL * (name == HYBRID)
             await chat.turn(10)
-            needed = replace(span._size, cells=len(agent.prompt))  # A hybrid's states count too.
-            assert span._cache_bytes(span._size) < 2 * span._cache_bytes(needed)
-            assert span._size.snapshots == span.layout.snapshots
-            sizes.add(span._size)
+            needed = replace(span.context.size, cells=len(agent.prompt))  # A hybrid's states count too.
+            assert span.resizer.sizing.cache_bytes(span.context.size) < 2 * span.resizer.sizing.cache_bytes(needed)
+            assert span.context.size.snapshots == span.layout.snapshots
+            sizes.add(span.context.size)
         assert 1 < len(sizes) <= 6
 
 
@@ -84,7 +84,7 @@ async def test_on_a_full_mac_finished_conversations_do_not_enlarge_the_cache(rig
     async with serving(rig, DENSE, replace(mac(32), ram_gib=1)) as (_, node, client):
         for seed in range(1, 6):
             await Agent(client, seed).turn(5000)
-        assert node.engine.span._cells < 10_000
+        assert node.engine.span.context.size.cells < 10_000
 
 
 @DRIVERS
@@ -107,11 +107,11 @@ def test_a_cache_that_is_allocated_beside_a_starting_game_takes_what_is_left(rig
     machine = rig.machine(MachineSpec((CardSpec(16, spills=spills),)))
     card, left = machine.card, full_at(spills) + 800 * MIB
     with span_on(machine, rig.model(name, layers=4), range(4)) as span, ExitStack() as game:
-        before_first_call(monkeypatch, span, "_rebuild", lambda: game.enter_context(card.filled(leaving=left)))
+        before_first_call(monkeypatch, span.resizer, "rebuild", lambda: game.enter_context(card.filled(leaving=left)))
         span.preallocate(ALL_MEMORY)
         span.reserve(300)
-        print(f"{span._cells} of {span._planned_cells} cells")
-        assert INITIAL_CELLS < span._cells < span._planned_cells
+        print(f"{span.context.size.cells} of {span.resizer._planned_cells} cells")
+        assert INITIAL_CELLS < span.context.size.cells < span.resizer._planned_cells
         assert (card.free_bytes > full_at(spills), span.max_pass_rows) == (True, span.layout.pass_rows)
 
 
@@ -121,7 +121,7 @@ def test_a_growing_cache_is_refused_beside_a_starting_game_and_keeps_its_session
     card = machine.card
     with span_on(machine, rig.model(DENSE, layers=4), range(4)) as span, ExitStack() as game:
         session = span.reserve(300)
-        before_first_call(monkeypatch, span, "_rebuild", lambda: game.enter_context(card.filled(leaving=MIB)))
+        before_first_call(monkeypatch, span.resizer, "rebuild", lambda: game.enter_context(card.filled(leaving=MIB)))
         with pytest.raises(OutOfCapacity, match="no memory for a KV cache") as refusal:
             span.reserve(200_000)
         assert ("spill" in str(refusal.value), card.free_bytes, session.closed) == (spills, MIB, False)
@@ -132,7 +132,7 @@ def test_a_growing_cache_is_refused_beside_a_starting_game_and_keeps_its_session
 def test_a_full_card_is_no_reason_to_refuse_a_cache_of_the_same_size(rig, spills):
     machine = rig.machine(MachineSpec((CardSpec(16, spills=spills),)))
     with span_on(machine, rig.model(DENSE, layers=4), range(4)) as span, machine.card.filled():
-        span._clean()
+        span.resizer.clean()
         assert (machine.card.free_bytes, span.max_pass_rows) == (0, span.layout.pass_rows)
 
 

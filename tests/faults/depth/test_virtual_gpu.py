@@ -76,6 +76,6 @@ async def test_hollow_drafts_are_accepted(rig, new_swarm, name, role):
 @pytest.mark.parametrize("layers", [range(4), range(4, 8), range(8, 12)], ids=["first", "middle", "last"])
 def test_a_hybrid_passes_the_self_test_of_rollback(rig, layers):
     with span_on(rig.machine(pc(24)), rig.model("Qwen3.5-27B-MTP", layers=12), layers) as span:
-        if not span._worker.quirks.rolls_back_states:
+        if not span.context.worker.quirks.rolls_back_states:
             pytest.skip(NOT_APPLICABLE + "this release of llama.cpp has no snapshots")
-        assert span.rollback_rows == MAX_SNAPSHOTS
+        assert span.replayer.rollback_rows == MAX_SNAPSHOTS

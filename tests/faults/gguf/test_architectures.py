@@ -61,7 +61,7 @@ def test_deterministic_is_refused_where_compaction_breaks_the_cache(family: str,
 def test_sliding_layers_that_evict_give_the_same_logits(family: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Session, "share", 0.98)
     with evicting_and_full(write(family, tmp_path / "model.gguf")) as pair, closing(long_session(pair, 900)) as session:
-        assert pair[0].spans[0]._size.window_cells < 300
+        assert pair[0].spans[0].context.size.window_cells < 300
         for _ in range(4):
             session.draft(40)
             session.roll_back(100)

@@ -111,7 +111,7 @@ def compute(span, rows, taps=None):
 
 def peak_bytes(span, rows, taps):
     """Return the worker's peak resident memory during a frame."""
-    process = Path(f"/proc/{span._worker.pid}")
+    process = Path(f"/proc/{span.context.worker.pid}")
     (process / "clear_refs").write_text("5")  # resets the peak
     compute(span, rows, taps)
     return 1024 * int(re.search(r"VmHWM:\s*(\d+)", (process / "status").read_text())[1])

@@ -29,7 +29,7 @@ def test_synthetic_passes_leave_out_the_time_that_another_program_had_the_core(t
     chain = Chain(tiny_models.write("qwen3", tmp_path / "model.gguf"))
     with closing(chain), spawn([sys.executable, "-c", "while True: pass"]) as busy:
         (span,) = chain.spans
-        for pid in (busy.pid, span._worker.pid):
+        for pid in (busy.pid, span.context.worker.pid):
             os.sched_setaffinity(pid, {min(os.sched_getaffinity(0))})
         before = core_times(span)
         reported = sum(synthetic_pass.time_synthetic_pass(span, ROWS) for _ in range(PASSES))

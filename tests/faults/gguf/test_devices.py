@@ -19,7 +19,7 @@ from dsd_client.swarm.client import SwarmClient
 from dsd_core.errors import PeerLost, UsageError
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
 from dsd_engine.llama_cpp.native.devices import CPU
-from dsd_engine.llama_cpp.span import LlamaSpan
+from dsd_engine.llama_cpp.sizing.full_attention import INITIAL_SEQUENCES, MIN_SEQUENCES_PER_SESSION
 from tests.conftest import Reference
 from tests.faults.gguf.test_smollm2 import LAYERS, MODEL, MODES, SAMPLINGS, reference_of
 from tests.swarm_client import swarm_client
@@ -85,7 +85,7 @@ async def test_a_cached_prefix_is_restored_after_another_clients_requests(swarm:
     async with swarm_client(swarm.joins, MODEL, "ngram") as client, swarm_client(swarm.joins, MODEL, "ngram") as other:
         first = await answer(client, SAMPLINGS[0])
         longer = STORY + first.text
-        for number in range(LlamaSpan._max_resident):
+        for number in range(INITIAL_SEQUENCES // MIN_SEQUENCES_PER_SESSION):
             await other.generate(f"{number}. {longer} {longer}", max_new_tokens=1, caller="meanwhile")
         again = await answer(client, SAMPLINGS[0], longer, logprobs=2)
         assert again.stats.cached_tokens > again.stats.prompt_tokens // 2

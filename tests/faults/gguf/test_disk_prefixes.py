@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from dsd_core.system.tasks import cancel_all
+from dsd_engine.llama_cpp.context import LlamaContext
 from dsd_engine.llama_cpp.native import library
-from dsd_engine.llama_cpp.recurrent import sizing
-from dsd_engine.llama_cpp.span import LlamaSpan
+from dsd_engine.llama_cpp.sizing import recurrent as sizing
 from dsd_node.stage.calibration import calibrate
 from dsd_node.stage.disk import cache
 from tests.engine.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
@@ -26,13 +26,13 @@ TEXT = np.random.default_rng(0).integers(32, 127, 720).tolist()
 @pytest.fixture
 def positions(monkeypatch):
     """The position of every row that is computed."""
-    positions, run = [], LlamaSpan._run
+    positions, run = [], LlamaContext.run
 
-    def recorded(span, planned, frames):
+    def recorded(context, planned, frames):
         positions.extend(row.position for row in planned.rows)
-        run(span, planned, frames)
+        run(context, planned, frames)
 
-    monkeypatch.setattr(LlamaSpan, "_run", recorded)
+    monkeypatch.setattr(LlamaContext, "run", recorded)
     return positions
 
 
@@ -65,7 +65,7 @@ async def test_a_prefix_on_disk_survives_a_change_of_sequences_and_snapshots(fam
             async with machines.running() as client:
                 positions.clear()
                 result = await client.generate(TEXT[:tokens], max_new_tokens=4, logprobs=1)
-                sizes = [node.engine.span._size for node in machines.swarm.nodes]
+                sizes = [node.engine.span.context.size for node in machines.swarm.nodes]
                 assert {(size.sequences, size.snapshots) for size in sizes} == {(sequences, snapshots)}
                 assert (result.stats.cached_tokens, min(positions)) == (cached, cached)
             assert np.median(model.log_prob_errors(TEXT[:tokens], result)) < 0.02
@@ -102,18 +102,18 @@ async def test_a_hybrid_keeps_the_part_of_a_prefill_before_a_power_cut(family, t
 
 async def power_cut_in_a_prefill(machines, prompt, monkeypatch):
     """Return the machines as they are once 200 tokens of a prefill have been written. One slow pass follows the other."""
-    run = LlamaSpan._run
+    run = LlamaContext.run
 
-    def slow(span, planned, frames):
+    def slow(context, planned, frames):
         time.sleep(0.4 * bool(planned.rows))
-        run(span, planned, frames)
+        run(context, planned, frames)
 
     async with machines.running() as client:
         with monkeypatch.context() as patch:
             patch.setattr(cache, "SAVE_AFTER_SECONDS", 1.0)
             patch.setattr(cache, "MIN_PREFILL_TOKENS", 64)
             patch.setattr("dsd_node.stage.scheduler.prefill_budget", lambda *_, **__: 50)
-            patch.setattr(LlamaSpan, "_run", slow)
+            patch.setattr(LlamaContext, "run", slow)
             answer = asyncio.create_task(client.generate(prompt, max_new_tokens=1))
             await machines.until_saved(200)
             restarted = machines.after_a_power_cut()

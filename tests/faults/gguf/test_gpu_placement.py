@@ -44,13 +44,13 @@ def test_random_trees_give_the_cpus_logits(
     if len(gpus) < count:
         pytest.skip(f"not applicable: llama.cpp finds {len(gpus)} GPU")
     with tiny_hybrid(family, tmp_path) as model, ExitStack() as stack:
-        if model.source.cutter.is_recurrent and model.whole._worker.quirks.is_early:
+        if model.source.cutter.is_recurrent and model.whole.context.worker.quirks.is_early:
             with pytest.raises(UsageError, match="cannot serve hybrids on a GPU"):
                 model.source.runtime(gpus[0])
             pytest.skip("not applicable: this release is refused for hybrids on a GPU")
         runtime = model.source.runtime(",".join(gpus[:count])).with_memory(options)
         chain = [stack.enter_context(closing(runtime.load(layers))) for layers in model.halves]
-        assert [len(span._offload.request()["tensor_split"]) for span in chain] == [count, count]
+        assert [len(span.context.offload.request()["tensor_split"]) for span in chain] == [count, count]
         errors = logit_errors(chain, model.whole, rounds=9)
     print(f"{len(errors)} rows, median error {np.median(errors):.4f}, largest {errors.max():.4f}")
     assert np.quantile(errors, 0.9) < ROUNDING  # rounding can flip the choice of an expert

@@ -63,7 +63,7 @@ def test_only_so_many_shapes_keep_their_graphs(spans, shapes, is_replayed):  # n
 
 def test_the_keys_outlast_a_resize_and_a_restart_of_the_worker(spans):  # noqa: F811
     with spans("qwen35") as (card, gpu, cpu):
-        gpu._worker.end("a test has ended it")
+        gpu.context.worker.end("a test has ended it")
         gpu.reserve(1).close()
         gpu.preallocate(1 << 24)
         assert replays_in_turns(card, gpu, cpu)[-1]

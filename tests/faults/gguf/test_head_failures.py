@@ -36,7 +36,7 @@ async def test_the_answer_goes_on_unchanged(new_swarm, tmp_path, monkeypatch, fa
     monkeypatch.setattr(Lane, "frame", lambda *given, **named: frame(*given, **named | {"defers_drafts": defers_drafts}))
     with headed_model("mtp-qwen35", tmp_path) as model:
         await new_swarm.start(model, range(SPANS[-1].start))
-        workers = [(await new_swarm.start(model, SPANS[-1], head=True)).engine.span._worker for _ in range(2)]
+        workers = [(await new_swarm.start(model, SPANS[-1], head=True)).engine.span.context.worker for _ in range(2)]
         try:
             async with swarm_client(new_swarm.addresses, str(model), audit=None) as client:
                 plain = await client.generate(TEXT[:10], max_new_tokens=30, speculation="off")

@@ -114,4 +114,4 @@ async def test_sessions_beyond_the_state_memory_are_answered_exactly_or_refused(
     assert len(answered) >= 2
     for prompt, result in answered:
         hybrid.assert_greedy(prompt, result.token_ids)
-    assert not node.engine.span._worker.ended
+    assert not node.engine.span.context.worker.ended

@@ -14,7 +14,7 @@ from tests.engine.llama_cpp.recurrent.tiny_hybrid import tiny_hybrid
 @pytest.mark.parametrize("family", ["gemma4-e2b", "qwen4exp"])
 def test_a_table_that_is_mapped_instead_of_loaded_gives_the_same_logits(family, tmp_path, monkeypatch):
     def maps_weights(span):
-        return any(area.path.endswith(".gguf") for area in psutil.Process(span._worker._process.pid).memory_maps())
+        return any(area.path.endswith(".gguf") for area in psutil.Process(span.context.worker._process.pid).memory_maps())
 
     with tiny_hybrid(family, tmp_path) as model:
         expected = run_spans(model.runtime(), model.halves)

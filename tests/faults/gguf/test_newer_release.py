@@ -123,13 +123,16 @@ async def test_a_swarm_answers_two_turns_like_the_whole_model(model):
 
 
 def test_a_full_cache_has_cells_for_the_sliding_windows_of_restored_checkpoints(tmp_path):
-    with tiny_hybrid("inkling2-long", tmp_path) as model, closing(model.whole.reserve(model.whole._cells)) as session:
+    with (
+        tiny_hybrid("inkling2-long", tmp_path) as model,
+        closing(model.whole.reserve(model.whole.context.size.cells)) as session,
+    ):
         span, capacity = model.whole, session.capacity
         prefill(span, [1] * (length := capacity - 20), memory=session)
         span.keep(session, range(1, length + 1))
         saved = [state.length for state in session.branches.states]
         assert sum(saved) > capacity
-        span.swap_out(session)
+        span.pool.swap_out(session)
         span.resume(session, length, capacity)
         assert [state.length for state in session.branches.states] == saved
 
@@ -164,7 +167,7 @@ def test_the_planned_memory_is_what_llama_cpp_allocates(model):
     parts = model.runtime(options=ALL_TOKENS).parts()
     tokens, rows = 8192, 512 if model.source.cutter.family.shares_cells else max(LARGE_PASS_ROWS)
     allocated = allocated_buffers(model.source, tokens, rows)
-    of_states = STATES_PER_SESSION * model.whole._window if model.source.cutter.is_recurrent else 0
+    of_states = STATES_PER_SESSION * model.whole.context.window if model.source.cutter.is_recurrent else 0
     planned = sum(parts.cache_bytes(layer, tokens - of_states, 1) for layer in parts.layers)
     further_checkpoints = reserved_states(is_in_host=True) - STATES_PER_SESSION  # They lie outside llama.cpp's buffers.
     planned -= further_checkpoints * sum(model.source.cutter.state_bytes[: len(parts.layers)])

@@ -37,7 +37,7 @@ def test_the_depth_that_aborts_runs_like_its_halves_without_rotation(runtime):
 def test_only_spans_that_would_abort_lose_the_rotation_and_keep_their_disk_cache_apart(runtime):
     for depth, rotates in ((24, True), (40, False)):
         with closing(runtime.with_memory(QUANTISED).load(range(depth))) as span:
-            assert span._options.rotates_kv == rotates
+            assert span.context.options.rotates_kv == rotates
             assert ("unrotated" not in span.open_archive().layout) == rotates
 
 

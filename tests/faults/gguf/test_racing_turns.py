@@ -9,8 +9,7 @@ import pytest
 
 from dsd_client.swarm.session import prefix_lookup
 from dsd_core.system.tasks import cancel_all
-from dsd_engine.llama_cpp import shared_cache
-from dsd_engine.llama_cpp.span import LlamaSpan
+from dsd_engine.llama_cpp.sizing.full_attention import Sizing
 from dsd_engine.weights.gguf import span_files
 from dsd_node.limits.quotas import Limits
 from dsd_node.stage import kv_allocator
@@ -29,12 +28,12 @@ AGENTS, TURNS, MAX_HISTORY = 4, 8, 400
 @pytest.fixture(params=["llama", "gemma3", "qwen35"])
 def model(request, tmp_path, monkeypatch):
     monkeypatch.setattr(span_files, "root", lambda: tmp_path)
-    monkeypatch.setattr(shared_cache, "MAX_PIECE_TOKENS", 128)
+    monkeypatch.setattr("dsd_engine.llama_cpp.kv_manager.full_attention.MAX_PIECE_TOKENS", 128)
     monkeypatch.setattr(prefix_lookup, "CACHE_LOOKUP_MIN_TOKENS", 100)
     monkeypatch.setattr(kv_allocator, "LONG_PREFIX_TOKENS", 100)
     monkeypatch.setattr(cache, "SAVE_AFTER_SECONDS", 0.05)
-    monkeypatch.setattr("dsd_engine.llama_cpp.span.INITIAL_CELLS", 512)
-    monkeypatch.setattr(LlamaSpan, "_may_grow_for", lambda *_: False)  # Prefixes are swapped out instead.
+    monkeypatch.setattr("dsd_engine.llama_cpp.sizing.full_attention.INITIAL_CELLS", 512)
+    monkeypatch.setattr(Sizing, "may_grow_for", lambda *_: False)  # Prefixes are swapped out instead.
     model = TinyHybrid(write(request.param, tmp_path / "tiny.gguf", chat=True))
     with closing(model.whole):
         yield model
@@ -64,7 +63,7 @@ async def test_racing_turns_match_a_cold_prefill_and_leak_no_kv_cache(model, see
             disk_cache=(tmp_path / str(sessions), 1 << 30),
         )
     ticks = [asyncio.create_task(node.service.sessions.close_idle(every=0.05)) for node in new_swarm.nodes]
-    workers = [node.engine.span._worker for node in new_swarm.nodes]
+    workers = [node.engine.span.context.worker for node in new_swarm.nodes]
     try:
         async with swarm_client(new_swarm.addresses, str(model), "ngram", data_dir=tmp_path / "client") as client:
             await asyncio.gather(*(agent(client, random.Random(AGENTS * seed + each)) for each in range(AGENTS)))
@@ -75,6 +74,6 @@ async def test_racing_turns_match_a_cold_prefill_and_leak_no_kv_cache(model, see
     assert not any(worker.ended for worker in workers)
     for node in new_swarm.nodes:
         await node.service._kv_allocator.close()
-        assert node.engine.span._kv_caches == node.engine.span._stored == []
+        assert node.engine.span.pool.resident == node.engine.span.pool.stored == []
     assert max(np.median(model.log_prob_errors(*answer)) for answer in answers) < 0.02
     assert sum(result.stats.cached_tokens > 0 for _, result in answers) > len(answers) / 2

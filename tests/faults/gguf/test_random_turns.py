@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 from dsd_core.errors import OutOfCapacity
-from dsd_engine.llama_cpp import shared_cache, sliding_window
 from dsd_engine.model.memory_options import MemoryOptions
 from dsd_engine.model.swapping import usable_length
 from tests.engine.llama_cpp.tiny_models import Chain, Frame, write_model
@@ -43,10 +42,10 @@ class Turn:
 def chains(request, tmp_path_factory):
     model = MODELS[request.param](tmp_path_factory.mktemp("turns") / "tiny.gguf")
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
-        patch.setattr(sliding_window, "MAX_ROLLBACK_TOKENS", 256)
-        patch.setattr(sliding_window, "EVICTION_TOKENS", 16)
-        patch.setattr(shared_cache, "MAX_PIECE_TOKENS", 128)
-        patch.setattr("dsd_engine.llama_cpp.span.INITIAL_CELLS", 512)
+        patch.setattr("dsd_engine.llama_cpp.sizing.sliding_window.MAX_ROLLBACK_TOKENS", 256)
+        patch.setattr("dsd_engine.llama_cpp.kv_manager.sliding_window.EVICTION_TOKENS", 16)
+        patch.setattr("dsd_engine.llama_cpp.kv_manager.full_attention.MAX_PIECE_TOKENS", 128)
+        patch.setattr("dsd_engine.llama_cpp.sizing.full_attention.INITIAL_CELLS", 512)
         cold = stack.enter_context(closing(Chain(model, options=MemoryOptions(swa_full=True, pass_rows=128))))
         options = MemoryOptions(cache_limit=3 * cold.spans[0].kv_bytes(MAX_TOKENS), pass_rows=128)
         small = stack.enter_context(closing(Chain(model, options=options)))
@@ -58,7 +57,7 @@ def chains(request, tmp_path_factory):
 def test_interleaved_turns_give_the_logits_of_a_cold_prefill(chains, seed):
     (small, cold), random, turns, compared = chains, np.random.default_rng(seed), [], 0
     [span] = small.spans
-    span._planned_cells = seed % 2 * 1536  # as on a GPU
+    span.resizer._planned_cells = seed % 2 * 1536  # as on a GPU
 
     def start_from(source):
         length = max(1, random.choice([len(source.text), source.prompt_tokens]) - int(random.choice([0, 3, 60, 300])))
@@ -100,7 +99,7 @@ def test_interleaved_turns_give_the_logits_of_a_cold_prefill(chains, seed):
                     (expected := Turn(cold, kv_cache)).append(turn.text)
                 assert abs(turn.logits - expected.logits).max() < 0.05 * expected.logits.std()
                 compared += 1
-            assert not span._worker.ended
+            assert not span.context.worker.ended
     finally:
         for turn in turns:
             turn.kv_cache.close()

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 from dsd_core.errors import OutOfCapacity
+from dsd_engine.llama_cpp.context import LlamaContext
 from dsd_engine.llama_cpp.ipc.messages import RollbackRefused
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
 from dsd_engine.llama_cpp.native import library
 from dsd_engine.llama_cpp.recurrent.pool import SequencePool
-from dsd_engine.llama_cpp.recurrent.span import RecurrentSpan
 from dsd_engine.model.interface import TreeRows, compute_alone
 from dsd_engine.weights.gguf.families import FAMILIES
 from dsd_engine.weights.gguf.recurrent import MAX_SNAPSHOTS
@@ -40,7 +40,7 @@ def on_1_0(monkeypatch):
 @pytest.fixture
 def rollbacks(monkeypatch):
     """The results of all rollbacks that spans ask llama.cpp for."""
-    results, trim, on_pass, run = [], SequencePool.trim, SequencePool.on_pass, RecurrentSpan._run
+    results, trim, on_pass, run = [], SequencePool.trim, SequencePool.on_pass, LlamaContext.run
 
     def note(*states):
         results.extend(True for state in states if state.excess)
@@ -54,7 +54,7 @@ def rollbacks(monkeypatch):
 
     monkeypatch.setattr(SequencePool, "trim", lambda pool, state: note(state) or trim(pool, state))
     monkeypatch.setattr(SequencePool, "on_pass", lambda pool, states: note(*states) or on_pass(pool, states))
-    monkeypatch.setattr(RecurrentSpan, "_run", watched_run)
+    monkeypatch.setattr(LlamaContext, "run", watched_run)
     return results
 
 
@@ -175,10 +175,10 @@ def test_a_device_whose_snapshots_are_wrong_falls_back_to_replays(is_broken, tmp
     with tiny_hybrid("qwen35", tmp_path) as model, model.chain() as chain:
         for span in chain:
             span.check_snapshots()
-            assert span.rollback_rows == (0 if is_broken else MAX_SNAPSHOTS)
-            span._worker.close()
+            assert span.replayer.rollback_rows == (0 if is_broken else MAX_SNAPSHOTS)
+            span.context.worker.close()
             span.reserve(10).close()
-            assert span.rollback_rows == (0 if is_broken else MAX_SNAPSHOTS), "a new worker has the same kernels"
+            assert span.replayer.rollback_rows == (0 if is_broken else MAX_SNAPSHOTS), "a new worker has the same kernels"
     assert rollbacks == [True] * len(chain)
 
 
@@ -204,7 +204,7 @@ def test_all_sessions_go_on_after_a_shared_pass_has_failed(has_snapshots, tmp_pa
         for session in range(3):
             for start in (20, 21, 22):
                 compute_alone(span, frame(session, start, start + 1))
-        cells = span._sequences.pool._cells.of_sequence
+        cells = span.manager.sequences.pool._cells.of_sequence
         first, _, last = sorted(range(3), key=lambda session: cells[sessions[session].branches.anchor.sequence])
 
         fail_next_pass()

@@ -165,7 +165,7 @@ async def test_stages_keep_the_same_few_checkpoints_whatever_a_client_names(hybr
             await client.generate(prompt, max_new_tokens=ANSWER, boundaries=boundaries)
             await eventually(lambda: all(node.sessions == 0 for node in machines.swarm.nodes))
             spans = (node.engine.span for node in machines.swarm.nodes)
-            one, other = ([state.length for state in span._prefixes[-1].branches.checkpoints.saved] for span in spans)
+            one, other = ([state.length for state in span.pool.prefixes[-1].branches.checkpoints.saved] for span in spans)
             assert one == other
             assert 4 <= len(one) <= MAX_CHECKPOINTS
 
@@ -200,7 +200,7 @@ async def test_a_sliding_window_returns_to_the_system_prompt_also_after_a_restar
         await eventually(lambda: all(node.sessions == 0 for node in machines.swarm.nodes))
         for node in machines.swarm.nodes if is_swapped else ():
             span = node.engine.span
-            assert await node.engine.run(partial(span.swap_out, span._prefixes[0]))
+            assert await node.engine.run(partial(span.pool.swap_out, span.pool.prefixes[0]))
         await machines.until_saved(6700)
         restarted = machines.after_a_power_cut()
         assert 1500 <= await cached(client, gemma, chat(system, opening + "Tide?")) < 1600

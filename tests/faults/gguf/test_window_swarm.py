@@ -43,7 +43,7 @@ async def test_a_conversation_longer_than_the_window_is_exact_in_every_mode(halv
             assert (result.stats.cached_tokens > 6000) == (turn > 0)
             prompt, drafted = [*prompt, *result.token_ids, *TEXT[:40]], drafted + result.stats.drafted
         assert drafted
-        assert all(node.engine.span._size.window_cells < len(TEXT) for node in halves.nodes)
+        assert all(node.engine.span.context.size.window_cells < len(TEXT) for node in halves.nodes)
         for length, is_cached in ((4000, True), (1500, False)):
             result = await client.generate([*TEXT[:length], 1], max_new_tokens=4)
             gemma.assert_greedy([*TEXT[:length], 1], result.token_ids)

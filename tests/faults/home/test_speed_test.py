@@ -27,7 +27,7 @@ def test_the_speed_test_reads_no_weights_and_leaves_no_file(family, tmp_path, mo
 def test_a_blank_span_keeps_its_file_for_a_restarted_worker(tmp_path):
     plan = plan_serving(str(write("qwen3", tmp_path / "model.gguf")), "cpu", "auto", None, ())
     with closing(plan.runtime.load_blank(range(1))) as span:
-        span._worker.close()
+        span.context.worker.close()
         assert not span.reserve(16).closed
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from dsd_core.errors import OutOfCapacity
 from dsd_core.speculation.frames import Frame, FrameRow
-from dsd_engine.llama_cpp.recurrent import span as recurrent
+from dsd_engine.llama_cpp.kv_manager import recurrent
 from dsd_engine.model.interface import compute_alone
 from dsd_engine.model.replay import to_replay
 from dsd_engine.weights.gguf.families import VISION
@@ -111,14 +111,14 @@ def test_a_cached_prefix_may_end_inside_or_after_an_image(halves, cached, is_swa
     for span, kv_cache in zip(chain, first.kv_caches, strict=True):
         span.keep(kv_cache, range(1, LENGTH + 1))
     if is_swapped_out:
-        assert all(span.swap_out(kv_cache) for span, kv_cache in zip(chain, first.kv_caches, strict=True))
+        assert all(span.pool.swap_out(kv_cache) for span, kv_cache in zip(chain, first.kv_caches, strict=True))
     line = range(1, cached + 1)
     copies = [span.copy(kv_cache, line, CAPACITY) for span, kv_cache in zip(chain, first.kv_caches, strict=True)]
     for span, kv_cache in zip(chain, first.kv_caches, strict=True):
         span.resume(kv_cache, cached, CAPACITY)
         if missing := to_replay(kv_cache, cached):  # a long replay runs before the first frame; the copy's runs within it
             assert missing.start < 29, "the replay must include image rows"
-            span.replay(kv_cache, cached, 512)
+            span.replayer.replay(kv_cache, cached, 512)
     for kv_caches in (first.kv_caches, copies):
         with closing(Session(chain, model.prompts["main"], kv_caches, cached)) as session:
             assert model.error("main", session.prefill(cached, LENGTH)) < ROUNDING
@@ -150,8 +150,8 @@ def test_passes_may_run_as_micro_batches(models, family, in_workers):
 def test_passes_grow_for_a_non_causal_image_and_other_sessions_go_on(models):
     model = models("gemma3")
     with model.chain(model.halves[1].start) as chain:
-        chain[0]._pass_limit.shrink(failed_rows=128)
-        chain[0]._clean()
+        chain[0].context.pass_limit.shrink(failed_rows=128)
+        chain[0].resizer.clean()
         text, tall = Session(chain, model.prompts["text"]), Session(chain, model.prompts["tall"])
         text.prefill(0, 30)
         assert chain[0].max_pass_rows == 64

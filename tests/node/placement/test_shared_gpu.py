@@ -2,16 +2,18 @@
 
 from contextlib import suppress
 from dataclasses import astuple, replace
+from functools import partial
 
 import pytest
 
 from dsd_core.errors import OutOfCapacity
+from dsd_engine.llama_cpp.context import LlamaContext
+from dsd_engine.llama_cpp.ipc import replies
 from dsd_engine.llama_cpp.ipc.messages import Message, error_fields
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
 from dsd_engine.llama_cpp.planning import offload
 from dsd_engine.llama_cpp.planning.machine import MachineMemory
 from dsd_engine.llama_cpp.source import find
-from dsd_engine.llama_cpp.span import LlamaSpan
 from dsd_engine.loader.siblings import BUFFER_BYTES, RESERVED_TOKENS, DrafterSize, drafter_cache_bytes
 from dsd_engine.model.memory_options import MemoryOptions
 from dsd_node.placement import serving_plan
@@ -23,12 +25,29 @@ from tests.node.placement.test_homes import CARD_12, CARD_24, GIB, pc, plan_of
 QWEN3_DRAFTER_BYTES = 660_000_000 + RESERVED_TOKENS * 114_688 + BUFFER_BYTES
 
 
+def mock_workers(monkeypatch, new_handler):
+    start = WorkerProcess.start
+    monkeypatch.setattr(WorkerProcess, "start", lambda *_, **__: start(own_handler=lambda _: new_handler()))
+
+
+def mocked_reply(request, devices, free, window=0):
+    by_kind = {
+        "ready": replies.Ready({}, ""),
+        "devices": replies.Devices(list(map(astuple, devices))),
+        "dry run": replies.DryRun(has_state=False),
+        "load": replies.Loaded(window, has_indexer=False, free_bytes=free),
+        "resize": replies.Resized(512, 64, snapshots=0, has_kv_rows=False, free_bytes=free),
+        "ask free": replies.FreeMemory(free),
+    }
+    return replies.reply_with(by_kind.get(request.kind, replies.Done()))
+
+
 class Card:
     """Answers for llama.cpp's workers, and refuses what exceeds its memory. `per_process` hides the other workers' use."""
 
     def __init__(self, card, monkeypatch, *, per_process):
         self.machine, self.per_process, self.used = pc(60, card), per_process, {}
-        monkeypatch.setattr(WorkerProcess, "own_handler", lambda _: self.new_worker())
+        mock_workers(monkeypatch, self.new_worker)
         monkeypatch.setattr(MachineMemory, "probe", lambda wanted: self.machine)
         monkeypatch.setattr(offload, "available_bytes", lambda: 60 * GIB)
         monkeypatch.setattr(serving_plan, "drafter_size", lambda model, choice: DrafterSize(memory=QWEN3_DRAFTER_BYTES))
@@ -49,10 +68,7 @@ class Card:
                     return Message("error", error_fields(OutOfCapacity("there is no memory for a KV cache", "close programs")))
                 self.used[answer] = nbytes
             free = self.free(answer if self.per_process else None)
-            devices = astuple(replace(self.machine.devices[0], free_bytes=free)), astuple(self.machine.cpu)
-            fields = {"quirks": {}, "build": "", "window": 0, "has_indexer": False, "rows": 512, "asked": 64}
-            fields |= {"has_kv_rows": False, "snapshots": 0, "has_state": False}
-            return Message("done", fields | {"devices": devices, "free": [free]})
+            return mocked_reply(request, [replace(self.machine.devices[0], free_bytes=free), self.machine.cpu], [free])
 
         return answer
 
@@ -90,7 +106,7 @@ def test_a_game_leaves_a_request_what_is_free_and_then_one_line(per_process, tmp
     plan = plan_of(qwen3_8b(tmp_path), card.machine)
     node = plan.runtime.load(plan.all_layers)
     kv_cache = node.reserve(11_000)
-    assert node._cells == 16_384
+    assert node.context.size.cells == 16_384
     card.used["game"] = card.free() - GIB
     node.grow(kv_cache, 18_000)
     with pytest.raises(OutOfCapacity, match=r"^[^\n]*close [^\n]*programs[^\n]*$"):
@@ -102,13 +118,11 @@ def test_a_game_leaves_a_request_what_is_free_and_then_one_line(per_process, tmp
 @pytest.mark.parametrize("cards", [[CARD_12], [("cuda", 7.5, 200), ("cuda:1", 15, 600)]], ids=["one card", "two cards"])
 def test_the_plans_limit_admits_the_promised_context_of_sliding_layers(cards, tmp_path, monkeypatch):
     machine = pc(28, *cards)
-    fields = {"quirks": {}, "build": "", "window": 1024, "has_indexer": False, "has_kv_rows": False, "rows": 512, "asked": 64}
-    fields |= {"snapshots": 0, "has_state": False}
-    reply = Message("done", fields | {"devices": list(map(astuple, machine.devices)), "free": [60 * GIB] * len(cards)})
-    monkeypatch.setattr(WorkerProcess, "own_handler", lambda _: lambda request: reply)
+    answer = partial(mocked_reply, devices=machine.devices, free=[60 * GIB] * len(cards), window=1024)
+    mock_workers(monkeypatch, lambda: answer)
     monkeypatch.setattr(MachineMemory, "probe", lambda wanted: machine)
     monkeypatch.setattr(offload, "available_bytes", lambda: 60 * GIB)
-    monkeypatch.setattr(LlamaSpan, "_run", lambda *_: None)
+    monkeypatch.setattr(LlamaContext, "run", lambda *_: None)
     plan = plan_of(gemma3_27b(tmp_path), machine)
     node = plan.runtime.load(plan.all_layers)
     assert node.layout.tokens == plan.summary(node)["context_tokens"] > 10_000

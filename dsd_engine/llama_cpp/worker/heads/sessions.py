@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from dsd_core.speculation.drafting.vocabulary_ranges import ProductShare, TokenRange
 from dsd_engine.llama_cpp.ipc.draft_head import HeadInput, TapLayout
 from dsd_engine.llama_cpp.ipc.messages import Message, RequestHandler
+from dsd_engine.llama_cpp.ipc.replies import HeadSize, HeadSteps, reply_with
 from dsd_engine.llama_cpp.worker.heads.context import HeadContext
 from dsd_engine.llama_cpp.worker.heads.drafter import Chain, draft_together
 from dsd_engine.llama_cpp.worker.heads.session import HeadSession
@@ -85,7 +86,7 @@ class HeadSessions:
         steps = [(self.session(session_id), draft) for session_id, draft in request.fields["steps"]]
         kept = TokenRange(*request.fields["kept"]) if request.fields["kept"] else None
         found = [[array for array in logits or () if array is not None] for logits in HeadSession.step_together(steps, kept)]
-        return Message("logits", {"lengths": list(map(len, found))}, [array for arrays in found for array in arrays])
+        return reply_with(HeadSteps(list(map(len, found))), *[array for arrays in found for array in arrays])
 
     def _copy(self, request: Message) -> Message:
         fields = request.fields
@@ -95,7 +96,7 @@ class HeadSessions:
     def _size(self, request: Message) -> Message:
         session = self.session(request.fields["session"])
         pending_bytes = sum(len(row.taps) for row in session.pending)
-        return Message("size", {"cells": len(session.positions), "pending_bytes": pending_bytes})
+        return reply_with(HeadSize(len(session.positions), pending_bytes))
 
     def _release(self, request: Message) -> Message:
         for session_id in request.fields["closed"]:

@@ -17,6 +17,7 @@ from typing import Any
 from dsd_core.address import Address
 from dsd_core.errors import DsdError, NoPeers
 from dsd_engine.llama_cpp.ipc.messages import Message, error_fields
+from dsd_engine.llama_cpp.ipc.replies import ControlOpened, reply_with
 from dsd_engine.llama_cpp.worker.link import handshake
 from dsd_engine.llama_cpp.worker.link.links import Links
 from dsd_engine.model.worker_link import CONNECT_SECONDS, LinkKeys
@@ -34,7 +35,7 @@ def open_control(links: Links, request: Message) -> Message:
         links.open()
     except OSError as error:
         raise NoPeers(f"llama.cpp cannot reach its node on loopback ({error})", "allow that in the firewall") from None
-    reply = Message("opened", {"port": connection.getsockname()[1]})
+    reply = reply_with(ControlOpened(connection.getsockname()[1]))
     threading.Thread(target=_Control(connection, links).run, name="link control", daemon=True).start()
     return reply
 

@@ -8,7 +8,7 @@ import pytest
 from dsd_core.errors import PeerLost
 from dsd_engine.llama_cpp.ipc.bfloat16 import MAX_TAP_MAGNITUDE, from_bfloat16, to_bfloat16
 from dsd_engine.llama_cpp.ipc.draft_head import SEQUENCES
-from dsd_engine.llama_cpp.span import INITIAL_CELLS
+from dsd_engine.llama_cpp.sizing.full_attention import INITIAL_CELLS
 from dsd_engine.model.interface import Taps, compute_alone
 from tests.engine.llama_cpp.heads.tiny_heads import (
     SPANS,
@@ -158,7 +158,7 @@ def test_arbitrary_tap_bits_do_not_affect_other_sessions(headed, session):
 @pytest.mark.faults("gguf")
 def test_the_head_is_reloaded_when_the_worker_restarts(headed, session):
     expected, (memory, _) = headed.head_logits(TEXT[:20]), session(TEXT[:20])
-    headed.whole._worker._process.kill()
+    headed.whole.context.worker._process.kill()
     with pytest.raises(PeerLost):
         all_logits(headed.whole.draft_head, memory)
     assert memory.closed
@@ -168,7 +168,7 @@ def test_the_head_is_reloaded_when_the_worker_restarts(headed, session):
 @pytest.mark.faults("gguf")
 def test_a_session_can_be_closed_after_its_worker_has_died_unnoticed(headed, session):
     (closed, _), (other, _) = session(TEXT[:20]), session(TEXT[20:40])
-    headed.whole._worker.end("the test kills it")
+    headed.whole.context.worker.end("the test kills it")
     closed.close()
     assert other.closed
 

@@ -129,7 +129,7 @@ def _renewed(span: Span, memory: SessionKvCache, client: RandomClient, way: int)
         with closing(memory):
             return span.copy(memory, range(1, len(path) + 1), CAPACITY)
     if way == 1:
-        span.swap_out(memory)
+        span.pool.swap_out(memory)
     span.resume(memory, len(path), CAPACITY)
     return memory
 
@@ -157,7 +157,7 @@ def logit_errors(chain: Sequence[Span], whole: Span, rounds: int, seed: int = 0)
             for span, memory in zip(chain, cached[2], strict=True):
                 span.keep(memory, path)
                 if turn % 2 == 0:
-                    span.swap_out(memory)
+                    span.pool.swap_out(memory)
         elif cached:
             (client, text, memories), cached = cached, None
             client.restart(text[: max(1, len(text) - int(random.choice([0, 6])))])

@@ -175,7 +175,7 @@ def test_a_crashed_worker_does_not_reload_a_replaced_file(tmp_path):
     stored = Stored(write_model(tmp_path / "m.gguf", {"tokenizer.ggml.model": "none", "llama.vocab_size": 48}), "")
     with closing(stored.find().runtime("cpu").load(range(LAYERS))) as span:
         stored.tune("ffn_down")
-        os.kill(span._worker.pid, signal.SIGKILL)
+        os.kill(span.context.worker.pid, signal.SIGKILL)
         with pytest.raises(PeerLost):
             span.use_few_cores()
         with pytest.raises(InvalidWeights, match="has changed since it was opened"):

@@ -149,7 +149,7 @@ def test_a_changed_source_leaves_a_running_span_alone_and_is_never_loaded(local,
     loaded, path = local.load(range(1, 3)), local.weights.file.path
     path.write_bytes(path.read_bytes()[:-64] + bytes(32)) if change == "rewritten" else path.unlink()
     loaded.reserve(16).close()
-    loaded._worker.close()  # as after a crash
+    loaded.context.worker.close()  # as after a crash
     for load_again in (lambda: loaded.reserve(16), lambda: local.load(range(2))):
         with pytest.raises(InvalidWeights, match=words) as caught:
             load_again()

@@ -1,4 +1,4 @@
-"""A span whose sliding-window layers keep only a session's latest tokens.
+"""Manages a KV cache whose sliding-window layers keep only a session's latest tokens.
 
     global layers    0 ................................................. tip
     sliding layers              floor | window | MAX_ROLLBACK_TOKENS ... tip
@@ -24,47 +24,37 @@ from itertools import pairwise
 from dsd_core.errors import OutOfCapacity, PeerLost, UnsupportedModel
 from dsd_core.planning.memory.layout import TILE_ROWS
 from dsd_core.speculation.prefix_hashes import BLOCK
+from dsd_engine.llama_cpp.context import LlamaContext
 from dsd_engine.llama_cpp.ipc.requests import HELD, Free, RestoreWindow, SaveBlocks, SaveWindow, Slide, SwapIn, SwapOut
 from dsd_engine.llama_cpp.kv_cache.archive import Archived
 from dsd_engine.llama_cpp.kv_cache.branches import BranchToken, SessionTree, sequence_through, tail_of
-from dsd_engine.llama_cpp.kv_cache.occupancy import CacheSize, Occupancy
+from dsd_engine.llama_cpp.kv_cache.occupancy import CacheSize
 from dsd_engine.llama_cpp.kv_cache.sequences import SequenceAllocator
-from dsd_engine.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache
+from dsd_engine.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache, first_position
 from dsd_engine.llama_cpp.kv_cache.window_cache import WindowCheckpoint, WindowedCache, windowed
-from dsd_engine.llama_cpp.span import INITIAL_SEQUENCES, MAX_RESIDENT_WITH_STATE, LlamaSpan, first_position
+from dsd_engine.llama_cpp.kv_manager.full_attention import FullAttentionManager, Pool, Release
+from dsd_engine.llama_cpp.sizing.full_attention import INITIAL_SEQUENCES, Sizing
+from dsd_engine.llama_cpp.sizing.sliding_window import MAX_ROLLBACK_TOKENS, MAX_WINDOWS, WindowSizing, max_window_tokens
 from dsd_engine.model.block_files import Bytes, fits_in_host_memory
 from dsd_engine.model.interface import SessionKvCache, TreeRows
 from dsd_engine.model.prefix_archive import CHECKPOINT_LENGTHS, Block, SavedPrefix
-from dsd_engine.model.replay import CheckpointingSpan
 
-MAX_ROLLBACK_TOKENS = 4096
-"""The fewest tokens kept besides the window: for drafts in flight, and for a next turn that edits or drops this one's end."""
 EVICTION_TOKENS = 256
 """Tokens evicted ahead of need, since each eviction scans the KV cache."""
+REWIND_TOKENS = MAX_ROLLBACK_TOKENS - EVICTION_TOKENS
 CHECKPOINT_BEFORE, CHECKPOINT_AFTER = BLOCK + 16, 16
 """How far from a prompt's end a next turn may diverge: within the answer's header, or at the start of a hashed block."""
-MIN_WINDOWS = 5
-"""The fewest windows of a long session, which then has four sequences for its branches."""
-BRANCH_SEQUENCES = MIN_WINDOWS - 3
-"""Those that it has for further branches beside one cached prefix. More prefixes never take them."""
-MAX_WINDOWS = 256
-"""llama.cpp's limit on `n_seq_max`. If more windows are needed, the sliding layers get as many cells as the global ones."""
 FIRST_GUARD = MAX_WINDOWS // 2
 """The lowest id of a guard sequence."""
 WINDOW_BLOCK = "window"
 """The kind of a checkpoint's blocks."""
 
 
-def max_window_tokens(window: int) -> int:
-    """Return the most tokens that one session holds in a layer with a sliding window of `window` tokens."""
-    return max(window + MAX_ROLLBACK_TOKENS, MIN_WINDOWS * window)
-
-
 class WindowAllocator(SequenceAllocator):
     """An allocator whose branches take the sequences 1 to `usable` - 1. `count` is the number that the span would like."""
 
-    def __init__(self, count: int, *, remembered: int, window: int) -> None:
-        super().__init__(count, remembered=remembered, window=window)
+    def __init__(self, window: int) -> None:
+        super().__init__(INITIAL_SEQUENCES, remembered=MAX_SAVED_INPUTS, window=window)
         self.usable = 0
         self._free_guards = list(range(FIRST_GUARD, MAX_WINDOWS))
 
@@ -98,43 +88,39 @@ class WindowAllocator(SequenceAllocator):
                 tree.end(heappop(self._free), tip)
 
 
-class WindowedSpan(LlamaSpan, CheckpointingSpan):
-    """A span that evicts old tokens from its sliding-window layers. Implements `Span`."""
+class SlidingWindowManager(FullAttentionManager):
+    """Evicts old tokens from the sliding-window layers, and saves the windows at which a later prompt may diverge."""
 
-    rewind_tokens = MAX_ROLLBACK_TOKENS - EVICTION_TOKENS
-    _sequences: WindowAllocator
-    _cache_class = WindowedCache
-    _max_resident = MAX_RESIDENT_WITH_STATE
-    _resize_keeps_sharing = False
+    def __init__(self, context: LlamaContext) -> None:
+        super().__init__(context)
+        self._window = context.file.window
+        self._max_tokens = max_window_tokens(self._window)
+        self.sequences: WindowAllocator = WindowAllocator(self._window)
+
+    def on_load(self) -> None:
+        if (window := self._context.window) != self._window:
+            raise UnsupportedModel(f"llama.cpp uses a window of {window} tokens, not the file's", "add --swa-full")
+        super().on_load()
 
     def kv_bytes(self, tokens: int) -> int:
         return super().kv_bytes(tokens) - max(0, tokens - self._max_tokens) * self._file.window_position_bytes
 
-    def keep(self, kv_cache: SessionKvCache, line: Sequence[int]) -> None:
-        if not windowed(kv_cache).has_window(len(line)):
-            return kv_cache.close()
-        super().keep(kv_cache, line)
+    def new_cache(self, branches: SessionTree, nbytes: int, release: Release) -> WindowedCache:
+        return WindowedCache(branches, nbytes, release)
 
-    def resume(self, kv_cache: SessionKvCache, kept: int, tokens: int) -> None:
-        own = self._require_window(kv_cache, kept)
-        super().resume(own, kept, tokens)
-        self._start_from(own, own, kept)
+    # -- the prefix cache on disk --------------------------------------------------------------------------------------
 
-    def copy(self, kv_cache: SessionKvCache, line: Sequence[int], tokens: int) -> SessionKvCache:
-        source = self._require_window(kv_cache, len(line))
-        copied = windowed(super().copy(source, line, tokens))
-        self._start_from(source, copied, len(line))
-        if (checkpoint := source.system_checkpoint) and checkpoint.stop <= len(line):
-            self._share_checkpoint(copied, source.boundaries[0], checkpoint.blocks, checkpoint.number)
-        return copied
+    def open_archive(self) -> str:
+        super().open_archive()
+        return "WindowedSpan"
 
-    def adopt(self, saved: SavedPrefix, number: int, parent_blocks: Sequence[Bytes]) -> LlamaSessionCache:
-        kv_cache = windowed(super().adopt(saved, number, parent_blocks))
-        kv_cache.window, kv_cache.floor = self._window, saved.fields["floor"]
+    def adopt(self, kv_cache: LlamaSessionCache, saved: SavedPrefix, parent_blocks: Sequence[Bytes]) -> None:
+        own = windowed(kv_cache)
+        assert own.stored is not None, "the prefix is swapped out"
+        own.window, own.floor = self._window, saved.fields["floor"]
         if window := tuple(block for block in saved.blocks if block.kind == WINDOW_BLOCK):
-            kv_cache.block_sizes = kv_cache.block_sizes[: -len(window)]
-            self._share_checkpoint(kv_cache, saved.fields["boundary"], window, number, first=len(kv_cache.block_sizes))
-        return kv_cache
+            own.block_sizes = own.block_sizes[: -len(window)]
+            self._share_checkpoint(own, saved.fields["boundary"], window, own.stored, first=len(own.block_sizes))
 
     def archived(self, kv_cache: LlamaSessionCache, line: Sequence[int]) -> Archived | None:
         """Tell blocks apart by how many of their tokens the sliding layers lack."""
@@ -156,17 +142,10 @@ class WindowedSpan(LlamaSpan, CheckpointingSpan):
         saved = replace(saved, blocks=saved.blocks + checkpoint.blocks, fields=fields)
         return replace(archived, saved=saved, parts=[*parts, *_held_parts(checkpoint.number, len(checkpoint.blocks))])
 
-    def _load(self) -> None:
-        super()._load()
-        if self._window != self._file.window:
-            raise UnsupportedModel(f"llama.cpp uses a window of {self._window} tokens, not the file's", "add --swa-full")
-        self._max_tokens = max_window_tokens(self._window)
-
     # -- eviction ------------------------------------------------------------------------------------------------------
 
-    def _admit(self, kv_cache: LlamaSessionCache, rows: TreeRows) -> None:
-        """Validate new rows, and evict old tokens from the sliding layers until they fit."""
-        super()._admit(kv_cache, rows)
+    def admit(self, kv_cache: LlamaSessionCache, rows: TreeRows, pool: Pool) -> None:
+        """Evict old tokens from the sliding layers until the new rows fit."""
         own, tree = windowed(kv_cache), kv_cache.branches
         if len(tree.tokens) == 1:
             own.window, own.floor = self._window, 0
@@ -186,17 +165,20 @@ class WindowedSpan(LlamaSpan, CheckpointingSpan):
         stop = min(least + EVICTION_TOKENS, min(first, trunk.position + 1) - self._window)
         if stop < least:
             raise OutOfCapacity(f"over {MAX_ROLLBACK_TOKENS} tokens follow the token tree's first fork", "use fewer branches")
-        self._run(self._sequences.settle(), {})
+        self.settle()
         self._save_checkpoints(own, trunk, first, stop)
         lengths = [(sequence, last.position + 1) for sequence, last in (tree.tips | tree.parked).items()]
         assert tree.guard is not None, "sliding-window sessions have a guard"
-        self.send(Slide(source=sequence_through(trunk), start=floor, stop=stop, lengths=[*lengths, (tree.guard, stop)]))
+        lengths.append((tree.guard, stop))
+        self._context.send(Slide(source=sequence_through(trunk), start=floor, stop=stop, lengths=lengths))
         own.floor = stop
 
-    def _require_window(self, kv_cache: SessionKvCache, length: int) -> WindowedCache:
-        if not (own := windowed(kv_cache)).can_start_from(length):
+    def can_keep(self, kv_cache: SessionKvCache, length: int) -> bool:
+        return windowed(kv_cache).has_window(length)
+
+    def require_start(self, source: SessionKvCache, length: int) -> None:
+        if not windowed(source).can_start_from(length):
             raise OutOfCapacity(f"the sliding window before token {length} has left the KV cache", "prefill it again")
-        return own
 
     # -- checkpoints ---------------------------------------------------------------------------------------------------
 
@@ -210,9 +192,9 @@ class WindowedSpan(LlamaSpan, CheckpointingSpan):
 
     def _save_window(self, sequence: int, start: int, stop: int) -> WindowCheckpoint:
         """Use small blocks, since a restore may have only a tile of cells to spare. None straddles two of the KV cache's."""
-        borders = (at for at in range(start + 1, stop) if at % TILE_ROWS == 0 or at % self._block_tokens == 0)
-        number, ranges = self.new_number(), list(pairwise([start, *borders, stop]))
-        sizes = self.send(SaveWindow(number=number, sequence=sequence, ranges=ranges)).fields["sizes"]
+        borders = (at for at in range(start + 1, stop) if at % TILE_ROWS == 0 or at % self.block_tokens == 0)
+        number, ranges = self._context.new_number(), list(pairwise([start, *borders, stop]))
+        sizes = self._context.send(SaveWindow(number=number, sequence=sequence, ranges=ranges)).block_bytes
         blocks = tuple(Block(WINDOW_BLOCK, *ends, nbytes) for ends, nbytes in zip(ranges, sizes, strict=True))
         return WindowCheckpoint(blocks, number)
 
@@ -220,24 +202,27 @@ class WindowedSpan(LlamaSpan, CheckpointingSpan):
         self, own: WindowedCache, boundary: int, blocks: tuple[Block, ...], number: int, first: int = 0
     ) -> None:
         """Give a KV cache the system prompt's window, which the worker holds under the id `number` from block `first` on."""
-        checkpoint = WindowCheckpoint(blocks, self.new_number())
-        self.send(SaveBlocks(number=checkpoint.number, parts=[(HELD, number, first, first + len(blocks))]))
+        checkpoint = WindowCheckpoint(blocks, self._context.new_number())
+        self._context.send(SaveBlocks(number=checkpoint.number, parts=[(HELD, number, first, first + len(blocks))]))
         own.boundaries, own.checkpoints = (boundary,), {boundary: checkpoint}
 
-    def _start_from(self, source: WindowedCache, session: WindowedCache, length: int) -> None:
-        """Give a session that has the first `length` tokens of `source` their window."""
+    def start_from(self, source: LlamaSessionCache, session: LlamaSessionCache, length: int, pool: Pool) -> None:
+        """Give a session that has the first `length` tokens of `source` their window, and a copy that of the system prompt."""
+        source, session = windowed(source), windowed(session)
         checkpoint = None if source.has_window(length) or not length else source.checkpoint_for(length)
         session.window, session.floor, session.is_prefilling = self._window, source.floor, True
         session.prompt_ends = [end for end in source.prompt_ends if end <= length + CHECKPOINT_BEFORE]
         if checkpoint is not None:
-            self._finish_swap_in(session)
-            self._run(self._sequences.settle(), {})
+            pool.finish_swap_in(session)
+            self.settle()
             tree = session.branches
             assert tree.guard is not None, "sliding-window sessions have a guard"
             ends = {sequence: last.position + 1 for sequence, last in (tree.tips | tree.parked).items()} | {tree.guard: length}
             lengths = [(sequence, min(end, session.floor)) for sequence, end in ends.items()]
-            self.send(RestoreWindow(number=checkpoint.number, lengths=lengths))
+            self._context.send(RestoreWindow(number=checkpoint.number, lengths=lengths))
             session.floor = checkpoint.start
+        if session is not source and (system := source.system_checkpoint) and system.stop <= length:
+            self._share_checkpoint(session, source.boundaries[0], system.blocks, system.number)
 
     def _forget_checkpoints(self, own: WindowedCache, length: int) -> None:
         """Free the checkpoints of earlier prompts, and those that reach beyond the first `length` tokens."""
@@ -246,82 +231,59 @@ class WindowedSpan(LlamaSpan, CheckpointingSpan):
         ends = own.checkpoint_ends
         own.checkpoints = {end: each for end, each in before.items() if end in ends and each.stop <= length}
         for end in before.keys() - own.checkpoints.keys():
-            self._free_stored(before[end].number)
+            self._context.free_blocks(before[end].number)
 
-    def _release(self, kv_cache: LlamaSessionCache) -> None:
-        super()._release(kv_cache)
+    def forget(self, kv_cache: LlamaSessionCache) -> None:
         self._forget_checkpoints(windowed(kv_cache), 0)
 
-    def _drop(self, prefix: LlamaSessionCache) -> None:
-        super()._drop(prefix)
-        self._forget_checkpoints(windowed(prefix), 0)
+    # -- new contexts --------------------------------------------------------------------------------------------------
 
-    # -- KV cache size -------------------------------------------------------------------------------------------------
+    def sizing(self, common: Sizing) -> WindowSizing:
+        return WindowSizing(**vars(common), max_tokens=self._max_tokens)
 
-    def _needs(self, occupancy: Occupancy) -> CacheSize:
-        filled = sum(min(capacity, self._max_tokens) for capacity in occupancy.capacities)
-        # Each takes a sequence, and so does the scratch. Cached prefixes must leave the sessions some for their branches.
-        least = (len(occupancy.capacities) + 1 + BRANCH_SEQUENCES * (occupancy.prefixes > 1)) * self._window
-        return replace(super()._needs(occupancy), window_cells=max(filled, least))
+    def allocate_empty(self, common: Sizing, cells: int, pool: Pool) -> None:
+        self.sequences = WindowAllocator(self._window)
+        sizing, size = self.sizing(common), CacheSize(cells, INITIAL_SEQUENCES, self._max_tokens)
+        self._move(sizing, size if sizing.is_affordable(size, 0) else replace(size, window_cells=self._window), {}, pool)
 
-    def _needs_after_resize(self, occupancy: Occupancy) -> CacheSize:
-        size = super()._needs_after_resize(occupancy)
-        return replace(size, window_cells=size.window_cells + min(occupancy.truncated, self._max_tokens))
-
-    def _with_headroom(self, size: CacheSize, sessions: int = 0) -> CacheSize:
-        return replace(size, window_cells=max(sessions, -(-size.window_cells // self._max_tokens)) * self._max_tokens)
-
-    def _windows(self, size: CacheSize) -> int:
-        """Return the size of the sliding layers in windows, or 0 to give them all cells."""
-        windows = -(-size.window_cells // self._window)
-        return windows if windows <= MAX_WINDOWS and windows * self._window + self._pass_limit.rows < size.cells else 0
-
-    def _cache_bytes(self, size: CacheSize) -> int:
-        windows = self._windows(size)
-        saved = size.cells - windows * self._window - self._pass_limit.rows if windows else 0
-        return super()._cache_bytes(size) - saved * self._file.window_position_bytes
-
-    def _allocate_empty(self, cells: int) -> WindowAllocator:
-        self._sequences = WindowAllocator(INITIAL_SEQUENCES, remembered=MAX_SAVED_INPUTS, window=self._window)
-        size = CacheSize(cells, INITIAL_SEQUENCES, self._max_tokens)
-        self._resize(size if self._is_affordable(size, 0) else replace(size, window_cells=self._window), empty=True)
-        return self._sequences
-
-    def _resize(self, size: CacheSize, *, empty: bool = False, windows: int | None = None) -> None:
+    def resize(self, common: Sizing, size: CacheSize, pool: Pool) -> None:
         """Reallocate the KV cache, and move each session's latest branch into it. Other branches are evicted."""
-        windows, usable = self._windows(size), self._sequences.usable
-        saved = {} if empty else self._save_sessions()
+        self._move(self.sizing(common), size, self._save_sessions(pool), pool)
+
+    def _move(self, sizing: WindowSizing, size: CacheSize, saved: dict[SessionTree, int], pool: Pool) -> None:
+        context, windows, usable = self._context, sizing.windows(size), self.sequences.usable
+        size = replace(size, window_cells=windows * self._window or size.cells)
         try:
-            super()._resize(replace(size, window_cells=windows * self._window or size.cells), empty=True, windows=windows)
+            context.resize(sizing, size, empty=True, windows=windows)
             usable = windows or size.sequences
         except OutOfCapacity:  # The worker has an empty cache of the old size, in which no cells will be shared.
-            for prefix in self._prefixes:
-                if self._occupancy().cells > self._cells:
-                    self._drop(prefix)
-                    self._free_stored(saved.pop(prefix.branches))
+            for prefix in pool.prefixes:
+                if pool.occupancy().cells > context.size.cells:
+                    pool.drop(prefix)
+                    context.free_blocks(saved.pop(prefix.branches))
             raise
         finally:
-            self._sequences.renumber(usable)
-            if not self._worker.ended:
+            self.sequences.renumber(usable)
+            if not context.worker.ended:
                 self._restore_sessions(saved)
 
-    def _save_sessions(self) -> dict[SessionTree, int]:
+    def _save_sessions(self, pool: Pool) -> dict[SessionTree, int]:
         """Copy the resident sessions' latest branches to the worker's host memory, and return the copies' ids."""
-        self._sequences.evict_older_branches()
-        self._run(self._sequences.settle(), {})
-        saved = {kv_cache.branches: next(self._numbers) for kv_cache in self._kv_caches if kv_cache.branches.tips}
+        self.sequences.evict_older_branches()
+        self.settle()
+        saved = {kv_cache.branches: self._context.new_number() for kv_cache in pool.resident if kv_cache.branches.tips}
         for tree, number in saved.items():
             [(sequence, last)] = tree.tips.items()
-            self.send(SwapOut(number=number, sequence=sequence, length=last.position + 1, block_tokens=self._window))
+            self._context.send(SwapOut(number=number, sequence=sequence, length=last.position + 1, block_tokens=self._window))
         return saved
 
     def _restore_sessions(self, saved: dict[SessionTree, int]) -> None:
         for tree, number in saved.items():
             [(sequence, last)] = tree.tips.items()
             assert tree.guard is not None, "sliding-window sessions have a guard"
-            sequences = [sequence, tree.guard]
-            self.send(SwapIn(number=number, sequences=sequences, length=last.position + 1, block_tokens=self._window))
-            self.send(Free(number=number))
+            sequences, length = [sequence, tree.guard], last.position + 1
+            self._context.send(SwapIn(number=number, sequences=sequences, length=length, block_tokens=self._window))
+            self._context.send(Free(number=number))
 
 
 def _held_parts(number: int, blocks: int) -> list[tuple[str, int, int, int]]:

@@ -61,7 +61,6 @@ if TYPE_CHECKING:
     from dsd_client.sdk.chat_answer import CallDelta as CallDelta
     from dsd_client.sdk.chat_answer import ChatAnswer as ChatAnswer
     from dsd_client.sdk.chat_answer import ChatChunk as ChatChunk
-    from dsd_client.sdk.chat_turn import ReasoningEffort as ReasoningEffort
     from dsd_client.sdk.client import Client as Client
     from dsd_client.sdk.history import History as History
     from dsd_client.sdk.streams import ChatStream as ChatStream
@@ -71,6 +70,7 @@ if TYPE_CHECKING:
     from dsd_client.sdk.sync_client import SyncClient as SyncClient
     from dsd_client.sdk.sync_client import SyncCompletionStream as SyncCompletionStream
     from dsd_client.sdk.sync_client import SyncStream as SyncStream
+    from dsd_client.sdk.tool_loop import ReasoningEffort as ReasoningEffort
     from dsd_client.swarm.peers.peer_view import PeerView as PeerView
     from dsd_core.speculation.acceptance.fates import Fate as Fate
     from dsd_core.speculation.acceptance.protocols import AcceptanceRule as AcceptanceRule
@@ -105,7 +105,7 @@ _HOMES = {
     "Stats": "dsd_client.processing.results",
     "Token": "dsd_client.processing.results",
     "Usage": "dsd_client.processing.results",
-    "ReasoningEffort": "dsd_client.sdk.chat_turn",
+    "ReasoningEffort": "dsd_client.sdk.tool_loop",
     "Client": "dsd_client.sdk.client",
     "History": "dsd_client.sdk.history",
     "ChatStream": "dsd_client.sdk.streams",

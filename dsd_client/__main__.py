@@ -14,6 +14,7 @@ from dsd_client.cli.commands.bench_options import with_comparison_options
 from dsd_client.cli.commands.home_swarm import with_home_swarm
 from dsd_client.cli.commands.options import (
     GenerationOptions,
+    swarm_config,
     with_bench_options,
     with_generation_options,
     with_image_options,
@@ -120,9 +121,9 @@ def chat(words: tuple[str, ...], system: str | None, resume: bool, no_history: b
     question = prompt_text(" ".join(words)) if words else None
     if question is not None and not question.strip():
         raise click.UsageError("the question is empty; write one, or leave it out to chat")
-    from dsd_client.cli.commands.chat import chat
+    from dsd_client.cli.commands.chat.command import chat
 
-    options = replace(options, client={**options.client, "keep_on_disk": not no_history})
+    options = replace(options, client=replace(options.client, keep_on_disk=not no_history))
     is_model_named = click.get_current_context().get_parameter_source("model") is ParameterSource.COMMANDLINE
     if code := chat(options, system, resume=resume, keeps=not no_history, any_model=not is_model_named, question=question):
         sys.exit(code)  # `dsd chat` would ignore click's own exit.
@@ -323,11 +324,8 @@ def remember(out: Path, minutes: float, **given: Any) -> None:
     """Build a draft cache for --drafter recall:FILE by letting the model answer its own prompts."""
     from dsd_client.cli.commands.remember import remember
     from dsd_core.cli import command
-    from dsd_core.system import data_dirs
 
-    client = with_home_swarm(given)
-    client["data_dir"] = client["data_dir"] or data_dirs.default("client")
-    command.run(remember(client, out, minutes))
+    command.run(remember(swarm_config(given), out, minutes))
 
 
 @cli.command()

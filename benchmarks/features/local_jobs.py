@@ -12,7 +12,7 @@ from rich.console import Console
 from benchmarks.features.rig import Rig, Run, require
 from dsd_client.chat_store.records import Answer, Chat, ChatHeader, Output, TokenState, Turn
 from dsd_client.chat_store.store import ChatStore
-from dsd_client.cli.commands.chat_files import ChatList
+from dsd_client.cli.commands.chat.files import ChatList
 from dsd_client.cli.terminal import screen
 from dsd_client.processing.output.output_parts import ReasoningDelta
 from dsd_client.processing.results import Chunk

@@ -88,14 +88,14 @@ class ChatHistory:
             self._tokens = _with_one_bos(self._tokens, self.target.tokenizer)  # A saved chat may lack it.
         else:
             self._tokens = self._encode(self._text)
-        return self._as_prompt(self._tokens)
+        return self.last_prompt
 
     def shorter_prompt(self, dropped: int, reasoning_from: int) -> list[int]:
         """Leave old messages and reasoning out of this and later prompts, and return the prompt's token ids."""
         self.dropped, self.reasoning_from = dropped, reasoning_from
         self._render()
         self._tokens = self._encode(self._text)
-        return self._as_prompt(self._tokens)
+        return self.last_prompt
 
     async def read_images(self) -> None:
         """Load the projector and read the images without occupying a shared thread, as rendering otherwise would."""
@@ -119,6 +119,16 @@ class ChatHistory:
     def settings(self) -> Mapping[str, int]:
         """The `prompt_settings` of the template variables."""
         return prompt_settings(self.target.tokenizer, self._known_variables)
+
+    @property
+    def last_prompt(self) -> list[int]:
+        """The token ids that `prompt` or `shorter_prompt` has just returned."""
+        return self._as_prompt(self._tokens)
+
+    @property
+    def has_reasoning(self) -> bool:
+        """Whether prompts still have the reasoning of any message."""
+        return any(REASONING in message for message in self.messages[self.reasoning_from :])
 
     @property
     def dropped_reasoning(self) -> int:

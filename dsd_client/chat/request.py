@@ -5,7 +5,7 @@ import hashlib
 from collections import Counter, OrderedDict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, Literal
 
 from dsd_client.chat.history import REASONING, ChatHistory
 from dsd_client.chat.messages import FunctionTool, InvalidRequest, Message, has_image, to_template_messages
@@ -16,14 +16,15 @@ from dsd_client.chat.rendering import Ending
 from dsd_client.chat.schema_descriptions import with_schema_descriptions
 from dsd_client.chat.tools.grammar import completion_grammar, no_call_grammar
 from dsd_client.chat.tools.schemas import constrain_tools
+from dsd_client.chat.truncation import truncated_length
 from dsd_client.processing.output.answer_reserve import keeps_reserve
 from dsd_client.processing.output.output_format import OutputFormat, detect_reasoning_format, tag_ids
 from dsd_client.processing.output.output_parser import OutputParser
 from dsd_client.processing.output.output_structure import OutputStructure
 from dsd_client.processing.reasoning_effort import BUDGET
 from dsd_client.processing.surrogates import replace_surrogates
-from dsd_client.processing.token_cache import TokenCache
 from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.conversation_options import ConversationOptions
 from dsd_core.errors import ErrorText, UsageError
 from dsd_engine.chat.reasoning_formats import REASONING_TAGS, ReasoningTags
 from dsd_engine.chat.tool_formats import TAGGED, detect_tool_format
@@ -35,39 +36,44 @@ _call_grammars = OrderedDict[bytes, tuple[str, Mapping[str, Schema]]]()
 APP_TAGS = REASONING_TAGS["<think>"]
 """The tags in which apps store the reasoning of any model."""
 
+Truncation = Literal["auto", "reasoning", "disabled"]
+"""What may be dropped to fit a chat into the context: old reasoning and then old turns, only old reasoning, or nothing."""
+
 
 @dataclass(frozen=True, slots=True)
-class PreparedChat:
-    """A prepared chat request: prompt token ids, stop strings, output format and grammar."""
+class PreparedPrompt:
+    """A prompt's token ids, and all that follows from its rendering. A raw prompt has the defaults."""
 
     prompt: Sequence[int]
-    stop: Sequence[str]
-    form: OutputFormat
-    grammar: str | None
-    tools: Mapping[str, Schema] = field(default_factory=dict)
-    """The argument schema of each tool that may be called."""
-
+    structure: OutputStructure = field(default_factory=OutputStructure)
+    stop: Sequence[str] = ()
     marks: frozenset[int] = frozenset()
     """The ids of the special tokens that the output parser needs as delimiters."""
-    schema: Schema | None = None
-    """The JSON schema of a completion without tool calls."""
-    is_tool_step: bool = False
-    dropped_messages: int = 0
-    dropped_images: int = 0
-    """The images that became notes, or went with their messages."""
-    boundaries: tuple[int, ...] = ()
-    dropped_reasoning: int = 0
-    """The messages that are in the prompt without their reasoning."""
     settings: Mapping[str, int] = field(default_factory=dict)
     """See `prompt_settings`."""
-    reserves_answer: bool = True
+    is_tool_step: bool = False
+    boundaries: tuple[int, ...] = ()
+    dropped: Counter[str] = field(default_factory=Counter)
+    """The numbers of `messages` and `images` that the prompt lacks, and of messages that are in it without `reasoning`."""
+    history: ChatHistory | None = None
+    """A copy of the request's `ChatHistory`, if it had one, as it was fitted. Its `boundaries` are then left to the session."""
 
     @property
-    def structure(self) -> OutputStructure:
-        return OutputStructure(self.form, self.tools, self.schema, grammar=self.grammar, reserves_answer=self.reserves_answer)
+    def grammar(self) -> str | None:
+        return self.structure.grammar
 
-    def reader(self) -> OutputParser:
-        return OutputParser(self.form, self.tools)
+    def parser(self) -> OutputParser:
+        """Return a new parser that splits one completion into reasoning, content and tool calls."""
+        return OutputParser(self.structure.form, self.structure.tools)
+
+    def with_options(self, options: ConversationOptions) -> ConversationOptions:
+        """Return a caller's options together with the prompt's. The caller's grammar and boundaries come first."""
+        return {
+            **options,
+            "grammar": options.get("grammar") or self.grammar,
+            "boundaries": options.get("boundaries") or self.boundaries,
+            "is_tool_step": self.is_tool_step,
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,63 +118,128 @@ class ToolChoice:
         return replace(self, tools=[known[name] for name in dict.fromkeys(names)])
 
 
+@dataclass(frozen=True, slots=True)
+class ChatRequest:
+    """A chat to be answered."""
+
+    messages: Sequence[Message] | ChatHistory
+    """The messages, or a history that has just made its `prompt`. That has its own variables, and keeps its earlier tokens."""
+    tools: ToolChoice = field(default_factory=ToolChoice)
+    schema: Schema | None = None
+    """The JSON schema of a completion without tool calls."""
+    template: Mapping[str, Any] = field(default_factory=dict)
+    """Extra chat template variables."""
+    ending: Ending = Ending.NEW_TURN
+    truncation: Truncation = "disabled"
+    fills_context: bool = False
+    """See `truncate`."""
+    ignore_eos: bool = False
+    """Whether no end token will be sampled."""
+
+
 async def prepare_chat(
-    client: SwarmClient,
-    messages: Sequence[Message],
-    choice: ToolChoice,
-    answer: Schema | None = None,
-    template: Mapping[str, Any] | None = None,
-    *,
-    ending: Ending = Ending.NEW_TURN,
-    limits: TokenLimits | None = None,
-    context: int | None = None,
-    token_cache: TokenCache | None = None,
-    drops_turns: bool = True,
-    ignore_eos: bool = False,
-) -> PreparedChat:
-    """Render and tokenize a chat request, and build its grammar. Messages in `token_cache` are not tokenized again.
+    client: SwarmClient, request: ChatRequest, *, max_new_tokens: int | None = None, caller: str = "",
+    allow_oversized: bool = False,
+) -> PreparedPrompt:  # fmt: skip
+    """Render a chat, fit it into the context with room for `max_new_tokens`, tokenize it, and build its grammar.
 
-    `answer` is the JSON schema of a completion without tool calls, and `template` holds extra chat template variables.
-    `ignore_eos` says that no end token will be sampled.
-
-    Old reasoning is dropped to fit `limits`, and if `drops_turns`, then old turns; see `shorten`. Raises PromptTooLong for a
-    prompt of far more than `context` tokens, InvalidRequest with the field at fault, or a DsdError.
+    Messages in the `caller`'s token cache are not tokenized again. Raises InvalidRequest with the field at fault, or a
+    DsdError. Unless `allow_oversized`, a prompt far beyond the context raises PromptTooLong before all of it is tokenized.
     """
+    if isinstance(request.messages, ChatHistory):
+        history = await _fit_history(client, request.messages, request, max_new_tokens)
+        prepared = PreparedPrompt(history.last_prompt, history=history)
+    else:
+        whole = await _history_of(client, request.messages, request, caller)
+        history, prepared = await _fit_messages(client, whole, request, max_new_tokens, allow_oversized=allow_oversized)
+        prepared.dropped["images"] = _count_images(request.messages) - history.image_count
+    structure = await _output_structure(client, history, request)
+    settings = await asyncio.to_thread(lambda: history.settings)
+    marks = structure.form.marks(client.target.tokenizer)
+    return replace(prepared, structure=structure, stop=history.stop, marks=marks, settings=settings)
+
+
+async def _history_of(client: SwarmClient, messages: Sequence[Message], request: ChatRequest, caller: str) -> ChatHistory:
+    """Return the messages as the chat template reads them."""
     if not messages:
         raise InvalidRequest("there are no messages", "messages", "write one")
-    if ending is Ending.CONTINUED:
-        _require_continuable(messages[-1], is_constrained=answer is not None or choice.required)
-    target = client.target
-    tools = [tool.as_templates_read_it for tool in choice.told]
+    if request.ending is Ending.CONTINUED:
+        _require_continuable(messages[-1], is_constrained=request.schema is not None or request.tools.required)
     has_images = any(message.has_images for message in messages)
     projector = await asyncio.to_thread(client.images.projector) if has_images else None
     images = None if projector is None else client.images
     turns = await asyncio.to_thread(to_template_messages, messages, with_images=images is not None)
-    answer, variables = replace_surrogates(answer), replace_surrogates(dict(template or {}))
-    turns = await asyncio.to_thread(with_schema_descriptions, turns, answer) if answer is not None else turns
-    turns = await asyncio.to_thread(with_inline_reasoning_split, turns, target.tokenizer, ending)
-    history = ChatHistory(target, messages=turns, tools=tools, variables=variables, ending=ending, images=images)
-    history.token_cache = token_cache or history.token_cache
+    if request.schema is not None:
+        turns = await asyncio.to_thread(with_schema_descriptions, turns, replace_surrogates(request.schema))
+    turns = await asyncio.to_thread(with_inline_reasoning_split, turns, client.target.tokenizer, request.ending)
+    return ChatHistory(
+        client.target,
+        messages=turns,
+        tools=[tool.as_templates_read_it for tool in request.tools.told],
+        variables=replace_surrogates(dict(request.template)),
+        ending=request.ending,
+        images=images,
+        token_cache=client.token_cache(caller),
+    )
+
+
+async def _fit(client: SwarmClient, history: ChatHistory, request: ChatRequest, max_new_tokens: int | None) -> ChatHistory:
+    """Return `history` itself, or a copy without what the request's `truncation` drops."""
+    if request.truncation == "disabled" or (request.truncation == "reasoning" and not history.has_reasoning):
+        return history
+    context = await client.context_length()  # This may take a round trip.
+    limits = TokenLimits(context, truncated_length(context, max_new_tokens), max_new_tokens, request.fills_context)
+    return await asyncio.to_thread(shorten if request.truncation == "auto" else without_old_reasoning, history, limits)
+
+
+async def _fit_history(client: SwarmClient, history: ChatHistory, request: ChatRequest, limit: int | None) -> ChatHistory:
+    """Return a fitted copy, since a thread may go on after a cancellation. Its tokens stay unless something is dropped."""
+    copy = replace(history)
+    fitted = await _fit(client, copy, request, limit)
+    if fitted is not copy:
+        await asyncio.to_thread(fitted.shorter_prompt, fitted.dropped, fitted.reasoning_from)
+    return fitted
+
+
+async def _fit_messages(
+    client: SwarmClient, whole: ChatHistory, request: ChatRequest, limit: int | None, *, allow_oversized: bool
+) -> tuple[ChatHistory, PreparedPrompt]:
+    """Return the fitted history and its prompt, which is tokenized from the start."""
+    # Without truncation, a prompt is counted up to the model's own context, so that a refusal can name a setting that fits.
+    counted_up_to = await client.context_length() if request.truncation == "auto" else client.target.shape.max_positions
     try:
-        if images is not None:
-            await history.read_images()
-        if limits is not None:
-            history = await asyncio.to_thread(shorten if drops_turns else without_old_reasoning, history, limits)
-        prompt, boundaries, settings = await asyncio.to_thread(_tokenize, history, context)
+        if whole.images is not None:
+            await whole.read_images()
+        history = await _fit(client, whole, request, limit)
+        prompt = await asyncio.to_thread(history.whole_prompt, None if allow_oversized else counted_up_to)
+        boundaries = await asyncio.to_thread(history.boundaries, prompt)
     except UsageError as error:
         raise InvalidRequest(ErrorText.of(error), "messages") from None
+    dropped = Counter(messages=len(whole.messages) - len(history.messages), images=0, reasoning=history.dropped_reasoning)
+    return history, PreparedPrompt(prompt, is_tool_step=is_tool_step(whole.messages), boundaries=boundaries, dropped=dropped)
+
+
+def _count_images(messages: Sequence[Message]) -> int:
+    return sum(has_image(part) for message in messages if isinstance(message.content, list) for part in message.content)
+
+
+async def _output_structure(client: SwarmClient, history: ChatHistory, request: ChatRequest) -> OutputStructure:
+    """Return the format of the completion of `history`'s last prompt, with the grammar that enforces it."""
+    target, choice, variables = client.target, request.tools, history.variables
+    answer = replace_surrogates(request.schema)
     form = await asyncio.to_thread(lambda: history.output_format)  # Detecting a format renders the template.
     form = replace(form, is_json=answer is not None)
-    grammar: str | None
-    schemas: Mapping[str, Schema] = {}
     own = await asyncio.to_thread(detect_tool_format, target.tokenizer) if choice.told or choice.tools else None
     calls = own.calls if own else TAGGED
     if choice.tools:
         # A model that was only told about a format muses about its tags.
         form = replace(form, calls=calls, call_ends_reasoning=own is not None)
-    if ending is not Ending.CONTINUED or (form.is_thinking and BUDGET in variables):  # A switch does not end a begun thought.
+    # A switch does not end a begun thought.
+    if history.ending is not Ending.CONTINUED or (form.is_thinking and BUDGET in variables):
         bounds = variables, target.tokenizer, target.end_tokens, target.shape.max_positions
         form = await asyncio.to_thread(with_budget, form, *bounds)
+    grammar: str | None
+    schemas: Mapping[str, Schema] = {}
     if choice.tools:
         grammar, schemas = await _grammar_of_calls(client, form, choice, answer)
     elif answer is not None:
@@ -177,18 +248,8 @@ async def prepare_chat(
         grammar = no_call_grammar(form, tag_ids(target.tokenizer), calls)
     else:
         grammar = completion_grammar(form, tag_ids(target.tokenizer)) if form.budget else None
-    sent_images = sum(has_image(part) for message in messages if isinstance(message.content, list) for part in message.content)
-    marks, dropped = form.marks(target.tokenizer), (len(turns) - len(history.messages), sent_images - history.image_count)
-    reserves_answer = keeps_reserve(variables, ignore_eos=ignore_eos)
-    return PreparedChat(
-        prompt, history.stop, form, grammar, schemas, marks, answer, is_tool_step(turns), *dropped, boundaries,
-        dropped_reasoning=history.dropped_reasoning, settings=settings, reserves_answer=reserves_answer,
-    )  # fmt: skip
-
-
-def _tokenize(history: ChatHistory, context: int | None) -> tuple[list[int], tuple[int, ...], Mapping[str, int]]:
-    prompt = history.whole_prompt(context)
-    return prompt, history.boundaries(prompt), history.settings
+    reserves_answer = keeps_reserve(variables, ignore_eos=request.ignore_eos)
+    return OutputStructure(form, schemas, answer, grammar=grammar, reserves_answer=reserves_answer)
 
 
 def _require_continuable(last: Message, *, is_constrained: bool) -> None:

@@ -11,21 +11,18 @@ from typing import Any, TypeVar
 
 from dsd_client.sdk.batch import END
 from dsd_client.sdk.client import CLOSED, Client
-from dsd_client.sdk.event_loop_thread import Errands, EventLoopThread, Job
+from dsd_client.sdk.event_loop_thread import CLEANUP_SECONDS, Errands, EventLoopThread, Job, close_stream
 from dsd_client.sdk.lazy_resource import CLOSED_DURING_CALL, LazyResource
 from dsd_client.swarm import forks
 from dsd_client.swarm.client import SwarmClient
-from dsd_core.errors import DsdError, UsageError
+from dsd_core.errors import UsageError
 from dsd_core.system.tasks import TaskSet
 
 Value = TypeVar("Value")
 
-CLEANUP_SECONDS = 5.0
-"""Seconds allowed for requests to stop after Ctrl-C, and for connections to close before a fork or the program's exit."""
-
 
 class BlockingCalls:
-    """Any thread may call it. It uses the shared event loop from its first call until it is closed or abandoned."""
+    """Runs calls from any thread. It uses the shared event loop from its first call until it is closed or abandoned."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -64,9 +61,8 @@ class BlockingCalls:
         except BaseException:
             if loop is None:
                 job.cancel()
-            elif not job.is_done:
-                loop.call_soon_threadsafe(job.cancel)
-                job.wait(CLEANUP_SECONDS)
+            else:
+                job.interrupt(loop)
             raise
         finally:
             self._jobs.discard(job)
@@ -75,15 +71,10 @@ class BlockingCalls:
 
     def cancel(self, items: AsyncGenerator[Any, None]) -> None:
         """Close a stream without waiting. The garbage collector may call this on any thread, even on the loop's."""
-
-        async def close() -> None:
-            with suppress(DsdError, RuntimeError):  # Nobody is left to be told, and a running stream is being cancelled.
-                await items.aclose()
-
         self.unfinished.discard(items)
         if (runner := self._runner) and self.is_running:
             with suppress(RuntimeError):  # The loop has been closed, and the request with it.
-                runner.loop.call_soon_threadsafe(lambda: self._cancellations.start(close()))
+                runner.loop.call_soon_threadsafe(lambda: self._cancellations.start(close_stream(items)))
 
     def close(self) -> None:
         """Cancel the calls of other threads, refuse further ones, and close the client."""

@@ -13,7 +13,7 @@ from collections.abc import (
     Iterator,
     Sequence,
 )
-from contextlib import AbstractContextManager, AsyncExitStack, aclosing, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, overload
@@ -30,13 +30,13 @@ from dsd_client.processing.target_model import TargetModel
 from dsd_client.sdk.batch import END, map_in_order
 from dsd_client.sdk.chat_answer import ChatAnswer, ChatChunk
 from dsd_client.sdk.chat_completion import stream_chat
-from dsd_client.sdk.chat_turn import BatchOptions, ChatOptions, ChatSettings, ChatTurn
 from dsd_client.sdk.concurrency_limit import ConcurrencyLimit, Slot
 from dsd_client.sdk.error_wording import naming_arguments
 from dsd_client.sdk.lazy_resource import LazyResource
 from dsd_client.sdk.model_watch import ModelReplaced, ModelWatch
 from dsd_client.sdk.retries import Retries
 from dsd_client.sdk.streams import ChatStream, CompletionStream, Stream
+from dsd_client.sdk.tool_loop import BatchOptions, ChatOptions, ChatSettings, ToolLoop
 from dsd_client.swarm.arguments import (
     TEXT,
     WHOLE,
@@ -143,7 +143,7 @@ class Client:
                 keep_on_disk=keep_on_disk, image_max_tokens=image_max_tokens, trust=trust,
             ))  # fmt: skip
 
-        with self._wording():
+        with naming_arguments():
             create()  # It checks the arguments.
         self._create = create
         self._swarm: LazyResource[SwarmClient] = LazyResource(create)
@@ -214,6 +214,7 @@ class Client:
           cancelled. Tool calls that have run are appended in any case.
         - `truncation="auto"` makes a chat fit the context as the gateway does: old reasoning goes first, and then about half of
           the turns at a time. These are deleted from `history` too, and the answer's `dropped_messages` counts them.
+          `truncation="reasoning"` drops only old reasoning, and only from the prompt.
         - `schema` is a JSON Schema, or any type that pydantic can validate. The answer's `value` is the parsed output.
         - `reasoning_effort` is "none", "minimal", "low", "medium", "high", "xhigh" or "max".
         - `template` sets chat template variables, such as `enable_thinking` and `reasoning_budget` (in tokens). They override
@@ -309,7 +310,7 @@ class Client:
 
             return self._request(attempt, deadline, is_streamed=is_streamed, slot=slot)
 
-        return ChatTurn(messages, settings, complete, deadline).chunks()
+        return ToolLoop(messages, settings, complete, deadline).chunks()
 
     # -- raw completions -----------------------------------------------------------------------------------------------
 
@@ -423,7 +424,7 @@ class Client:
         await self.connect()
         swarm = await self._connected(Deadline(None))
         session = swarm.conversation(positions=positions, at_once=at_once, answer_at=answer_at, beginning=beginning, **options)
-        with self._wording():
+        with naming_arguments():
             async with session as answers:
                 yield answers
 
@@ -472,7 +473,7 @@ class Client:
     async def _embedding(self) -> AsyncIterator["Embedder"]:
         self._require_not_closed()
         self._swarm.require_own_loop()
-        with self._wording():
+        with naming_arguments():
             yield await self._embedder.get()
 
     # -- the swarm and its model ---------------------------------------------------------------------------------------
@@ -510,10 +511,6 @@ class Client:
 
     # -- what all calls share ------------------------------------------------------------------------------------------
 
-    def _wording(self) -> AbstractContextManager[None]:
-        """Return the context in which errors are reworded for this client's users."""
-        return naming_arguments()
-
     def _require_not_closed(self) -> None:
         if self._is_closed:
             raise UsageError(CLOSED)
@@ -532,7 +529,7 @@ class Client:
 
     async def _connected(self, deadline: Deadline) -> SwarmClient:
         self._require_not_closed()
-        with self._wording():
+        with naming_arguments():
             try:
                 if self._swarm.current is None or self._swarm.current.is_public:
                     await deadline.wait(partial(wake_own_node, self._can_do_without_own_node))
@@ -572,7 +569,7 @@ class Client:
 
     async def _call(self, call: Callable[[SwarmClient], Awaitable[Value]]) -> Value:
         deadline = Deadline(None)
-        with self._wording():
+        with naming_arguments():
             return await Retries(self._retries, deadline).call(partial(self._begin, call, deadline))
 
     def _request(
@@ -586,7 +583,7 @@ class Client:
                 items = await cleanup.enter_async_context(aclosing(request(swarm)))
                 return self._watch_of(swarm), items, await anext(items, END)
 
-            with self._wording():
+            with naming_arguments():
                 async with AsyncExitStack() as cleanup:
                     watch, items, item = await self._begin(start, deadline)
                     with watch.explaining():

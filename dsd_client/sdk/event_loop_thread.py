@@ -4,24 +4,33 @@ import asyncio
 import os
 import sys
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from queue import Empty, SimpleQueue
 from typing import Any, ClassVar, Generic, TypeVar
 
+from dsd_client.sdk.batch import END
+from dsd_core.errors import DsdError
 from dsd_core.system.event_loop import new_event_loop
 
 Value = TypeVar("Value")
 Errands = SimpleQueue[Callable[[], None]]
 """Functions that the event loop wants a waiting thread to run."""
 ERRANDS: ContextVar[Errands | None] = ContextVar("errands", default=None)
-"""Those of the thread that waits for the current task, or None outside a `Job`."""
+"""The errands of the thread that waits for the current task, or None outside a `Job`."""
 
+CLEANUP_SECONDS = 5.0
+"""Seconds allowed for requests to stop after Ctrl-C, and for connections to close before a fork or the program's exit."""
 THREAD_NAME = "dsd-client"
 INTERRUPT_POLL_SECONDS = 0.1 if sys.platform == "win32" else None
 """How often a waiting thread wakes on Windows, where Ctrl-C cannot interrupt a wait."""
+
+
+async def close_stream(items: AsyncGenerator[Any, None]) -> None:
+    with suppress(DsdError, RuntimeError):  # Nobody is left to be told, and a running stream is being cancelled.
+        await items.aclose()
 
 
 class EventLoopThread:
@@ -55,6 +64,24 @@ class EventLoopThread:
         self.loop.call_soon_threadsafe(self.loop.stop)
         if threading.current_thread() is not self.thread:
             self.thread.join()
+
+    def run(self, coroutine: Coroutine[Any, Any, Value]) -> Value:
+        """Run a coroutine for another thread, and return its result."""
+        job = Job(coroutine)
+        try:
+            self.loop.call_soon_threadsafe(job.start)
+            return job.result()
+        except BaseException:
+            job.interrupt(self.loop)
+            raise
+
+    def iterate(self, items: AsyncGenerator[Value, None]) -> Generator[Value, None, None]:
+        """Yield a stream's items to another thread. Closing the generator waits until the stream has closed."""
+        try:
+            while (item := self.run(anext(items, END))) is not END:
+                yield item
+        finally:
+            self.run(close_stream(items))
 
     @staticmethod
     def join_all(seconds: float) -> None:
@@ -94,6 +121,12 @@ class Job(Generic[Value]):
         else:
             self._coroutine.close()
             self._outcome.cancel()
+
+    def interrupt(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Cancel an unfinished job from the thread that waits for it, as on Ctrl-C, and wait for its cleanup."""
+        if not self.is_done:
+            loop.call_soon_threadsafe(self.cancel)
+            self.wait(CLEANUP_SECONDS)
 
     def abandon(self) -> None:
         """Release the thread that waits for the job, although that has not finished."""

@@ -6,7 +6,7 @@ import weakref
 from collections.abc import AsyncGenerator, Callable, Collection, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import wraps
-from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Generic, ParamSpec, Self, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Unpack, cast, overload
 
 from typing_extensions import TypeVar
 
@@ -15,12 +15,13 @@ from dsd_client.processing.output.output_structure import OutputStructure
 from dsd_client.processing.results import Chunk, Result
 from dsd_client.processing.target_model import TargetModel
 from dsd_client.sdk.batch import END, require_inputs
-from dsd_client.sdk.blocking_calls import CLEANUP_SECONDS, BlockingCalls, read_by_caller
+from dsd_client.sdk.blocking_calls import BlockingCalls, read_by_caller
 from dsd_client.sdk.chat_answer import ChatAnswer, ChatChunk
-from dsd_client.sdk.chat_turn import BatchOptions, ChatOptions
 from dsd_client.sdk.client import Client
-from dsd_client.sdk.event_loop_thread import Errands, EventLoopThread
+from dsd_client.sdk.error_wording import naming_arguments
+from dsd_client.sdk.event_loop_thread import CLEANUP_SECONDS, Errands, EventLoopThread
 from dsd_client.sdk.streams import ChatStream, CompletionStream, Stream
+from dsd_client.sdk.tool_loop import BatchOptions, ChatOptions
 from dsd_client.swarm.arguments import SessionOptions
 from dsd_client.swarm.conversation_options import Parsed
 from dsd_client.swarm.session.output_stream import AnswerStream
@@ -133,11 +134,9 @@ class SyncClient:
     Do not use it in a process with a running `Client`: gRPC's asyncio API supports one event loop per process.
     """
 
-    _client_class: ClassVar[type[Client]] = Client
-
     @_with_arguments_of(Client.__init__)
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        self._client = self._client_class(*arguments, **options)
+        self._client = Client(*arguments, **options)
         self._calls = BlockingCalls(self._client)
         weakref.finalize(self, self._calls.abandon).atexit = False
         _alive.add(self._calls)
@@ -226,7 +225,7 @@ class SyncClient:
         opened = self._client.conversation(positions=positions, answer_at=answer_at, beginning=beginning, **options)
         answers = self._calls.run(opened.__aenter__())
         try:
-            with self._client._wording():
+            with naming_arguments():
                 yield SyncAnswers(self, answers)
         finally:
             self._calls.run(opened.__aexit__(None, None, None))

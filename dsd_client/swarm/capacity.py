@@ -1,4 +1,4 @@
-"""Requests that exceed the stages' KV capacity: the error, and the token limit to retry with."""
+"""Requests that exceed the stages' KV capacity: their errors, and the setting that would help."""
 
 from typing import TypeVar
 
@@ -55,13 +55,3 @@ def _offering_longer_context(error: TooLong, tokens: int, max_positions: int) ->
     error.longer_context = f"run `dsd up --context-length {length}` on each machine, {price_of_context(length)}"
     error.args = (ErrorText(error.cause, error.remedy, error.longer_context),)
     return error
-
-
-def reduced_capacity(full: OutOfCapacity, most: int, enough: int) -> int:
-    """Return the token count to retry with: half of the refused `most`, but at least `enough`.
-
-    Re-raise `full` if it has a retry hint, if generation had already begun, or if the count cannot be reduced.
-    """
-    if full.retry_after is not None or full.token_ids or most <= enough:
-        raise full
-    return max(enough, most // 2)

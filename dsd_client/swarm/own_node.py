@@ -2,10 +2,12 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from dataclasses import replace
 
 from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 from dsd_core.errors import DsdError, Fault
 from dsd_core.local_state.resting_node import WAKE_SECONDS, resting_node
 
@@ -14,6 +16,16 @@ log = logging.getLogger(__name__)
 NOTICE_SECONDS = 15.0
 """How long a request waits for the peer list to show a whole model once the node serves. Other layers may be missing too."""
 POLL_SECONDS = 0.5
+
+
+@asynccontextmanager
+async def client_with_own_node(config: ClientConfig) -> AsyncIterator[SwarmClient]:
+    """Open a command's client, after waking this machine's node if a public swarm needs that."""
+    client = SwarmClient(config)
+    if client.is_public:
+        await wake_own_node(lambda: is_served_for(SwarmClient(replace(config, drafter="none"))))
+    async with client:
+        yield client
 
 
 async def wake_own_node(can_do_without: Callable[[], Awaitable[bool]]) -> None:

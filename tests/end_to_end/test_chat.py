@@ -319,7 +319,7 @@ def test_resume_continues_the_saved_chat(commands: Commands, join: list[str]) ->
     assert "hello: this chat is damaged" in chat("", "--resume")[1]
 
 
-IN_SMALL_SESSIONS = "from dsd_client.cli.commands import chat; chat.INITIAL_CONTEXT_TOKENS = 40"
+IN_SMALL_SESSIONS = "from dsd_client.chat import kept_session; kept_session.INITIAL_CONTEXT_TOKENS = 40"
 
 
 @pytest.mark.faults("commands")

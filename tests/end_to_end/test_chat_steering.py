@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from dsd_client.__main__ import cli
 from dsd_client.chat_store.records import Turn
 from dsd_client.chat_store.store import ChatStore
-from dsd_client.cli.commands.chat import REPEAT_NOTICE
+from dsd_client.cli.commands.chat.conversation import REPEAT_NOTICE
 from dsd_core.network import private_file
 from tests.client.chat_store.sample_chats import FILES, NOTES, chat, on_disk, saved_chats
 from tests.client.chat_store.test_talks import changed
@@ -61,7 +61,7 @@ def test_no_command_deletes_a_message_that_the_terminal_has_not_shown(run, store
         yield command
 
     store.add(chat("c", "one"))
-    monkeypatch.setattr("dsd_client.cli.commands.chat.piped_lines", lines)
+    monkeypatch.setattr("dsd_client.cli.commands.chat.command.piped_lines", lines)
     assert refusal in run("", "--resume", code=2).stderr
     assert [turn.prompt for turn in store.read("c").path] == ["one", "from the page"]
 

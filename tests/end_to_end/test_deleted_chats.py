@@ -45,7 +45,7 @@ async def test_the_terminal_the_page_and_a_gateway_without_a_model_each_remove_o
         yield "/delete"
         seen.append(chats_on_disk(tmp_path))
 
-    monkeypatch.setattr("dsd_client.cli.commands.chat.piped_lines", lines)
+    monkeypatch.setattr("dsd_client.cli.commands.chat.command.piped_lines", lines)
     async with real_nodes(tmp_path, {"0:2": str(target), "2:4": str(target)}) as (swarm, client):
         joins = [f"--join={token}" for token in swarm.joins]
         arguments = ["chat", *joins, f"--model={target}", "--drafter=none", "--max-new-tokens=4", f"--data-dir={data_dir}"]

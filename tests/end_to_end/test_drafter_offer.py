@@ -82,5 +82,6 @@ def test_a_damaged_or_later_file_gives_no_consent(content, tmp_path):
 
 def test_a_drafter_that_is_too_large_to_download_is_not_offered(tmp_path):
     notes = []
-    offer_drafter(SimpleNamespace(missing_drafter=lambda: "google/gemma-4-E2B-it"), tmp_path, notes.append)
+    loop = SimpleNamespace(run=lambda name: name)
+    offer_drafter(loop, SimpleNamespace(missing_drafter=lambda: "google/gemma-4-E2B-it"), tmp_path, notes.append)
     assert (notes, read_answers(tmp_path)) == ([], {})

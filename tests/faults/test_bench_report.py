@@ -16,6 +16,7 @@ from dsd_client.cli.bench import deep_turns, timed_run
 from dsd_client.cli.commands.bench_report import bench_report
 from dsd_client.cli.commands.options import GenerationOptions
 from dsd_client.cli.emulation.local_swarm import LocalSwarm
+from dsd_client.swarm.config import ClientConfig
 from testbed.emulation.thin_model import write_pair
 from testbed.processes import run_to_end
 from tests.engine.weights.gguf import tiny_models
@@ -80,7 +81,7 @@ async def test_the_turn_at_depth_finds_its_conversation_cached(tmp_path, monkeyp
     monkeypatch.setattr(deep_turns, "FIRST_CHARACTERS", 200)
     monkeypatch.setattr(deep_turns, "MAX_DEPTH", 5000)
     async with LocalSwarm(model, ["0:6"], threads=1, options=[["--no-lan", "--keep", "5"]]) as swarm:
-        options = GenerationOptions({"join": swarm.joins, "model": model, "drafter": "none"}, {}, {}, 8, ())
+        options = GenerationOptions(ClientConfig(join=swarm.joins, model=model, drafter="none"), {}, {}, 8, ())
         await bench_report(options, tmp_path, 1, time.monotonic())
     report = (tmp_path / "dsd-report.md").read_text("utf-8")
     rows = re.findall(r"^\| (\d+) \| (\d+) \| 8 \| \d+ \| [\d.]+ \|$", report, re.MULTILINE)
@@ -99,7 +100,7 @@ async def test_a_run_that_is_short_of_time_and_then_cancelled_writes_its_first_t
 
     monkeypatch.setattr(timed_run, "decode_seconds", no_time)
     async with LocalSwarm(model, ["0:5"], threads=1, options=[["--no-lan"]]) as swarm:
-        options = GenerationOptions({"join": swarm.joins, "model": model, "drafter": "none"}, {}, {}, None, ())
+        options = GenerationOptions(ClientConfig(join=swarm.joins, model=model, drafter="none"), {}, {}, None, ())
         run = asyncio.create_task(bench_report(options, tmp_path, 6, time.monotonic()))
         with pytest.raises(asyncio.CancelledError):
             await run

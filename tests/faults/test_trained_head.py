@@ -11,6 +11,7 @@ from dsd_client.cli.commands.bench import Bench, bench
 from dsd_client.cli.commands.demo import PROMPTS
 from dsd_client.cli.commands.options import GenerationOptions
 from dsd_client.cli.emulation.local_swarm import LocalSwarm
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.session import lane_link
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.schedules.warm_start import WarmStartCache
@@ -118,7 +119,8 @@ async def test_failover_to_a_stage_without_a_head_keeps_the_output(swarm):
 
 
 async def test_bench_reports_the_head(swarm, capsys):
-    await bench(GenerationOptions({"join": swarm.joins}, {"lookahead": 3}, {}, 24, ()), Bench(None, 1, 1, None, as_json=True))
+    options = GenerationOptions(ClientConfig(join=swarm.joins), {"lookahead": 3}, {}, 24, ())
+    await bench(options, Bench(None, 1, 1, None, as_json=True))
     figures = json.loads(capsys.readouterr().out)["cells"][""]["figures"]
     assert list(figures["head alone"]["drafts"]) == ["head"]
     assert "head" not in figures["no head"]["drafts"]

@@ -6,8 +6,8 @@ from dataclasses import asdict
 from pathlib import Path
 
 import pytest
-from dsd_client.commands.drafter_offer import read_answers
 
+from dsd_client.cli.commands.drafter_offer import read_answers
 from dsd_launcher.home import Home
 from dsd_node.commands.saved_options import read_options
 from dsd_node.prefix_expiry import delete_plain_prefixes

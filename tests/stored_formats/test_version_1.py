@@ -4,8 +4,8 @@ import hashlib
 from pathlib import Path
 
 import pytest
-from dsd_client.commands.drafter_offer import read_answers
 
+from dsd_client.cli.commands.drafter_offer import read_answers
 from dsd_core.local_state.home_files import Setup
 from dsd_core.network import private_file
 from dsd_engine.weights.gguf.format import encode

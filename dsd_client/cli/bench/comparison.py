@@ -255,5 +255,5 @@ def _grade(prompt: Prompt, result: Result) -> bool | None:
         return None
     if prompt.chat is None:
         return prompt.question.grader(result.text)
-    reader = prompt.chat.reader()
+    reader = prompt.chat.parser()
     return prompt.question.grader(text_in([*reader.push(result.text), *reader.flush()]))

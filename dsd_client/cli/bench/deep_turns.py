@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dsd_client.chat.messages import FunctionTool, Message
-from dsd_client.chat.request import ToolChoice, prepare_chat
+from dsd_client.chat.request import ChatRequest, ToolChoice, prepare_chat
 from dsd_client.processing.results import Stats
 from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.conversation_options import ConversationOptions
@@ -76,7 +76,7 @@ class _Conversation:
         """Add so much code, and return the statistics of the answer, or None if the context cannot hold them."""
         text = f"{self._code[:characters]}\n\nExplain this code in detail."
         messages = [*self._messages, Message.model_validate({"role": "user", "content": text})]
-        chat = await prepare_chat(self._client, messages, ToolChoice.of([TOOL], None))
+        chat = await prepare_chat(self._client, ChatRequest(messages, ToolChoice.of([TOOL], None)))
         if len(chat.prompt) + tokens > self._context:
             return None
         self._messages = [*messages, Message.model_validate({"role": "assistant", "content": "Go on."})]

@@ -13,7 +13,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from dsd_client.chat.messages import Message
-from dsd_client.chat.request import PreparedChat, ToolChoice, prepare_chat
+from dsd_client.chat.request import ChatRequest, PreparedPrompt, prepare_chat
 from dsd_client.cli.bench.grading import Grader, continues_program, grader_of
 from dsd_client.processing.images.prompt import ImagePrompt
 from dsd_client.swarm.client import SwarmClient
@@ -44,7 +44,7 @@ class Question:
 class Prompt(list[int]):
     """The token ids of a question. `chat` says how to read the answer, unless the prompt is raw."""
 
-    def __init__(self, tokens: Iterable[int], question: Question, chat: PreparedChat | None = None) -> None:
+    def __init__(self, tokens: Iterable[int], question: Question, chat: PreparedPrompt | None = None) -> None:
         super().__init__(tokens)
         self.question = question
         self.chat = chat
@@ -54,7 +54,7 @@ async def prompt_of(client: SwarmClient, question: Question) -> Prompt:
     """Tokenize a question, through the model's chat template wherever both allow it. Raises UsageError."""
     if question.text and not (question.messages and template_source(client.target.tokenizer)):
         return Prompt(await asyncio.to_thread(client.target.tokens, question.text), question)
-    chat = await prepare_chat(client, question.messages, ToolChoice.of([], None))
+    chat = await prepare_chat(client, ChatRequest(question.messages))
     if isinstance(chat.prompt, ImagePrompt):
         raise UsageError("bench does not take images", "leave them out of the messages")
     return Prompt(chat.prompt, question, chat)

@@ -8,7 +8,7 @@ from enum import Enum, auto
 from itertools import cycle, islice
 
 from dsd_client.chat.messages import Message
-from dsd_client.chat.request import ToolChoice, prepare_chat
+from dsd_client.chat.request import ChatRequest, prepare_chat
 from dsd_client.cli.bench.comparison import Comparison
 from dsd_client.cli.bench.deep_turns import DeepTurns
 from dsd_client.cli.bench.figures import TimedAnswer, is_empty
@@ -243,4 +243,4 @@ def decode_seconds(seconds_left: float, first_token_seconds: float, waiting: int
 
 async def _chat_prompt(client: SwarmClient, text: str) -> Sequence[int]:
     message = Message.model_validate({"role": "user", "content": text})
-    return (await prepare_chat(client, [message], ToolChoice.of([], None))).prompt
+    return (await prepare_chat(client, ChatRequest([message]))).prompt

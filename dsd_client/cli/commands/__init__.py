@@ -1,6 +1,5 @@
 """The commands of `dsd-client`. Each module is imported when its command runs.
 
-Start at `generate.py`, which completes one prompt, and then read `options.py` for the options that commands share. `chat.py` is
-the conversation in the terminal, and the other modules whose names begin with "chat" have its slash commands. `serve.py` runs
-the gateway. Terminal input and output are in `dsd_client/cli/terminal/`.
+Start at `generate.py`, which completes one prompt, and then read `options.py` for the options that commands share. `chat/` is
+the conversation in the terminal, and `serve.py` runs the gateway. Terminal input and output are in `dsd_client/cli/terminal/`.
 """

@@ -91,7 +91,7 @@ async def bench(options: GenerationOptions, setup: Bench) -> None:
     if setup.out is not None:
         require_report_directory(setup.out)
     if setup.plugins.drafter is not None:
-        options = replace(options, client={**options.client, "drafter": setup.plugins.drafter.value})
+        options = replace(options, client=replace(options.client, drafter=setup.plugins.drafter.value))
     run = _Run(options, setup)
     try:
         with Console(stderr=True).status("starting") as status:
@@ -127,8 +127,8 @@ class _Run:
 
     async def on_emulated_swarm(self, delay_ms: float, say: Callable[[str], None]) -> None:
         """Measure a swarm of its own for this delay, since nodes remember the latency of their links."""
-        model, stages = self._options.client["model"], self._setup.nodes
-        if not model:
+        model, stages = self._options.client.model, self._setup.nodes
+        if not (isinstance(model, str) and model):
             raise UsageError("--delay starts a swarm, which needs a model", "name one with --model")
         lanes = self._options.conversation["lanes"] or 1
         if lanes * stages > MAX_NODES:
@@ -136,7 +136,7 @@ class _Run:
             raise UsageError(cause, "lower --nodes or --lanes")
         cell = f"{delay_ms:g} ms, emulated"
         say(f"starting {lanes * stages} nodes, {delay_ms:g} ms apart")
-        drafter = self._options.client.get("drafter")
+        drafter = self._options.client.drafter
         # A node with the whole model decodes ahead, and should then draft with the model that is being measured.
         shares_drafter = stages == 1 and isinstance(drafter, str) and bool(drafter) and needs_fetching(drafter)
         options = [f"--reserve-for-drafter={drafter}"] if shares_drafter else []
@@ -144,17 +144,16 @@ class _Run:
             model, stages, lanes=lanes, delay=delay_ms / 1e3, options=options, start_seconds=NODE_START_SECONDS
         ) as linked:
             # Without a data directory, this swarm does not become the one that later commands join.
-            own = {"join": linked.swarm.joins, "trust": linked.swarm.peers, "data_dir": None, "insecure_loopback": False}
-            comparison = await self.measure(cell, {**self._options.client, **own}, say)
+            swarm = linked.swarm
+            own = replace(self._options.client, join=swarm.joins, trust=swarm.peers, data_dir=None, insecure_loopback=False)
+            comparison = await self.measure(cell, own, say)
         if isinstance(self.report, PapersReport):
             self.report.traffic[cell] = TrafficPerToken.of(comparison, stages, delay_ms)
 
-    async def measure(self, cell: str, client_options: Mapping[str, Any], say: Callable[[str], None]) -> Comparison:
+    async def measure(self, cell: str, config: ClientConfig, say: Callable[[str], None]) -> Comparison:
         """Compare the modes with a new client, which knows no costs of an earlier cell."""
         comparison = Comparison()
-        async with SwarmClient(
-            ClientConfig(**{**client_options, "keep": False})
-        ) as client:  # No prefix cache: every mode must prefill.
+        async with SwarmClient(replace(config, keep=False)) as client:  # No prefix cache: every mode must prefill.
             if self._plan is None:
                 self._plan = await self._make_plan(client)
                 self._describe(client, self._plan)

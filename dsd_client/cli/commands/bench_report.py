@@ -23,7 +23,6 @@ from dsd_client.cli.bench.swarm_facts import gather_facts
 from dsd_client.cli.bench.timed_run import DEPTH, PROMPTS, RunEnding, TimedRun
 from dsd_client.cli.commands.options import GenerationOptions
 from dsd_client.swarm.client import SwarmClient
-from dsd_client.swarm.config import ClientConfig
 from dsd_core.errors import DsdError, TimedOut
 
 BUDGET_SECONDS = 240.0
@@ -63,7 +62,7 @@ async def bench_report(options: GenerationOptions, directory: Path, max_prompts:
         status = stack.enter_context(Console(stderr=True).status(countdown))
         try:
             async with asyncio.timeout_at(deadline):
-                client = await stack.enter_async_context(SwarmClient(ClientConfig(**{**options.client, "keep": False})))
+                client = await stack.enter_async_context(SwarmClient(replace(options.client, keep=False)))
                 countdown.say("warming up")
                 sampling = replace(client.target.sampling, **{"seed": SEED, **options.sampling, "logit_bias": ()})
                 run = TimedRun(list(PROMPTS)[:max_prompts], MODES, options.limit or NEW_TOKENS, sampling)
@@ -99,7 +98,7 @@ async def _measure_depth(run: TimedRun, options: GenerationOptions, deadline: fl
     """Time an agent's turns with a client of their own, since they need the prefix cache that the modes must not have."""
     try:
         with suppress(TimeoutError):
-            async with asyncio.timeout_at(deadline), SwarmClient(ClientConfig(**options.client)) as client:
+            async with asyncio.timeout_at(deadline), SwarmClient(options.client) as client:
                 await run.deep_turns.measure(client, run.max_new_tokens, deadline, say)
     except DsdError as error:
         run.failures[DEPTH] = error

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import click
 
-from dsd_client.cli.sync_client import SyncClient
+from dsd_client.sdk.event_loop_thread import EventLoopThread
+from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.drafters.auto import CACHED
 from dsd_core.errors import DsdError, cause_of
 from dsd_core.network.private_json import read_json, write_json
@@ -32,15 +33,16 @@ def read_answers(data_dir: Path) -> dict[str, bool]:
     return stored.answers if stored and stored.version == VERSION else {}
 
 
-def offer_drafter(client: SyncClient, data_dir: Path, note: Callable[[str], None]) -> None:
+def offer_drafter(loop: EventLoopThread, client: SwarmClient, data_dir: Path, note: Callable[[str], None]) -> None:
     """Download and load the draft model that `client` lacks, if the user agrees or has agreed. The chat goes on in any case."""
-    if (name := HubName.parse(client.missing_drafter())) is None or (download_bytes(str(name)) or 0) > MAX_DRAFTER_BYTES:
+    name = HubName.parse(loop.run(client.missing_drafter()))
+    if name is None or (download_bytes(str(name)) or 0) > MAX_DRAFTER_BYTES:
         return
     earlier = read_answers(data_dir).get(str(name))
     try:
         if _ask(name, data_dir, note) if earlier is None else earlier:
             _download(name, is_retry=earlier is not None)
-            client.replace_drafter(CACHED)
+            loop.run(client.replace_drafter(CACHED))
             note(f"Drafting with {client.drafter_name}.")
     except (click.Abort, KeyboardInterrupt):
         note("[stopped]")

@@ -12,10 +12,8 @@ from dsd_client.cli.terminal import colors
 from dsd_client.cli.terminal.log_lines import showing_logs
 from dsd_client.cli.terminal.prefill_line import PrefillLine
 from dsd_client.processing.results import Chunk, Stats
-from dsd_client.swarm.client import SwarmClient
-from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.open_request import OpenRequest
-from dsd_client.swarm.own_node import is_served_for, wake_own_node
+from dsd_client.swarm.own_node import client_with_own_node
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.speculation.events import FinishReason
 from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, read_text
@@ -27,10 +25,7 @@ async def generate(
     """Stream a completion to stdout as its tokens are committed, and print statistics to stderr."""
     wanted = read_schema(schema) if schema else None
     progress = PrefillLine()
-    client = SwarmClient(ClientConfig(**options.client))
-    if client.is_public:
-        await wake_own_node(lambda: is_served_for(SwarmClient(ClientConfig(**{**options.client, "drafter": "none"}))))
-    async with client, client.open_request(
+    async with client_with_own_node(options.client) as client, client.open_request(
         prompt,
         max_new_tokens=options.max_new_tokens,
         stop=options.stop,

@@ -1,8 +1,9 @@
 """Command-line options shared by several `dsd-client` commands, and their parsed form."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, TypeVar
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -25,9 +26,11 @@ from dsd_core.errors import UsageError
 from dsd_core.speculation.acceptance.acceptance import MODES
 from dsd_core.system import data_dirs
 
+if TYPE_CHECKING:
+    from dsd_client.swarm.config import ClientConfig
+
 Command = TypeVar("Command", bound=Callable[..., Any])
 
-_CLIENT = ("join", "model", "drafter", "timeout", "insecure_loopback", "audit")
 _SAMPLING = (
     *("temperature", "top_p", "top_k", "min_p"),
     *("repetition_penalty", "frequency_penalty", "presence_penalty", "logit_bias", "seed"),
@@ -348,12 +351,25 @@ def _with(command: Command, options: Sequence[Callable[[Command], Command]]) -> 
     return command
 
 
+def swarm_config(given: Mapping[str, Any]) -> "ClientConfig":
+    """Return the configuration that the options of `with_swarm_options` and `--trust` select."""
+    from dsd_client.swarm.config import ClientConfig  # `--help` should not wait for its imports.
+
+    given = with_home_swarm(given)
+    return ClientConfig(
+        given["join"],
+        given["model"],
+        data_dir=given["data_dir"] or data_dirs.default("client"),
+        insecure_loopback=given["insecure_loopback"],
+        trust=given.get("trust") or None,
+    )
+
+
 @dataclass(frozen=True, slots=True)
 class GenerationOptions:
     """The parsed options shared by `generate`, `chat`, `serve` and `bench`."""
 
-    client: Mapping[str, Any]
-    """Keyword arguments for `Client`."""
+    client: "ClientConfig"
     conversation: Mapping[str, Any]
     """Keyword arguments for opening a conversation, except the sampling parameters."""
     sampling: Mapping[str, Any]
@@ -368,18 +384,24 @@ class GenerationOptions:
     def max_new_tokens(self) -> int:
         return MAX_NEW_TOKENS if self.limit is None else self.limit
 
+    @property
+    def data_dir(self) -> Path:
+        return Path(self.client.data_dir or data_dirs.default("client"))
+
     @classmethod
     def parse(cls, given: Mapping[str, Any]) -> "GenerationOptions":
-        given = with_home_swarm(given)
-        client = {name: given[name] for name in _CLIENT}
-        client |= {name: given[name] for name in ("mmproj", "image_max_tokens") if given.get(name) is not None}
-        client |= {"trust": given["trust"]} if given.get("trust") else {}
-        client["memory_of_answers"] = given["memory_of_answers"] == "on"
-        client["keep"] = not given["no_keep"]
-        client["data_dir"] = given["data_dir"] or data_dirs.default("client")
         is_plain = given.get("speculation") == "off" and given["schedule"] == "auto"
-        if is_plain or given.get("head_drafts") == "only":
-            client["drafter"] = "none"  # No drafter is needed, so none is loaded.
+        needs_drafter = not is_plain and given.get("head_drafts") != "only"
+        client = replace(
+            swarm_config(given),
+            drafter=given["drafter"] if needs_drafter else "none",
+            timeout=given["timeout"],
+            audit=given["audit"],
+            memory_of_answers=given["memory_of_answers"] == "on",
+            keep=not given["no_keep"],
+            mmproj=given.get("mmproj"),
+            image_max_tokens=given.get("image_max_tokens"),
+        )
         return cls(
             client=client,
             conversation={name: given[name] for name in OPTIONS if name in given},

@@ -2,11 +2,10 @@
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from rich.console import Console
 
@@ -41,13 +40,13 @@ class Opening:
     after: str
 
 
-async def remember(client_options: Mapping[str, Any], out: Path, minutes: float) -> None:
+async def remember(config: ClientConfig, out: Path, minutes: float) -> None:
     """Generate text on the swarm for `minutes`, then write the draft cache to `out`. It is also written on Ctrl-C."""
     if not out.parent.is_dir():
         raise UsageError(f"there is no directory {out.parent}", "name a file in one that exists with --out")
     memory = DraftCache(Successors(most=MAX_FILE_CONTEXTS))
     source, until = DraftCacheSource(DraftCaches(lambda: memory)), time.monotonic() + 60 * minutes
-    async with SwarmClient(ClientConfig(**{**client_options, "drafter": source})) as client:
+    async with SwarmClient(replace(config, drafter=source)) as client:
         target = client.target
         console = Console(stderr=True)
         console.print(f"{target.name} answers its own prompts for {minutes:g} minutes ...", highlight=False)

@@ -69,7 +69,7 @@ async def serve(
     keys = read_keys(api_keys) if api_keys else []
     require_key_beyond_loopback(host, api_key, keys)
     require_origins(cors_origins)
-    client = ClientConfig(**options.client)
+    client = options.client
     config = GatewayConfig(
         api_key=api_key,
         api_keys=keys,
@@ -81,9 +81,9 @@ async def serve(
         options=cast(ConversationOptions, options.conversation),
         admission=admission,
         controls=controls,
-        owner_key=controls.owner_key if controls else partial(owner_key, options.client["data_dir"]),
+        owner_key=controls.owner_key if controls else partial(owner_key, options.data_dir),
         is_public=is_public(client),
-        data_dir=options.client["data_dir"],
+        data_dir=options.data_dir,
         embedding_models=embedding_models,
         reasoning=lambda: (controls.reasoning() if controls else None) or options.reasoning,
     )
@@ -106,12 +106,13 @@ async def serve(
             report()
         await cleanup.enter_async_context(in_background(_track_swarm(gateway, client, first_client, report)))
         if controls is None:  # `dsd up` hands the key to the browser itself.
-            await asyncio.to_thread(_offer_owners_link, options.client["data_dir"], url, as_json)
+            await asyncio.to_thread(_offer_owners_link, options.data_dir, url, as_json)
         if status_address:
-            await _show_status(gateway, status_address, options.client["join"], events, cleanup)
+            await _show_status(gateway, status_address, client.join, events, cleanup)
         if controls is not None:
             await cleanup.enter_async_context(in_background(HomeReport(gateway, events).run()))
-            drafters = follow_drafter(gateway.router.pool, options.client["drafter"], controls.drafter)
+            named = client.drafter if isinstance(client.drafter, str) else None
+            drafters = follow_drafter(gateway.router.pool, named, controls.drafter)
             await cleanup.enter_async_context(in_background(drafters))
             await cleanup.enter_async_context(in_background(serve_paired_devices(state, controls.pairing, events)))
             await cleanup.enter_async_context(in_background(stay_awake_while(lambda: gateway.admission.running > 0)))

@@ -26,7 +26,6 @@ class MessageWriter:
 
     def __init__(self, request: MessagesRequest, generation: GenerationRequest, model: str, context_length: int) -> None:
         self._request = request
-        self._parser = generation.parser()
         self._shows_thinking = request.shows_thinking or generation.output_format.continues_reasoning
         self._prompt_tokens = len(generation.prompts[0])
         self._context_length = context_length
@@ -49,8 +48,8 @@ class MessageWriter:
 
     def whole(self, answers: Sequence[Finished]) -> Json:
         [finished] = answers
-        self._add_parts(self._parser.read_whole(finished.result.tokens))
-        stop, usage = self._finish(finished.result)
+        self._add_parts(finished.output.parts)
+        stop, usage = self._finish(finished)
         return {**self._message, "content": self._blocks, **stop, "usage": usage, "dsd": telemetry(answers)}
 
     def write(self, event: CompletionEvent) -> bytes:
@@ -62,9 +61,10 @@ class MessageWriter:
             case Stalled():
                 self._emit("ping", dsd=event.as_json())
             case ChunkEvent():
-                self._add_parts(self._parser.read(event.chunk.tokens, event.chunk.rest))
+                self._add_parts(event.delta.parts)
             case Finished():
-                stop, usage = self._finish(event.result)
+                self._add_parts(event.output.last_parts)
+                stop, usage = self._finish(event)
                 self._emit("message_delta", delta=stop, usage=usage, dsd=telemetry([event]))
                 self._emit("message_stop")
         events, self._events = self._events, []
@@ -122,30 +122,30 @@ class MessageWriter:
             self._emit("content_block_stop", index=len(self._blocks) - 1)
         self._open = None
 
-    def _finish(self, result: Result) -> tuple[Json, MessageUsage]:
+    def _finish(self, finished: Finished) -> tuple[Json, MessageUsage]:
         """Close the last block, and return the fields that say why the message ended, and its usage."""
-        self._add_parts(self._parser.flush())
         self._close()
-        reason = self._stop_reason(result)
+        result, output = finished.result, finished.output
+        reason = self._stop_reason(result, has_calls=output.has_calls)
         stop = {"stop_reason": reason, "stop_sequence": result.stop_string if reason == "stop_sequence" else None}
-        return stop, self._usage(result.stats.cached_tokens, result.stats.new_tokens)
+        return stop, self._usage(result.stats.cached_tokens, result.stats.new_tokens, output.thinking_tokens)
 
-    def _stop_reason(self, result: Result) -> StopReason:
+    def _stop_reason(self, result: Result, *, has_calls: bool) -> StopReason:
         generated = result.stats.new_tokens
         if result.finish_reason is not FinishReason.STOP:
             is_full = generated < self._request.max_tokens and self._prompt_tokens + generated >= self._context_length
             return "model_context_window_exceeded" if is_full else "max_tokens"
-        if self._parser.calls:
+        if has_calls:
             return "tool_use"
         return "stop_sequence" if result.stop_string in (self._request.stop_sequences or ()) else "end_turn"
 
-    def _usage(self, cached: int, generated: int) -> MessageUsage:
+    def _usage(self, cached: int, generated: int, thinking_tokens: int = 0) -> MessageUsage:
         return {
             "input_tokens": self._prompt_tokens - cached,
             "cache_read_input_tokens": cached,
             "cache_creation_input_tokens": 0,  # Every prompt is cached, whatever its cache_control says.
             "output_tokens": generated,
-            "output_tokens_details": {"thinking_tokens": self._parser.thinking_tokens},
+            "output_tokens_details": {"thinking_tokens": thinking_tokens},
         }
 
     def _emit(self, kind: str, **more: Any) -> None:

@@ -2,10 +2,12 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Hashable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+from dsd_client.chat.request import PreparedPrompt
+from dsd_client.chat.turn import TurnDelta, TurnFinished, run_turn
 from dsd_client.gateway.engine.admission import Admission, Turn
 from dsd_client.gateway.models.score_cache import ScoreCache
 from dsd_client.gateway.models.served_model import ServedModel
@@ -21,10 +23,7 @@ from dsd_client.gateway.protocol.events import (
 )
 from dsd_client.processing.output.answer_reserve import answer_warnings
 from dsd_client.processing.output.output_format import OutputFormat
-from dsd_client.processing.output.output_parser import OutputParser
-from dsd_client.processing.output.output_structure import OutputStructure
 from dsd_client.processing.results import Chunk, PromptScores, Result
-from dsd_client.swarm.capacity import KvCacheTooSmall, prompt_too_long, reduced_capacity
 from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.conversation_options import ConversationOptions
 from dsd_client.swarm.session.queueing import position_text
@@ -52,18 +51,13 @@ class GenerationRequest:
     """Maximum number of tokens per completion. With 0, the prompts are only prefilled."""
     stop: Sequence[str]
     options: ConversationOptions
-    enough_tokens: int | None = None
+    min_new_tokens: int | None = None
     """The lowest value to which `max_new_tokens` may be reduced if the stages lack KV capacity. None forbids reducing it."""
-    marks: frozenset[int] = frozenset()
-    """Ids of the special tokens that are kept in the output text."""
-    structure: OutputStructure | None = None
+    prepared: PreparedPrompt = field(default_factory=lambda: PreparedPrompt(()))
+    """The output structure, marks and settings that all `prompts` share."""
     is_chat: bool = False
-    settings: Mapping[str, int] = field(default_factory=dict)
-    """A chat's `prompt_settings`."""
     prompt_logprobs: int | None = None
     """Number of top log-probabilities to report per prompt token, or None if the prompts are not scored."""
-    is_unlimited: bool = False
-    """Whether only the context length bounds the completions, so that they may leave KV capacity for other requests."""
     context_length: int = 0
     """The context length, in tokens, for which the request was prepared."""
     reports_encoding: bool = False
@@ -89,11 +83,7 @@ class GenerationRequest:
 
     @property
     def output_format(self) -> OutputFormat:
-        return self.structure.form if self.structure else OutputFormat()
-
-    def parser(self) -> OutputParser:
-        """Return a new parser that splits one completion into reasoning, content and tool calls."""
-        return OutputParser(self.output_format, self.structure.tools if self.structure else None)
+        return self.prepared.structure.form
 
 
 class CompletionGroup:
@@ -246,8 +236,8 @@ class CompletionGroup:
     async def _warnings(self, result: Result) -> tuple[str, ...]:
         request = self._request
         warnings = (*request.warnings, *filter(None, [self._slow_encoding]))
-        if request.is_chat and request.structure is not None:
-            warnings += await asyncio.to_thread(answer_warnings, request.structure, result)
+        if request.is_chat:
+            warnings += await asyncio.to_thread(answer_warnings, request.prepared.structure, result)
         return warnings
 
     async def _complete_in_turn(self, index: int) -> Finished:
@@ -287,7 +277,7 @@ class CompletionGroup:
             )
         scores = self._scores[prompt]
         if request.max_new_tokens == 0:
-            await self._emit(index, Chunk((), scores.route))
+            await self._emit(index, TurnDelta(Chunk((), scores.route)))
             return Finished(index, scores.as_result(), scores.route, scores)
         finished = await self._generate(index)
         # Generation finds the prompt in the prefix cache only because scoring has just put it there.
@@ -295,49 +285,45 @@ class CompletionGroup:
         return replace(finished, result=replace(finished.result, stats=stats), scores=scores)
 
     async def _generate(self, index: int) -> Finished:
-        """Generate one completion, lowering its token limit if the stages could never provide enough KV capacity."""
-        limit = self._request.max_new_tokens
-        enough = self._request.enough_tokens or limit
-        prompt_tokens = max(map(len, self._request.prompts))
-        if limit > enough and self._request.is_unlimited:
-            limit = min(limit, max(enough, await self._client.default_max_tokens(prompt_tokens)))
-        while True:
-            try:
-                return await self._generate_up_to(index, limit)
-            except KvCacheTooSmall as small:  # The context is shorter than when the request was prepared.
-                if small.limit <= prompt_tokens:
-                    raise prompt_too_long(prompt_tokens, small.limit, self._client.target.shape.max_positions) from None
-                limit = small.limit - prompt_tokens
-            except OutOfCapacity as full:
-                limit = reduced_capacity(full, limit, enough)
-
-    async def _generate_up_to(self, index: int, max_new_tokens: int) -> Finished:
         request = self._request
-        options: ConversationOptions = {**request.options, "choice_index": index % request.choices}
-        options["on_prefill"], options["on_encode"] = self._report_prefill, self._report_encoding
-        options["on_wait"], options["on_queue"] = partial(self._report_wait, index), self._turns[index].on_queue
-        route: Sequence[str] = ()
-        async with self._client.open_request(
-            request.prompts[index // request.choices],
-            max_new_tokens=max_new_tokens or 1,  # A prefill always yields a token.
+        prompt, choice = divmod(index, request.choices)
+        options: ConversationOptions = {
+            **request.options,
+            "choice_index": choice,
+            "on_prefill": self._report_prefill,
+            "on_encode": self._report_encoding,
+            "on_wait": partial(self._report_wait, index),
+            "on_queue": self._turns[index].on_queue,
+        }
+        only_prefills = request.max_new_tokens == 0
+        turn = run_turn(
+            self._client,
+            replace(request.prepared, prompt=request.prompts[prompt]),
+            options,
+            max_new_tokens=request.max_new_tokens or 1,  # A prefill always yields a token.
+            min_new_tokens=request.min_new_tokens,
             stop=request.stop,
-            marks=request.marks,
-            structure=request.structure,
-            settings=request.settings,
-            **options,
-        ) as running:
-            async for chunk in running:
-                route = chunk.route
-                await self._emit(index, chunk if max_new_tokens else Chunk((), chunk.route))
-            return Finished(index, running.result if max_new_tokens else _without_tokens(running.result), route)
+        )
+        route: Sequence[str] = ()
+        async with aclosing(turn) as events:
+            async for event in events:
+                match event:
+                    case TurnDelta():
+                        route = event.chunk.route
+                        await self._emit(index, TurnDelta(Chunk((), route)) if only_prefills else event)
+                    case TurnFinished(result) if only_prefills:
+                        finished = Finished(index, _without_tokens(result), route)
+                    case TurnFinished(result, output):
+                        finished = Finished(index, result, route, output=output)
+        return finished
 
-    async def _emit(self, index: int, chunk: Chunk) -> None:
+    async def _emit(self, index: int, delta: TurnDelta) -> None:
         """Queue a chunk. A completion's first one carries the prompt's scores, and releases the prompt's other choices."""
         prompt = index // self._request.choices
         scores = None if index in self._has_output else self._scores.get(prompt)
         self._has_output.add(index)
         self._prefilled[prompt].set()
-        await self._events.put(ChunkEvent(index, chunk, scores))
+        await self._events.put(ChunkEvent(index, delta, scores))
 
 
 def _without_tokens(result: Result) -> Result:

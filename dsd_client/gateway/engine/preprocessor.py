@@ -10,9 +10,8 @@ from dataclasses import replace
 from functools import partial
 
 from dsd_client.chat.messages import InvalidRequest
-from dsd_client.chat.old_reasoning import TokenLimits
 from dsd_client.chat.reasoning_setting import with_default
-from dsd_client.chat.request import PreparedChat, ToolChoice, prepare_chat
+from dsd_client.chat.request import ChatRequest, PreparedPrompt, ToolChoice, Truncation, prepare_chat
 from dsd_client.chat.truncation import truncated_length
 from dsd_client.gateway.config import GatewayConfig
 from dsd_client.gateway.engine.fim import fim_prompt
@@ -23,7 +22,6 @@ from dsd_client.gateway.engine.prompt_cuts import after_preceding, cut_around_cu
 from dsd_client.gateway.models.served_model import ServedModel
 from dsd_client.gateway.protocol.inference import MAX_BATCH, Chat, InferenceRequest, Infill, RawPrompts
 from dsd_client.processing.fim_tokens import detect_fim_tokens
-from dsd_client.processing.output.output_structure import OutputStructure
 from dsd_client.processing.prompt_length import Encode, refuse_oversized
 from dsd_client.swarm.capacity import prompt_too_long
 from dsd_client.swarm.conversation_options import MAX_NEW_TOKENS, ConversationOptions
@@ -79,9 +77,8 @@ class Preprocessor:
         """Return the token ids of a chat's prompt without compiling its grammar. Raises InvalidRequest."""
         chat = request.prompt
         assert isinstance(chat, Chat)
-        context = await self._client.context_length()
         unconstrained = replace(chat, tools=ToolChoice(told=chat.tools.told))
-        render = partial(self._render, replace(request, schema=None), unconstrained, caller, context)
+        render = partial(self._render, replace(request, schema=None), unconstrained, caller)
         with _in_api_terms(request), self._awaiting_images(request):
             if not is_likely_oversized(chat, self._max_positions):  # Finding out would tokenize its beginning twice.
                 with suppress(PromptTooLong):
@@ -118,38 +115,23 @@ class Preprocessor:
     ) -> GenerationRequest:
         if request.max_tokens is None:
             request = replace(request, max_tokens=self._config.max_new_tokens or -1)
-        rendered = await self._render(request, chat, caller, context, allow_oversized)
-        dropped = Counter(messages=rendered.dropped_messages, images=rendered.dropped_images)
-        dropped["reasoning"] = rendered.dropped_reasoning
-        generation = await self._generation(request, [rendered.prompt], caller, context, dropped)
-        generation.options["grammar"] = rendered.grammar
-        generation.options["is_tool_step"] = rendered.is_tool_step
-        generation.options["boundaries"] = rendered.boundaries
-        stop = (*generation.stop, *rendered.stop)
-        return replace(
-            generation, stop=stop, marks=rendered.marks, structure=rendered.structure, is_chat=True, settings=rendered.settings
-        )
+        prepared = await self._render(request, chat, caller, allow_oversized)
+        generation = await self._generation(request, [prepared.prompt], caller, context, prepared.dropped)
+        return replace(generation, prepared=prepared, is_chat=True)
 
     async def _render(
-        self, request: InferenceRequest, chat: Chat, caller: str, context: int, allow_oversized: bool = False
-    ) -> PreparedChat:
+        self, request: InferenceRequest, chat: Chat, caller: str, allow_oversized: bool = False
+    ) -> PreparedPrompt:
         tokenizer, asked = self._client.target.tokenizer, chat.template_variables
         variables = await asyncio.to_thread(lambda: with_default(tokenizer, asked, self._config.reasoning()))
         limit = request.max_tokens if request.max_tokens is not None and request.max_tokens >= 0 else None
-        limits = TokenLimits(context, truncated_length(context, limit), limit, request.fills_context)
-        counted_up_to = context if chat.truncate else self._max_positions
+        truncation: Truncation = "auto" if chat.truncate else "reasoning" if chat.drops_reasoning else "disabled"
+        asked_chat = ChatRequest(
+            chat.messages, chat.tools, request.schema, variables, chat.ending, truncation, request.fills_context,
+            request.ignore_eos,
+        )  # fmt: skip
         return await prepare_chat(
-            self._client,
-            chat.messages,
-            chat.tools,
-            request.schema,
-            variables,
-            ending=chat.ending,
-            limits=limits if chat.truncate or chat.drops_reasoning else None,
-            context=None if allow_oversized else counted_up_to,
-            token_cache=self._client.token_cache(caller),
-            drops_turns=chat.truncate,
-            ignore_eos=request.ignore_eos,
+            self._client, asked_chat, max_new_tokens=limit, caller=caller, allow_oversized=allow_oversized
         )
 
     async def _raw(self, request: InferenceRequest, raw: RawPrompts, caller: str, context: int) -> GenerationRequest:
@@ -196,14 +178,14 @@ class Preprocessor:
         dropped["tokens"] = sum(len(prompt) for prompt, _ in built) - sum(map(len, prompts))
         generation = await self._with_constraints(request, await self._generation(request, prompts, caller, context, dropped))
         marks = frozenset(fim.ids.values()) - target.end_tokens
-        return replace(_as_infill(generation), stop=(*generation.stop, *fim.stop), marks=marks)
+        return _as_infill(replace(generation, prepared=replace(generation.prepared, stop=fim.stop, marks=marks)))
 
     async def _with_constraints(self, request: InferenceRequest, generation: GenerationRequest) -> GenerationRequest:
         """Add the request's schema, validated before any KV capacity is reserved, or else its line limits."""
         if request.schema is None:
             has_limits = request.min_indent or request.line_deadline_seconds is not None
             stops = LineStops(min_indent=request.min_indent, deadline_seconds=request.line_deadline_seconds)
-            return replace(generation, structure=stops) if has_limits else generation
+            return replace(generation, prepared=PreparedPrompt((), stops)) if has_limits else generation
         with _blaming("response_format"):
             await self._client.compile_constraint(schema=request.schema)
         return replace(generation, options={**generation.options, "schema": request.schema})
@@ -239,15 +221,13 @@ class Preprocessor:
         if truncated.keys() - {"reasoning"}:  # Many templates leave old reasoning out anyway.
             counts = ", ".join(f"{count} of its {kind}" for kind, count in truncated.items() if kind != "reasoning")
             log.warning("a request was truncated: the model does not see %s (the context length is %d)", counts, context)
-        default_limit = min(self._config.max_new_tokens or MAX_NEW_TOKENS, remaining)
+        default_limit = self._config.max_new_tokens or MAX_NEW_TOKENS
         limit = default_limit if request.max_tokens is None else request.max_tokens
-        max_tokens = remaining if limit < 0 else min(limit, remaining)
         return GenerationRequest(
             prompts=prompts,
             choices=request.choices,
-            max_new_tokens=max_tokens,
-            enough_tokens=min(default_limit, max_tokens),
-            is_unlimited=limit < 0 or longest + limit >= context,
+            max_new_tokens=remaining if limit < 0 else min(limit, remaining),
+            min_new_tokens=default_limit,
             context_length=context,
             prepared_for=self._model,
             truncated=truncated,
@@ -273,7 +253,8 @@ class Preprocessor:
 
 
 def _as_infill(generation: GenerationRequest) -> GenerationRequest:
-    return replace(generation, structure=replace(generation.structure or OutputStructure(), is_infill=True))
+    structure = replace(generation.prepared.structure, is_infill=True)
+    return replace(generation, prepared=replace(generation.prepared, structure=structure))
 
 
 def _require_batch_size(prompts: int, choices: int) -> None:

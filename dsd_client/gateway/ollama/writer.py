@@ -34,7 +34,6 @@ class OllamaWriter:
         self._target = generation.model.client.target
         returns_context = isinstance(request, GenerateRequest) and not request.raw
         self._prompt = without_bos(without_images(generation.prompts[0]), self._target) if returns_context else None
-        self._parser = generation.parser()
         self._log_probabilities = LogProbabilities(generation.model.client.target.tokenizer, request.top_logprobs or 0)
         self._asked_at, self._prepared_at = asked_at, time.monotonic()
         self._fragments: list[ToolCallFragment] = []
@@ -43,15 +42,15 @@ class OllamaWriter:
     def whole(self, answers: Sequence[Finished]) -> Json:
         [finished] = answers
         tokens = finished.result.tokens
-        return self._body(self._parser.read_whole(tokens), tokens, is_last=True) | self._ending(finished)
+        return self._body(finished.output.parts, tokens, is_last=True) | self._ending(finished)
 
     def write(self, event: CompletionEvent) -> bytes:
         match event:
-            case ChunkEvent(chunk=chunk):
-                body = self._body(self._parser.read(chunk.tokens, chunk.rest), chunk.tokens)
+            case ChunkEvent(delta=delta):
+                body = self._body(delta.parts, delta.chunk.tokens)
                 return encode_line(body) if _has_output(body) else b""
             case Finished():  # Some clients read no output from the line that is done.
-                rest = self._body(self._parser.flush(), (), is_last=True)
+                rest = self._body(event.output.last_parts, (), is_last=True)
                 return encode_line(rest) * _has_output(rest) + encode_line(self._empty() | self._ending(event))
             case Prefilling():
                 return encode_line(self._empty() | {"dsd": {"prefilled_tokens": event.done, "prompt_tokens": event.total}})

@@ -1,11 +1,12 @@
 """Formats output as OpenAI chat completions or legacy text completions, either complete or as streamed chunks."""
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Any, Protocol
 
+from dsd_client.chat.turn import ParsedOutput
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities, prompt_offsets
 from dsd_client.gateway.openai.schemas import (
     AssistantMessage,
@@ -17,7 +18,7 @@ from dsd_client.gateway.openai.schemas import (
     Usage,
 )
 from dsd_client.gateway.protocol.events import ChunkEvent, Finished
-from dsd_client.processing.output.output_parser import OutputParser, OutputPart, reasoning_in, text_in
+from dsd_client.processing.output.output_parser import OutputPart, reasoning_in, text_in
 from dsd_client.processing.output.tool_calls.parser import ToolCallFragment
 from dsd_client.processing.results import PromptScores, Token
 from dsd_core.speculation import events
@@ -27,9 +28,6 @@ Json = dict[str, Any]
 
 class ChoiceFormatter(Protocol):
     """Formats each completion of a request as an entry of OpenAI's `choices`."""
-
-    @property
-    def thinking_tokens(self) -> int: ...
 
     def part(self, said: ChunkEvent) -> Json: ...
 
@@ -56,43 +54,33 @@ class Envelope:
 class ChatFormatter:
     """Formats the choices of /v1/chat/completions.
 
-    `logprobs` is the number of top tokens to report per position; None disables log-probabilities. `reader` creates a parser
-    for output that may contain reasoning or tool calls.
+    `logprobs` is the number of top tokens to report per position; None disables log-probabilities.
     """
 
     about: Envelope
     tokenizer: Any
     logprobs: int | None
-    reader: Callable[[], OutputParser] | None = None
+    is_plain: bool
+    """Whether the output can have neither reasoning nor tool calls."""
     _begun: set[int] = field(default_factory=set)
-    _readers: dict[int, OutputParser] = field(default_factory=dict)
-
-    @property
-    def thinking_tokens(self) -> int:
-        return sum(reader.thinking_tokens for reader in self._readers.values())
 
     def envelope(self) -> Json:
         return self.about.of("chat.completion.chunk")
 
     def part(self, said: ChunkEvent) -> Json:
-        delta: Json = {"content": said.chunk.text}
-        if self.reader is not None:
-            if said.index not in self._readers:
-                self._readers[said.index] = self.reader()
-            delta = _delta(self._readers[said.index].read(said.chunk.tokens, said.chunk.rest))
+        delta = {"content": said.chunk.text} if self.is_plain else _delta(said.delta.parts)
         if said.index not in self._begun:
             self._begun.add(said.index)
             delta = {"role": "assistant", **delta}
         return {"index": said.index, "delta": delta, "logprobs": self._logprobs(said.chunk.tokens), "finish_reason": None}
 
     def end(self, finished: Finished) -> Json:
-        reader = self._readers.get(finished.index)
-        rest = reader.flush() if reader else []
+        rest = () if self.is_plain else finished.output.last_parts
         return {
             "index": finished.index,
             "delta": _delta(rest) if rest else {},
             "logprobs": None,
-            "finish_reason": _reason(finished, has_called=bool(reader and reader.calls)),
+            "finish_reason": _reason(finished, has_called=finished.output.has_calls),
         }
 
     def whole(self, answers: Sequence[Finished]) -> ChatCompletion:
@@ -100,8 +88,8 @@ class ChatFormatter:
 
     def _choice(self, finished: Finished) -> ChatChoice:
         message: AssistantMessage = {"role": "assistant", "content": finished.result.text, "refusal": None}
-        if self.reader is not None:
-            message |= _read(finished.result.tokens, self._readers.setdefault(finished.index, self.reader()))
+        if not self.is_plain:
+            message |= _message_fields(finished.output)
         return {
             "index": finished.index,
             "message": message,
@@ -197,10 +185,10 @@ def _delta(parts: Sequence[OutputPart]) -> Json:
     return delta | ({"tool_calls": list(calls.values())} if calls else {})
 
 
-def _read(tokens: Sequence[Token], reader: OutputParser) -> Any:
-    """Parse a finished completion into the fields of an assistant message."""
-    said = _delta(reader.read_whole(tokens))
-    if not reader.calls:
+def _message_fields(output: ParsedOutput) -> Any:
+    """Return a finished completion as the fields of an assistant message."""
+    said = _delta(output.parts)
+    if not output.has_calls:
         return {"content": "", **said}
     calls = [{name: value for name, value in call.items() if name != "index"} for call in said["tool_calls"]]
     return {**said, "content": said.get("content") or None, "tool_calls": calls}

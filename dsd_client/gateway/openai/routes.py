@@ -53,8 +53,8 @@ async def translate_chat(gateway: Gateway, body: ChatRequest, caller: str = "") 
     generation = await gateway.prepare(body.as_inference(), caller)
     generation = replace(generation, reports_encoding=bool(body.dsd.tokens))
     envelope = Envelope(f"chatcmpl-{uuid.uuid4().hex}", generation.model.name)
-    parser = None if generation.output_format.is_plain else generation.parser
-    formatter = ChatFormatter(envelope, generation.model.client.target.tokenizer, body.best_tokens, parser)
+    tokenizer = generation.model.client.target.tokenizer
+    formatter = ChatFormatter(envelope, tokenizer, body.best_tokens, generation.output_format.is_plain)
     return generation, ChoicesWriter(generation, formatter, body)
 
 

@@ -66,7 +66,7 @@ class ChoicesWriter:
         return encode_event(failure.body)
 
     def _usage(self, answers: Sequence[Finished]) -> Usage:
-        return usage(answers, self._question.choices, self._form.thinking_tokens)
+        return usage(answers, self._question.choices, sum(answer.output.thinking_tokens for answer in answers))
 
     def _chunk(self, choice: dict[str, Any], dsd: dict[str, Any] | None) -> bytes:
         # With include_usage, OpenAI specifies a null usage in every chunk but the last.

@@ -19,8 +19,6 @@ from dsd_client.gateway.openai_responses.schemas import ForgottenResponse, Input
 from dsd_client.gateway.openai_responses.store import ResponseStore
 from dsd_client.gateway.openai_responses.writer import OutputItemsWriter
 from dsd_client.gateway.protocol.errors import Failure
-from dsd_client.processing.output.output_format import OutputFormat
-from dsd_client.processing.output.output_parser import OutputParser
 
 
 def responses_routes(gateway: Gateway, store: ResponseStore) -> APIRouter:
@@ -68,11 +66,11 @@ async def translate_response(
 
     best, model = body.best_tokens, generation.model
     logprobs = None if best is None else LogProbabilities(model.client.target.tokenizer, best)
-    return generation, OutputItemsWriter(body, model.name, generation.parser(), save, logprobs, body.callable_tools(items))
+    return generation, OutputItemsWriter(body, model.name, save, logprobs, body.callable_tools(items))
 
 
 def _fail_unprepared(body: ResponseRequest, failure: Failure) -> bytes:
-    return OutputItemsWriter(body, body.model or "", OutputParser(OutputFormat()), lambda _: None).fail(failure)
+    return OutputItemsWriter(body, body.model or "", lambda _: None).fail(failure)
 
 
 def _count_continued(store: ResponseStore, body: ResponseRequest, caller: str) -> None:

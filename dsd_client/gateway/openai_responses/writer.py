@@ -7,6 +7,7 @@ from copy import deepcopy
 from typing import Any
 
 from dsd_client.chat.messages import CUSTOM_INPUT
+from dsd_client.chat.turn import TurnDelta
 from dsd_client.gateway.http.sse import encode_typed_event
 from dsd_client.gateway.openai.choices import usage
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities
@@ -16,7 +17,7 @@ from dsd_client.gateway.openai_responses.tools import DeclaredTool
 from dsd_client.gateway.protocol.errors import Failure
 from dsd_client.gateway.protocol.events import ChunkEvent, CompletionEvent, Finished, IdleEvent, Prefilling, Stalled
 from dsd_client.gateway.protocol.telemetry import Json, telemetry
-from dsd_client.processing.output.output_parser import OutputParser, OutputPart, ReasoningDelta
+from dsd_client.processing.output.output_parser import OutputPart, ReasoningDelta
 from dsd_client.processing.output.tool_calls.parser import ToolCallFragment, partial_arguments
 from dsd_client.processing.results import Token
 from dsd_core.speculation.events import FinishReason
@@ -37,7 +38,6 @@ class OutputItemsWriter:
         self,
         request: ResponseRequest,
         model: str,
-        reader: OutputParser,
         on_end: Callable[[Json], None],
         logprobs: LogProbabilities | None = None,
         tools: Sequence[DeclaredTool] = (),
@@ -46,7 +46,6 @@ class OutputItemsWriter:
         self._arguments = ""
         """The JSON so far of the open call of a custom tool, without the part of its input that `_parsed_input` lacks."""
         self._parsed_input = ""
-        self._reader = reader
         self._on_end = on_end
         self._logprobs = logprobs
         self._pending: list[Token] = []
@@ -60,7 +59,8 @@ class OutputItemsWriter:
 
     def whole(self, answers: Sequence[Finished]) -> Json:
         [finished] = answers
-        self._read(finished.result.tokens)
+        for delta in finished.output.deltas:
+            self._read(delta)
         self._finish(finished)
         return self._body
 
@@ -77,7 +77,7 @@ class OutputItemsWriter:
             case Stalled():
                 self._emit("response.in_progress", response=self._snapshot(), dsd=event.as_json())
             case ChunkEvent():
-                self._read(event.chunk.tokens, event.chunk.rest)
+                self._read(event.delta)
             case Finished():
                 self._finish(event)
                 self._emit(f"response.{self._body['status']}", response=self._body)
@@ -100,18 +100,14 @@ class OutputItemsWriter:
 
     # -- items ---------------------------------------------------------------------------------------------------------------
 
-    def _read(self, tokens: Sequence[Token], rest: str = "") -> None:
-        """Parse tokens into output items.
-
-        With log-probabilities they are fed one at a time, because parsed parts do not record their tokens.
-        """
+    def _read(self, delta: TurnDelta) -> None:
+        """Add a chunk to the output items. With log-probabilities that goes token by token, since parts record no tokens."""
         if self._logprobs is None:
-            self._add_parts(self._reader.read(tokens, rest))
+            self._add_parts(delta.parts)
             return
-        for token in tokens:
-            self._pending.append(token)
-            self._add_parts(self._reader.read([token]))
-        self._add_parts(self._reader.read([], rest))
+        for index, parts in enumerate(delta.parts_by_token):
+            self._pending += delta.chunk.tokens[index : index + 1]
+            self._add_parts(parts)
 
     def _logprobs_of(self, text: str) -> list[TokenLogprob]:
         """Return the log-probabilities of the latest tokens, which make up `text`. Earlier ones were reasoning or tags."""
@@ -200,7 +196,7 @@ class OutputItemsWriter:
         self._open = None
 
     def _finish(self, finished: Finished) -> None:
-        self._add_parts(self._reader.flush())
+        self._add_parts(finished.output.last_parts)
         if not any(item["type"] != "reasoning" for item in self._items):
             self._add_text("message", "")
         is_whole = finished.result.finish_reason is FinishReason.STOP
@@ -209,7 +205,7 @@ class OutputItemsWriter:
         self._body |= {
             "status": status,
             "incomplete_details": None if is_whole else {"reason": "max_output_tokens"},
-            "usage": _usage(finished, self._reader.thinking_tokens),
+            "usage": _usage(finished, finished.output.thinking_tokens),
             "dsd": telemetry([finished]),
         }
         self._on_end(self._body)

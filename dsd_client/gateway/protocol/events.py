@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from dsd_client.chat.turn import ParsedOutput, TurnDelta
 from dsd_client.gateway.protocol.errors import Failure
 from dsd_client.processing.results import Chunk, PromptScores, Result
 
@@ -48,8 +49,12 @@ class ChunkEvent:
     """A new chunk of the completion with this index. If the prompt was scored, the first chunk has its `scores`."""
 
     index: int
-    chunk: Chunk
+    delta: TurnDelta
     scores: PromptScores | None = None
+
+    @property
+    def chunk(self) -> Chunk:
+        return self.delta.chunk
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +69,7 @@ class Finished:
     """The cuts made to the request's input; see `GenerationRequest.truncated`."""
     warnings: Sequence[str] = ()
     """What was not read of the request's files, or not done as it asked."""
+    output: ParsedOutput = field(default_factory=ParsedOutput)
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from dsd_client import image_part
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.image_marks import FIRST_MARK
 from dsd_client.chat.messages import InvalidRequest, Message
-from dsd_client.chat.request import ToolChoice, prepare_chat
+from dsd_client.chat.request import ChatRequest, prepare_chat
 from dsd_client.chat_store.messages import in_openai_format
 from dsd_client.gateway.anthropic.blocks import InputMessage
 from dsd_client.gateway.openai_responses.items import MessageItem, as_messages
@@ -22,6 +22,7 @@ from dsd_client.processing.images.encoder import ImageEncoder
 from dsd_client.processing.images.files import MAX_IMAGE_BYTES, MAX_IMAGES, InvalidImage, file_bytes
 from dsd_client.processing.images.prompt import tiles_of, without_images
 from dsd_client.processing.target_model import TargetModel
+from dsd_client.processing.token_cache import TokenCache
 from dsd_client.swarm.conversation_options import IMAGE_MAX_TOKENS
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.speculation.images import Image
@@ -72,7 +73,7 @@ def client(tokenizer):
     tokenizer.chat_template = TEMPLATE
     target = TargetModel("tiny", shape(tokenizer), tokenizer, frozenset({0}), SamplingParams())
     images = ImageEncoder(lambda: FakeProjector(target))
-    yield SimpleNamespace(target=target, images=images)
+    yield SimpleNamespace(target=target, images=images, token_cache=TokenCache().of)
     images.close()
 
 
@@ -94,7 +95,7 @@ def said(*parts, role="user"):
 
 async def rendered(client, *messages):
     """Return the prompt's text without image rows, and its tiles."""
-    prompt = (await prepare_chat(client, TypeAdapter(list[Message]).validate_python(list(messages)), ToolChoice())).prompt
+    prompt = (await prepare_chat(client, ChatRequest(TypeAdapter(list[Message]).validate_python(list(messages))))).prompt
     return client.target.tokenizer.decode(without_images(prompt)), tiles_of(prompt)
 
 

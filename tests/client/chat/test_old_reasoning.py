@@ -3,6 +3,8 @@
 import random
 from dataclasses import replace
 from itertools import pairwise
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -10,8 +12,9 @@ from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.old_reasoning import TokenLimits, shorten, without_old_reasoning
 from dsd_client.chat.prompt_settings import prompt_settings
 from dsd_client.chat.rendering import Ending
+from dsd_client.chat.request import ChatRequest, prepare_chat
 from dsd_client.chat.truncation import truncate
-from dsd_client.cli.commands.chat_context import drop_old_reasoning, offer_truncation
+from dsd_client.cli.commands.chat.context import offer_truncation
 from dsd_core.speculation.prefix import common_prefix
 from tests.client.chat.reasoning_templates import SWITCHED, THREE_EFFORTS
 from tests.client.chat.test_templates import target_with
@@ -107,15 +110,18 @@ def test_a_thought_that_is_being_continued_stays(target):
     assert (text_of(lean).count("7"), lean.dropped_reasoning) == (2400, 1)
 
 
-def test_the_terminal_drops_reasoning_once_and_still_saves_it(target):
+async def test_the_terminal_drops_reasoning_once_and_still_saves_it(target):
+    client = SimpleNamespace(target=target, context_length=AsyncMock(return_value=CONTEXT))
     history = ChatHistory(target, messages=[question(), reply(3000)])
     history.prompt("And back?")
-    lean = drop_old_reasoning(history, lambda: CONTEXT, None)
+    prepared = await prepare_chat(client, ChatRequest(history, truncation="reasoning"))
+    lean, history = prepared.prompt, prepared.history
     assert target.tokenizer.decode(lean) == f"[u]{'1' * 10}[a]{'2' * 10}[u]And back?[a]<think>"
     said = "77</think>22"
     history.add_completion(said, target.encode(said))
     later = history.prompt("Sure?")
-    assert (later[: len(lean)], drop_old_reasoning(history, lambda: CONTEXT, None)) == (lean, None)
+    prepared = await prepare_chat(client, ChatRequest(history, truncation="reasoning"))
+    assert (later[: len(lean)], prepared.prompt) == (lean, later)
     assert "7" * 3000 in str(history.as_saved_chat().messages)
 
 
@@ -123,9 +129,9 @@ def test_the_terminal_offers_the_reasoning_before_a_turn_if_an_answer_was_cut(ta
     asked = []
     monkeypatch.setattr("click.confirm", lambda text, default: asked.append(text) or True)
     history = ChatHistory(target, messages=[question(), reply(1500), question(), reply(1000, 200)])
-    shorter = offer_truncation(history, CONTEXT, cut_tokens=1200)
+    assert offer_truncation(history, CONTEXT, cut_tokens=1200)
     assert asked == ["The conversation is full. Drop its earlier reasoning from the context, and answer again?"]
-    assert (len(history.messages), history.dropped, "7" in target.tokenizer.decode(shorter)) == (3, 0, False)
+    assert (len(history.messages), history.dropped, "7" in target.tokenizer.decode(history.last_prompt)) == (3, 0, False)
 
 
 def test_only_settings_that_change_earlier_text_can_explain_a_miss(target):

@@ -8,7 +8,7 @@ import pytest
 from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.reasoning_budget import with_budget
 from dsd_client.chat.reasoning_setting import WORDS, parse_setting, reasoning_offer, with_default
-from dsd_client.cli.commands.chat_reasoning import describe_reasoning, missing_answer_notice
+from dsd_client.cli.commands.chat.reasoning import describe_reasoning, missing_answer_notice
 from dsd_client.processing.reasoning_effort import reasoning_variables
 from dsd_core.errors import UsageError
 from tests.client.chat.reasoning_templates import ALWAYS, ANY_EFFORT, PLAIN, SWITCHED, THREE_EFFORTS, UNKNOWN_TAGS

@@ -11,7 +11,7 @@ from dsd_client.chat_store.messages import answer_of
 from dsd_client.chat_store.records import Answer, Cut, Turn
 from dsd_client.chat_store.saved_chats import OpenChat
 from dsd_client.chat_store.store import ChatStore
-from dsd_client.cli.commands.chat_files import ChatList
+from dsd_client.cli.commands.chat.files import ChatList
 from dsd_client.processing.target_model import TargetModel
 from dsd_core.errors import StorageFull, UsageError
 from dsd_core.speculation.sampling.sampling import SamplingParams
@@ -221,7 +221,7 @@ def test_a_chat_that_was_deleted_elsewhere_does_not_return(current, store, notes
 
 
 def test_a_number_means_what_was_listed_and_a_title_stays_one_line(store, monkeypatch):
-    monkeypatch.setattr("dsd_client.cli.commands.chat_files.MAX_LISTED", 3)
+    monkeypatch.setattr("dsd_client.cli.commands.chat.files.MAX_LISTED", 3)
     for number in range(5):
         store.add(chat(f"c{number}", f"Question {number}", updated=number))
     store.update("c4", title="two\nlines")

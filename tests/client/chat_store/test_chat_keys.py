@@ -11,7 +11,7 @@ from dsd_client.chat_store.guests import list_guests
 from dsd_client.chat_store.records import Chat, ChatHeader, Turn
 from dsd_client.chat_store.saved_chats import OpenChat
 from dsd_client.chat_store.store import ChatStore
-from dsd_client.cli.commands.chat_guests import run_guests
+from dsd_client.cli.commands.chat.guests import run_guests
 from dsd_client.swarm.drafters.draft_cache import DraftCaches
 from dsd_core.system import atomic_file
 

@@ -7,7 +7,7 @@ import pytest
 from dsd_client.chat_store.records import Turn
 from dsd_client.chat_store.saved_chats import OpenChat
 from dsd_client.chat_store.store import ChatStore
-from dsd_client.cli.commands.chat_files import ChatList, show_last_turn
+from dsd_client.cli.commands.chat.files import ChatList, show_last_turn
 from dsd_core.errors import UsageError
 from tests.client.chat_store.sample_chats import ADA, NOTES, chat, said
 

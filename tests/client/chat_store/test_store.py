@@ -14,7 +14,7 @@ from dsd_client.chat_store.guests import list_guests
 from dsd_client.chat_store.records import Answer, Cut, Output, TokenState, Turn
 from dsd_client.chat_store.store import MAX_PERSON_BYTES, ChatStore
 from dsd_client.chat_store.writers import Writer
-from dsd_client.cli.commands.chat_guests import run_guests
+from dsd_client.cli.commands.chat.guests import run_guests
 from dsd_core.errors import UsageError
 from dsd_core.network import private_file
 from tests.client.chat_store.sample_chats import ADA, BOB, FILES, NOTES, PHOTO, chat, on_disk, said

@@ -17,7 +17,7 @@ from dsd_client.chat_store.records import Turn, fingerprint, new_id
 from dsd_client.chat_store.saved_chats import OpenChat
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.chat_store.writers import Writer
-from dsd_client.cli.commands.chat_files import ChatList, show_last_turn
+from dsd_client.cli.commands.chat.files import ChatList, show_last_turn
 from dsd_client.gateway.chats.person_chats import PersonChats, UserMessage
 from dsd_client.gateway.http.sse import encode_event
 from dsd_core.system.tasks import TaskSet

@@ -64,7 +64,7 @@ def test_a_custom_tools_input_is_parsed_once_however_it_is_cut(is_ascii, monkeyp
     text = "".join(rng.choices('abc ~u"\\\n\x01é🙂}', k=1000))
     arguments = json.dumps({"input": text}, ensure_ascii=is_ascii)
     cuts = sorted(rng.sample(range(len(arguments)), len(arguments) // 2))
-    items = writer.OutputItemsWriter(ResponseRequest(input="hello"), "tiny", None, print)
+    items = writer.OutputItemsWriter(ResponseRequest(input="hello"), "tiny", print)
     assert "".join(items._more_input(arguments[start:stop]) for start, stop in pairwise([0, *cuts, None])) == text
     assert max(parsed) < 200
 

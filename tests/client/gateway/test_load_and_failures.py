@@ -4,6 +4,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -91,6 +92,8 @@ async def test_a_disconnect_frees_the_stages_in_every_api(
 
 class Impatient:
     """In place of a client: its answers wait until a moment, and from then on for ever."""
+
+    target = SimpleNamespace(shape=SimpleNamespace(max_positions=8))
 
     def __init__(self, until: float) -> None:
         self.until = until

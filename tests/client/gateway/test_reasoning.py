@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from dsd_client import SamplingParams
 from dsd_client.__main__ import cli
-from dsd_client.cli.commands.chat_reasoning import CLOSED_NOTICE, DROPPED_NOTICE
+from dsd_client.cli.commands.chat.reasoning import CLOSED_NOTICE, DROPPED_NOTICE
 from dsd_client.processing.output.answer_reserve import NO_ANSWER, ONLY_REASONING, STOP_BEFORE_ANSWER
 from dsd_client.processing.output.output_format import OutputFormat
 from dsd_client.processing.output.output_parser import OutputParser, text_in

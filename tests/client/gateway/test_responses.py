@@ -9,6 +9,7 @@ import openai as sdk
 import pytest
 from openai import AsyncOpenAI
 
+from dsd_client.chat.turn import TurnDelta
 from dsd_client.gateway.openai.log_probabilities import LogProbabilities
 from dsd_client.gateway.openai_responses import store as response_store
 from dsd_client.gateway.openai_responses.items import Item, MessageItem, OutputItem
@@ -83,8 +84,8 @@ def test_reasoning_and_its_tags_have_no_logprobs() -> None:
     tokens = [Token(number, text, Origin.ACCEPTED, log_prob=-1.0) for number, text in enumerate(texts)]
     tokenizer = SimpleNamespace(decode=lambda ids, **_: texts[ids[0]])
     reader = OutputParser(OutputFormat(ReasoningTags("<think>", "</think>")))
-    form = OutputItemsWriter(ResponseRequest(), "tiny", reader, lambda _: None, LogProbabilities(tokenizer, 0))
-    written = form.write(ChunkEvent(0, Chunk(tuple(tokens), ()))).decode()
+    form = OutputItemsWriter(ResponseRequest(), "tiny", lambda _: None, LogProbabilities(tokenizer, 0))
+    written = form.write(ChunkEvent(0, TurnDelta.parse(Chunk(tuple(tokens), ()), reader))).decode()
     events = [json.loads(line.removeprefix("data: ")) for line in written.splitlines() if line.startswith("data: ")]
     told = [(event["delta"], [one["token"] for one in event["logprobs"]]) for event in events if "logprobs" in event]
     assert told == [("Sev", ["Sev"]), ("en é", ["", "en é"])]

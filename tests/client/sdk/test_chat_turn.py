@@ -11,7 +11,7 @@ import pytest
 
 from dsd_client import Client, History, PeerLost, TimedOut, Usage, UsageError
 from dsd_client.sdk import tool_runner
-from dsd_client.sdk.chat_turn import INTERRUPTED, MAX_TOOL_ROUNDS
+from dsd_client.sdk.tool_loop import INTERRUPTED, MAX_TOOL_ROUNDS
 from tests.client.sdk.stand_in import forever
 
 LAMP, SOFA = ("stock", {"item": "lamp"}), ("stock", {"item": "sofa"})
@@ -81,7 +81,7 @@ def test_truncation_deletes_only_whole_old_turns_from_the_history(client, swarm,
     history = History([{"role": role, "content": text} for text, role in roles.items()], system="S")
     swarm.dropped_messages = dropped
     client.chat("3", history=history, truncation="auto")
-    assert swarm.requests[0][1]["truncates"]
+    assert swarm.requests[0][1]["truncation"] == "auto"
     assert "".join(message["content"] for message in history) == kept
 
 

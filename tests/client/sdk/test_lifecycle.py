@@ -6,6 +6,7 @@ import threading
 import weakref
 
 import pytest
+from click.testing import CliRunner
 
 import dsd_client
 from dsd_client import (
@@ -21,7 +22,7 @@ from dsd_client import (
     TimedOut,
     UsageError,
 )
-from dsd_client.cli.sync_client import SyncClient as TerminalClient
+from dsd_client.__main__ import cli
 from dsd_client.sdk import model_watch, retries, sync_client
 from dsd_client.sdk.error_wording import naming_arguments
 from dsd_client.swarm import forks
@@ -48,7 +49,7 @@ def test_a_client_whose_swarm_was_down_connects_at_a_later_call(client, swarm):
 
 def test_trusted_nodes_from_an_iterator_hold_for_every_connection(new_client, swarm, monkeypatch):
     lists = []
-    monkeypatch.setattr(swarm, "__init__", lambda self, *_, trust, **__: lists.append(list(trust)) or setattr(self, "join", ""))
+    monkeypatch.setattr(swarm, "__init__", lambda self, config: lists.append(list(config.trust)) or setattr(self, "join", ""))
     new_client(trust=map(str.strip, [" desk"])).connect()
     assert lists == [["desk"]] * 2
 
@@ -291,5 +292,4 @@ def test_the_constructors_errors_name_arguments_too_but_flags_in_the_terminal(tm
     (tmp_path / "swarm.token").chmod(0o600)
     with pytest.raises(UsageError, match="join again with `join=`"):
         SyncClient(data_dir=tmp_path)
-    with pytest.raises(UsageError, match="join again with --join"):
-        TerminalClient(data_dir=tmp_path)
+    assert "join again with --join" in str(CliRunner().invoke(cli, ["chat", f"--data-dir={tmp_path}", "hi"]).exception)

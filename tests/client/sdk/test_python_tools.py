@@ -26,7 +26,7 @@ from dsd_client.chat.tools import results
 from dsd_client.chat.tools.functions import PythonTool
 from dsd_client.sdk import tool_runner
 from dsd_client.sdk.chat_answer import Call
-from dsd_client.sdk.chat_turn import INTERRUPTED
+from dsd_client.sdk.tool_loop import INTERRUPTED
 from tests.client.sdk.stand_in import forever
 
 if TYPE_CHECKING:

@@ -39,10 +39,11 @@ def rendered(monkeypatch):
     """The switch, effort and budget of each request that has tools, which a title's has not."""
     seen, prepare_chat = [], preprocessor.prepare_chat
 
-    def record(client, messages, tools, schema, variables, **options):
-        if tools.told:
+    def record(client, request, **options):
+        variables = request.template
+        if request.tools.told:
             seen.append(tuple(variables.get(name) for name in ("enable_thinking", "reasoning_effort", "reasoning_budget")))
-        return prepare_chat(client, messages, tools, schema, variables, **options)
+        return prepare_chat(client, request, **options)
 
     monkeypatch.setattr(preprocessor, "prepare_chat", record)
     return seen

@@ -6,6 +6,7 @@ import pytest
 
 from dsd_client.cli.commands.bench import Bench, bench
 from dsd_client.cli.commands.options import GenerationOptions
+from dsd_client.swarm.config import ClientConfig
 from dsd_core.activations.formats import Activations
 from dsd_core.errors import DsdError
 from dsd_core.wire.v1 import stage_pb2
@@ -85,7 +86,7 @@ async def test_malformed_drafts_cause_a_failover_or_a_one_line_error(client, sta
 
 
 async def test_bench_compares_with_and_without_the_head(stages, headed, capsys):
-    options = GenerationOptions({"join": stages.addresses, "model": str(headed)}, {"lookahead": 3}, {}, 16, ())
+    options = GenerationOptions(ClientConfig(join=stages.addresses, model=str(headed)), {"lookahead": 3}, {}, 16, ())
     await bench(options, Bench(None, 1, 1, None, as_json=True))
     figures = json.loads(capsys.readouterr().out)["cells"][""]["figures"]
     assert all(figure["same_text"] for figure in figures.values())

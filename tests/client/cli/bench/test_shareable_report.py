@@ -258,7 +258,8 @@ class CachingClient:
     [(131_072, 2000, range(31_900, 32_500)), (131_072, 100, range(6000, 10_000)), (8192, 2000, range(7000, 8192))],
 )
 def test_the_deep_turn_is_as_deep_as_time_and_context_allow(monkeypatch, context, tokens_per_second, depths):
-    async def prepare_chat(client, messages, choice):
+    async def prepare_chat(client, request):
+        messages, choice = request.messages, request.tools
         return SimpleNamespace(prompt=range(sum(len(m.content) for m in messages) // 4), grammar=choice.tools[0].function.name)
 
     async def inline(function):

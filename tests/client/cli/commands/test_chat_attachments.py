@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from dsd_client.chat.documents.files import Document
-from dsd_client.cli.commands.chat_attachments import Attachments, NextAttachments, dragged_file_command
-from dsd_client.cli.commands.chat_context import too_long_notice
+from dsd_client.cli.commands.chat.attachments import Attachments, NextAttachments, dragged_file_command
+from dsd_client.cli.commands.chat.context import too_long_notice
 from dsd_client.cli.terminal.keyboard import ScriptKeyboard
 from dsd_core.errors import PromptTooLong, UsageError
 from testbed.pictures import picture

@@ -2,12 +2,13 @@
 
 import pytest
 
-from dsd_client.cli.commands.chat_settings import SETTINGS, apply_set
+from dsd_client.cli.commands.chat.settings import SETTINGS, apply_set
 from dsd_client.cli.commands.options import GenerationOptions
+from dsd_client.swarm.config import ClientConfig
 from dsd_core.errors import UsageError
 from dsd_core.speculation.sampling.sampling import SamplingParams
 
-OPTIONS = GenerationOptions({}, {}, {"top_k": 5}, limit=9, stop=())
+OPTIONS = GenerationOptions(ClientConfig(), {}, {"top_k": 5}, limit=9, stop=())
 MODEL = SamplingParams(temperature=0.6, top_k=20)
 
 

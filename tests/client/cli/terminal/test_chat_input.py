@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from dsd_client.cli.commands.chat_commands import NAMES, split_command
+from dsd_client.cli.commands.chat.slash_commands import NAMES, split_command
 from dsd_client.cli.commands.prompt_text import piped_lines
 from dsd_client.cli.terminal.keyboard import LINES_NOTICE, ScriptKeyboard
 

@@ -1,4 +1,4 @@
-"""One turn of a chat: its options, its rounds of tool calls, and its record in the history."""
+"""One call of `Client.chat`: its options, its rounds of tool calls, and its record in the history."""
 
 import inspect
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Literal, Unpack, cast, get_args
 
 from dsd_client.chat.chat_arguments import message_dicts, read_tools
+from dsd_client.chat.request import Truncation
 from dsd_client.chat.schema_descriptions import outline
 from dsd_client.processing.message_types import Message, Messages, Tool
 from dsd_client.processing.reasoning_effort import reasoning_variables
@@ -38,7 +39,7 @@ class BatchOptions(CompletionOptions, total=False):
     template: Mapping[str, Any] | None
     tools: Sequence[Tool]
     tool_choice: str | Tool | Mapping[str, Any] | None
-    truncation: Literal["auto", "disabled"] | None
+    truncation: Truncation | None
     run_tools: bool | int
     on_call: Callable[[Call], object] | None
     max_new_tokens: int | None
@@ -81,12 +82,12 @@ class ChatSettings:
         if tool_rounds and (described := [tool for tool in choice.tools if tool.function.name not in functions]):
             name = described[0].function.name
             raise UsageError(f"run_tools cannot run {name}, which is a dict", "pass its function", "leave out run_tools")
-        truncates = _truncates(given.pop("truncation", None))
+        truncation = _truncation(given.pop("truncation", None))
         max_new_tokens, stop = given.pop("max_new_tokens", None), given.pop("stop", ())
         request = check_request(max_new_tokens, stop, cast(Any, {**given, "schema": schema}))
         timeout = given.pop("timeout", None)
         given |= {"max_new_tokens": max_new_tokens, "stop": request.stop, "schema": request.options.get("schema")}
-        given |= {"template": template, "tools": tools, "tool_choice": tool_choice, "truncates": truncates}
+        given |= {"template": template, "tools": tools, "tool_choice": tool_choice, "truncation": truncation}
         return cls(system, history, tool_rounds, on_call, timeout, given)
 
     @property
@@ -99,7 +100,7 @@ class ChatSettings:
         return len(self.system or "") + len(tools) + len(descriptions) >= LONG_PREFIX_CHARACTERS
 
 
-class ChatTurn:
+class ToolLoop:
     """Answers new messages. With `run_tools`, it runs the model's calls and asks again, until the model answers in words."""
 
     def __init__(self, messages: Messages, settings: ChatSettings, complete: Complete, deadline: Deadline) -> None:
@@ -192,11 +193,11 @@ def _template(template: Any, effort: Any) -> dict[str, Any]:
     return {**reasoning, **(template or {})}
 
 
-def _truncates(truncation: Any) -> bool:
+def _truncation(truncation: Any) -> Any:
     require(TEXT, truncation=truncation)
-    if truncation not in (None, "auto", "disabled"):
-        raise UsageError(f"there is no truncation {truncation!r}", "use auto or disabled")
-    return bool(truncation == "auto")
+    if truncation not in (None, *get_args(Truncation)):
+        raise UsageError(f"there is no truncation {truncation!r}", "use auto, reasoning or disabled")
+    return truncation or "disabled"
 
 
 def _tool_rounds(run_tools: Any) -> int:

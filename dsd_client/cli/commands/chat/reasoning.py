@@ -1,4 +1,4 @@
-"""What `dsd-client chat` says about a model's reasoning: the answer to /think, and why a turn has no answer."""
+"""The notices of `dsd-client chat` about a model's reasoning: the answer to /think, and why a turn has no answer."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -26,7 +26,8 @@ def describe_reasoning(tokenizer: Any, setting: str | None) -> str:
     else:
         state = nearest or ON
         state += "" if setting in (state, ON) else f", the nearest to {setting} that this model has"
-    *others, last = DEFAULT, *offer.choices, *["a number of tokens"] * offer.takes_budget
+    budget = ["a number of tokens"] if offer.takes_budget else []
+    *others, last = DEFAULT, *offer.choices, *budget
     return f"Reasoning is {state}. /think takes {', '.join(others)} or {last}."
 
 

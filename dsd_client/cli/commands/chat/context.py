@@ -1,13 +1,12 @@
-"""What `dsd-client chat` says and offers when a conversation fills the context."""
+"""The notices and offers of `dsd-client chat` when a conversation fills the context."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 import click
 
 from dsd_client.chat.documents.files import Document
-from dsd_client.chat.history import REASONING, ChatHistory
-from dsd_client.chat.old_reasoning import TokenLimits, without_old_reasoning
+from dsd_client.chat.history import ChatHistory
 from dsd_client.chat.truncation import COMPLETION_DIVISOR, truncate
 from dsd_client.swarm.capacity import prompt_too_long, with_longer_context
 from dsd_core.errors import PromptTooLong
@@ -38,18 +37,8 @@ def too_long_notice(history: ChatHistory, said: str, documents: Sequence[Documen
     return f"The conversation is full: {with_longer_context('use /clear, or send a shorter message', error)}."
 
 
-def drop_old_reasoning(history: ChatHistory, context_length: Callable[[], int], max_new_tokens: int | None) -> list[int] | None:
-    """Return the prompt without the earlier turns' reasoning, or None if that still leaves enough of the context."""
-    if not any(REASONING in message for message in history.messages[history.reasoning_from :]):
-        return None
-    context = context_length()  # This may take a round trip.
-    reserve = min(max_new_tokens or context, context // COMPLETION_DIVISOR)
-    lean = without_old_reasoning(history, TokenLimits(context, context - reserve, max_new_tokens))
-    return None if lean is history else history.shorter_prompt(history.dropped, lean.reasoning_from)
-
-
-def offer_truncation(history: ChatHistory, context: int, cut_tokens: int = 0) -> list[int] | None:
-    """Offer to drop old reasoning and turns. Return the shorter prompt, or None if the user declines or it would not help.
+def offer_truncation(history: ChatHistory, context: int, cut_tokens: int = 0) -> bool:
+    """Offer to drop old reasoning and turns. Return whether the prompt is shorter: it would help, and the user agrees.
 
     If the context has cut the last answer after `cut_tokens`, that answer is dropped too, and the next may be twice as long.
     """
@@ -62,15 +51,17 @@ def offer_truncation(history: ChatHistory, context: int, cut_tokens: int = 0) ->
     turns = sum(message["role"] == "user" for message in asked[history.dropped : dropped])
     is_shorter = turns or len(bare.whole_prompt()) < len(whole.whole_prompt())
     if not is_shorter or len(kept.whole_prompt()) >= context:
-        return None
+        return False
     oldest = {0: "earlier reasoning", 1: "oldest turn"}.get(turns, f"oldest {turns} turns")
-    question = f"The conversation is full. Drop its {oldest} from the context, and answer{' again' * bool(cut_tokens)}?"
+    action = "answer again" if cut_tokens else "answer"
+    question = f"The conversation is full. Drop its {oldest} from the context, and {action}?"
     try:
         if not click.confirm(question, default=True):
-            return None
+            return False
     except click.Abort:
         click.echo()
-        return None
+        return False
     if cut_tokens:
         history.forget_last_turn()
-    return history.shorter_prompt(max(dropped, history.dropped), len(asked))
+    history.shorter_prompt(max(dropped, history.dropped), len(asked))
+    return True

@@ -53,7 +53,7 @@ class Address:
 
     @property
     def is_loopback(self) -> bool:
-        """True if the address is reachable only from this machine."""
+        """Whether the address is reachable only from this machine."""
         if self.host.lower() == "localhost":
             return True
         try:
@@ -63,7 +63,7 @@ class Address:
 
     @property
     def is_ip(self) -> bool:
-        """False for a host name."""
+        """Whether the host is an IP address, and not a name."""
         return self.is_ipv4 or ":" in self.host
 
     @property
@@ -75,7 +75,7 @@ class Address:
 
     @property
     def is_unspecified(self) -> bool:
-        """True for a wildcard address, which can be listened on but not dialled."""
+        """Whether this is a wildcard address, which can be listened on but not dialled."""
         return self.host in ("0.0.0.0", "::")
 
     def require_loopback(self) -> None:

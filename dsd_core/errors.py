@@ -62,7 +62,7 @@ class Code(StrEnum):
     LOADING = auto()
     """The peer is still loading its model and will serve later."""
     WAKING = auto()
-    """It loads because a request came after it had unloaded for lack of them."""
+    """The node loads because a request came after it had unloaded for lack of them."""
     DRAINING = auto()
     """The peer is shutting down."""
     IMPOSTOR = auto()
@@ -143,7 +143,7 @@ class DsdError(Exception):
 
     @property
     def remedy(self) -> str:
-        """What to do, or "" if the error does not say."""
+        """The advice to the user, or "" if the error does not say."""
         return without_codes(", or ".join(ErrorText.of(self).remedies))
 
 

@@ -1,4 +1,4 @@
-"""What an owner changes about a model for a whole swarm: its position scaling and its chat template.
+"""The settings of a model that an owner changes for a whole swarm: its position scaling and its chat template.
 
 Wherever a model's name is saved or passed on as text, its settings follow it, as in `qwen3-8b+yarn=4+template=SHA256`. They are
 also mixed into its manifest hash. So to every peer, a model with other settings is another model.
@@ -19,7 +19,7 @@ OFF = "off"
 MAX_TEMPLATE_BYTES = 128 << 10
 """Several times the longest published template."""
 TRAINED_LENGTHS = {("qwen3", 40_960): 32_768, ("qwen3moe", 40_960): 32_768, ("qwen3_moe", 40_960): 32_768}
-"""By architecture and stated context length, the length that a model's makers tell YaRN to start from, if that is another."""
+"""The length that a model's makers tell YaRN to start from, by architecture and stated context length, where they differ."""
 _SUFFIX = re.compile(rf"(?:\+yarn=({OFF}|[1-9][0-9]?(?:\.[0-9]{{1,4}})?))?(?:\+template=({OFF}|[0-9a-f]{{64}}))?\Z")
 
 
@@ -56,7 +56,9 @@ class ModelSettings:
 
     def describe(self) -> str:
         """Return a phrase to follow the model's name, such as " with --yarn 4", or ""."""
-        parts = [f"--yarn {self.yarn}"] * bool(self.yarn) + [f"the chat template {self.template[:8]}"] * bool(self.template)
+        parts = [f"--yarn {self.yarn}"] if self.yarn else []
+        if self.template:
+            parts.append(f"the chat template {self.template[:8]}")
         return f" with {' and '.join(parts)}" if parts else ""
 
 

@@ -6,7 +6,7 @@ import re
 MIB, GIB = 1 << 20, 1 << 30
 GIB_PER_UNIT = {"m": 2.0**-10, "g": 1.0, "t": 2.0**10}
 MAX_GIB = 2.0**33
-"""More bytes would not fit the 64-bit fields of a peer record."""
+"""The largest size that fits the 64-bit fields of a peer record."""
 
 
 def format_bytes(nbytes: int) -> str:

@@ -20,7 +20,7 @@ VERSION = 1
 PAUSE_FILE, AT_ONCE_FILE = "pause", "at-once"
 """The marker files of `dsd pause`. Unlike a request, they hold in every phase and across restarts."""
 STOP_FILE = "stop"
-"""That of `dsd down`."""
+"""The request file of `dsd down`."""
 PAUSE_HAND_OVER_SECONDS = 900.0
 """How long a pausing node serves on while the other machines download and load its layers."""
 

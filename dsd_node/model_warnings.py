@@ -1,4 +1,4 @@
-"""What a node's owner should know about a model that it is about to serve."""
+"""Warnings to a node's owner about a model that the node is about to serve."""
 
 import logging
 

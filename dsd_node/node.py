@@ -91,7 +91,7 @@ SIGNAL_HAND_OVER_SECONDS = 10.0
 MOVE_DRAIN_SECONDS = 3.0
 """The drain for a move in a small swarm. Its sessions usually have nowhere to go, and new requests are waiting."""
 SWITCH_DRAIN_SECONDS = 600.0
-"""The same for a change of model or settings. Running requests can go nowhere else, so they get the time to finish."""
+"""The drain for a change of model or settings. Running requests can go nowhere else, so they get the time to finish."""
 STRANDED_IDLE_SECONDS = 20.0
 """How long a volunteer that cannot follow its host keeps the old layers in memory. Few clients ask for them any more."""
 WAKE_HOLD_SECONDS = 600.0
@@ -100,7 +100,7 @@ WAKE_HOLD_SECONDS = 600.0
 
 @dataclass(frozen=True, slots=True)
 class _Unloaded:
-    """What remains of a span that was unloaded for lack of requests."""
+    """The remains of a span that was unloaded for lack of requests."""
 
     stage: UnloadedStage
     costs: PassCosts
@@ -153,13 +153,13 @@ class Node:
         self._current: CurrentModel
         self._loader: SpanLoader
         self._requests: OwnerRequests
-        """These three exist once the first model has been chosen."""
+        """The three attributes above exist once the first model has been chosen."""
         self._load_seconds = 0.0
         """The duration of the last load without its download, which is what a wake will take."""
         self._earlier: Move | None = None
         """The move back to the span that was served last, in case the current one does not load."""
         self._unloaded: _Unloaded | None = None
-        """Set from the moment a span is unloaded for lack of requests, until the next one has loaded."""
+        """The remains of a span that was unloaded for lack of requests, until the next one has loaded."""
         self._is_stopping = False
         """Whether the owner has asked the node to leave. That is no stop signal, so the first of those cuts nothing short."""
 
@@ -497,7 +497,7 @@ class Node:
         """
         clock, service = asyncio.get_running_loop().time, loaded.service
         busy_at, admitted = clock(), service.sessions.admitted
-        held_until = busy_at + WAKE_HOLD_SECONDS * was_woken
+        held_until = busy_at + WAKE_HOLD_SECONDS if was_woken else busy_at
         while True:
             await asyncio.sleep(self._config.round_seconds)
             is_stranded = self._status.problem == Reason.CANNOT_FOLLOW

@@ -18,7 +18,7 @@ from dsd_node.sizing import DEFAULT_SIZING, Sizing
 MAX_PREFIX_CACHE_SECONDS = 1800.0
 """The maximum lifetime of a cached prefix, in seconds. Clients forget a node's cached prefixes after the same time."""
 MIN_UPLOAD_MEGABITS = 0.1
-"""Below this, a peer's smallest requests would miss their deadline."""
+"""The lowest upload limit. Below it, a peer's smallest requests would miss their deadline."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,9 +91,9 @@ class NodeConfig:
     pause_dir: Path | None = None
     """The directory of the `dsd up` that runs this node."""
     beside: Path | None = None
-    """For a machine's second node, the data directory of the first."""
+    """The data directory of the machine's first node, if this is its second."""
     new_options: Sequence[str] = field(default=(), compare=False)
-    """Those of "layers" and "draft-head" that were just typed. If they do not suit the model, they are refused."""
+    """The just typed options among "layers" and "draft-head". If they do not suit the model, they are refused."""
 
     @property
     def has_launcher(self) -> bool:

@@ -51,7 +51,7 @@ class NodeStatus:
         self.progress = (0, 0)
         """The loaded and total bytes of the span that is being loaded, or (0, 0)."""
         self.read = (0, 0)
-        """The same for its way from the disk into memory."""
+        """The progress of the weights from the disk into memory."""
         self.fell_back_to_toy = False
         """Whether the toy model was chosen for want of another, and the user has not been warned yet."""
         self.abandoned_layers: range | None = None
@@ -59,12 +59,12 @@ class NodeStatus:
         self.pause: Pause | None = None
         """Why the node is pausing or paused. Like a stop signal, a pause may begin in any phase."""
         self.pausing = asyncio.Event()
-        """Set while there is a `pause`."""
+        """The event that is set while there is a `pause`."""
         self.has_paused = False
         """Whether the node has freed its memory for `dsd pause`."""
         self.is_sole_relay = False
         self.drafts_for: ModelIdentity | None = None
-        """For a drafter node, the swarm's model that it was found to suit."""
+        """The swarm's model that a drafter node was found to suit."""
         self.waits_for = ""
         """The reason why the current step of the start waits."""
         self.fallback = ""
@@ -82,11 +82,11 @@ class NodeStatus:
         self._lacks_hub = False
         self._problem = self._problem_message = ""
         self.on_switch: Callable[[], None] = lambda: None
-        """Called when this node has switched the swarm that it founded."""
+        """The callback for when this node has switched the swarm that it founded."""
 
     @property
     def phase(self) -> NodePhase:
-        """Only `Node` changes it."""
+        """The node's phase, which only `Node` changes."""
         return self._phase
 
     @phase.setter
@@ -95,7 +95,7 @@ class NodeStatus:
         self._phase, self._phase_began_at = phase, time.monotonic()
 
     def _seconds_served(self) -> float:
-        return self._served_seconds + (time.monotonic() - self._phase_began_at) * (self._phase in SERVING_PHASES)
+        return self._served_seconds + (time.monotonic() - self._phase_began_at if self._phase in SERVING_PHASES else 0.0)
 
     def totals(self) -> Totals:
         """Return what the node has given in this run and all earlier ones."""

@@ -60,7 +60,7 @@ class Pauses:
         self._owner_active_at = owner_active_at
         self._traffic: MonthlyTraffic | None = None
         self._second_traffic: MonthlyTraffic | None = None
-        """What the node of a second model has last saved. The limit is for both together."""
+        """The traffic that the node of a second model has last saved. The limit is for both together."""
         self._counted_bytes = traffic_bytes()
         self._unplugged_at: float | None = None
         self.poll_seconds = POLL_ROUNDS * config.round_seconds

@@ -1,11 +1,11 @@
 """The phases of a node. Its server, gossip, relay and upkeep run in all of them; only its span comes and goes.
 
-    a start              STARTING -> SERVING
-    a move or a switch   SERVING -> DRAINING -> MOVING -> SERVING
-    a shortage's end     the same, with a new plan while MOVING
-    --idle-unload        SERVING -> DRAINING -> MOVING -> UNLOADED -> WAKING -> SERVING
-    a stop               SERVING or UNLOADED -> LEAVING -> STOPPED
-    any kind of pause    SERVING or UNLOADED -> LEAVING -> PAUSED -> STARTING; a load is given up
+a start              STARTING -> SERVING
+a move or a switch   SERVING -> DRAINING -> MOVING -> SERVING
+a shortage's end     the same, with a new plan while MOVING
+--idle-unload        SERVING -> DRAINING -> MOVING -> UNLOADED -> WAKING -> SERVING
+a stop               SERVING or UNLOADED -> LEAVING -> STOPPED
+any kind of pause    SERVING or UNLOADED -> LEAVING -> PAUSED -> STARTING; a load is given up
 """
 
 from enum import Enum, auto
@@ -22,7 +22,7 @@ class NodePhase(Enum):
     UNLOADED = auto()
     """The node keeps its place in the swarm without a span."""
     WAKING = auto()
-    """It loads that span again, for a request."""
+    """The node loads that span again, for a request."""
     LEAVING = auto()
     """The node serves on while its peers take over, and then drains."""
     STOPPED = auto()

@@ -1,4 +1,4 @@
-"""What a node shows to the network beside its stage. Without TLS that is only an address: there are no signed records."""
+"""A node's presence on the network beside its stage. Without TLS that is only an address: there are no signed records."""
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -148,7 +148,8 @@ class OwnerRequests:
         if reach and can_hold(before, plan.size) and not can_hold(after, plan.size):
             shortfall = describe_shortfall(after, plan.size)
             advice = f"add a machine, {more_memory(plan.sizing.options.budget)}, or pass a lower --context-length"
-            advice += ", or a smaller model to --also" * bool(plan.second)
+            if plan.second:
+                advice += ", or a smaller model to --also"
             raise OutOfCapacity(f"with these settings the model would not fit the swarm: {shortfall}", advice)
         if plan.sizing.least_context > self._current.config.sizing.least_context:
             require_no_shorter_context(before, after, plan.size, plan.sizing.least_context)

@@ -1,4 +1,4 @@
-"""What a node has served, on its disk, so that a restart or a switch back gets the same weights and downloads nothing.
+"""The saved history of what a node has served, so that a restart or a switch back gets the same weights and downloads nothing.
 
     model_revision       a hub model's name, a space, and its commit
     model_root           the root of a model from peers, a space, and its name
@@ -143,7 +143,7 @@ class _Entry:
     source_stamps: dict[str, str]
     """The `file_stamp` of each of the model's own files, by its path."""
     upgrade: UpgradeWatch | None = None
-    """None if 0.9.0 or an earlier release has written the entry."""
+    """The watch for a context lost in an upgrade; None if 0.9.0 or an earlier release has written the entry."""
     split_rule: int = 0
     """The `SPLIT_RULE` of the release that has written it; 0 up to 0.11.0."""
 

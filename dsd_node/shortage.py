@@ -26,7 +26,7 @@ from dsd_node.span_services import Loaded
 log = logging.getLogger(__name__)
 
 MIN_RETURNED_BYTES = GIB
-"""Less is within what a desktop takes and returns, and within the error of the estimate of the node's own use."""
+"""The least gain that counts. Less is within a desktop's fluctuation, and the error of the node's estimate of its use."""
 MIN_SPEEDUP, MIN_CONTEXT_GAIN = 1.1, 1.25
 """A reload costs the KV cache's contents, so it must gain one of these factors."""
 FIRST_PAUSE_ROUNDS, MAX_PAUSE_ROUNDS = 10, 600

@@ -125,7 +125,7 @@ class SwarmPresence(Presence):
         self._kept_record: Callable[[], OwnRecord]
         """The record of the span that was last unloaded for lack of requests."""
         self._reachability: ReachabilityMonitor
-        """It exists once `join` has returned."""
+        """The monitor exists once `join` has returned."""
 
     @property
     def endpoints(self) -> Endpoints:

@@ -38,7 +38,7 @@ class UnloadedStage:
         """Keep nothing of `loaded` that refers to its span."""
         span, budget = loaded.scheduler.span, quotas.budget
         self.is_wanted = asyncio.Event()
-        """Set by the first request for a session."""
+        """The event that the first request for a session sets."""
         self._transport = transport
         self._quotas = quotas
         self._description = loaded.service.describe(transport.peer_id)

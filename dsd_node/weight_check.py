@@ -25,7 +25,7 @@ class WeightCheck:
     def __init__(self) -> None:
         self._is_wanted = asyncio.Event()
         self._has_ended: asyncio.Event | None = None
-        """Set at the end of the next check. It is None while none may begin."""
+        """The event that is set at the end of the next check. It is None while none may begin."""
         self._was_damaged = False
         self._due_at = -math.inf
 

@@ -8,7 +8,7 @@ import numpy as np
 from dsd_core.activations.formats import Activations, NumberType
 
 AUTO, EXACT = "auto", "exact"
-"""What a peer record says if the format follows the link, and for `--activations fp32`."""
+"""The formats in a peer record of a node that follows the link, and of one with `--activations fp32`."""
 
 LADDER = tuple(Activations)
 """The formats among which a link's is chosen."""

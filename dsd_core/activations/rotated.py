@@ -33,7 +33,7 @@ CHUNK_ROWS = 16
 """The rows that are coded at a time, so that the intermediate arrays stay in the processor's cache."""
 
 _SPREADS = {4: 1.55, 5: 1.65, 6: 1.7, 8: 1.7}
-"""By bits: the standard deviation of the normal distribution whose quantiles are the levels with the least squared error."""
+"""The standard deviation, by bits, of the normal distribution whose quantiles are the levels of least squared error."""
 _SIGNS = 0x9E3779B97F4A7C15
 """Arbitrary signs for a block's values. Without them, the transform would turn a constant block into one large value."""
 _UNIT = 4096

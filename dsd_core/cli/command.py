@@ -30,7 +30,7 @@ _OWN_VARIABLES = {} if "GRPC_ENABLE_FORK_SUPPORT" in os.environ else {"GRPC_ENAB
 """On macOS every child process is forked, and gRPC's fork handlers can abort it before its exec. No command needs them, but
 a program that imports the SDK may."""
 NO_CORE_BYTES = 1
-"""Less than any dump. With 0, Linux would still pipe one to a collector, such as Ubuntu's Apport."""
+"""The core file limit, below any dump. With 0, Linux would still pipe one to a collector, such as Ubuntu's Apport."""
 
 
 def main(command: click.Command, program: str, *, terminated: int = TERMINATED) -> NoReturn:

@@ -68,7 +68,7 @@ class Memory(click.ParamType[float]):
 
 
 class MemoryOrOff(Memory):
-    """The same for an option that 0 or `off` turns off."""
+    """A memory size for an option that 0 or `off` turns off."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         return 0.0 if str(value).strip().lower() in OFF_SIZES else super().convert(value, param, ctx)

@@ -27,7 +27,7 @@ _SECRET = {"api-key"}
 _PASSED_BY_DSD = {"join", "trust", "api-key", "data-dir", "model", "drafter", "acceptance"}
 """Options that `dsd` puts into the environment of its programs, so their variables need not be the user's."""
 UNDER_DSD_VARIABLE = "_DSD_UP"
-"""It is set for the children of `dsd up`."""
+"""The variable that is set for the children of `dsd up`."""
 
 
 def config_file() -> Path:
@@ -241,7 +241,9 @@ def show(ctx: click.Context, origin: bool, as_json: bool) -> None:
     click.echo(f"# {config_file()}\n[{top.command.table}]")
     for setting in settings:
         line = f"# {setting.key} =" if setting.value in (None, []) else f"{setting.key} = {_as_toml(setting.value)}"
-        remarks = [setting.origin] * (origin or bool(setting.problem)) + [setting.problem] * bool(setting.problem)
+        remarks = [setting.origin] if origin or setting.problem else []
+        if setting.problem:
+            remarks.append(setting.problem)
         click.echo(f"{line:<48}# {': '.join(remarks)}" if remarks else line)
 
 

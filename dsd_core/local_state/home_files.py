@@ -94,7 +94,7 @@ class LauncherState:
     is_needed: bool = False
     """Whether the model would stop without this machine."""
     problem: str = ""
-    """What keeps the node from being of use to its swarm."""
+    """The reason why the node is of no use to its swarm."""
     outage: str = ""
     """Which machine the model has stopped for, and what to do."""
     lan_urls: list[str] = field(default_factory=list)
@@ -111,7 +111,7 @@ class LauncherState:
     second_detail: str = ""
     """The state of the node that keeps the model of `--also` loaded. Both are "" while there is none."""
     second_price: str = ""
-    """What that model costs the first one on this machine."""
+    """The second model's cost to the first one on this machine."""
     pause: str = ""
     """The `Reason` why the node is pausing or paused."""
 

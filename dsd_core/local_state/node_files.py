@@ -20,15 +20,15 @@ STATE_FILE = "node-state.json"
 
 @dataclass(frozen=True, slots=True)
 class NodeState:
-    """What a running node says about itself. The texts are for display, and hold no control characters."""
+    """A running node's report on itself. The texts are for display, and hold no control characters."""
 
     listen: str
     """The HOST:PORT at which this machine reaches the node."""
     peer_id: str
     activity: str = "starting"
-    """What the node does, such as "serving layers 0:15 of 'smollm2'"."""
+    """The node's present activity, such as "serving layers 0:15 of 'smollm2'"."""
     model: str = ""
-    """That the swarm's model is ready, or else what it lacks."""
+    """A sentence that says that the swarm's model is ready, or else what it lacks."""
     is_ready: bool = False
     """Whether the swarm serves all layers of the model."""
     use: str = ""
@@ -36,11 +36,11 @@ class NodeState:
     is_used: bool = False
     """Whether requests can run through this node."""
     work: str = ""
-    """Its totals, or "" before its first request."""
+    """The node's totals, or "" before its first request."""
     problem: str = ""
-    """What keeps the node from being of use to its swarm, and the remedy."""
+    """The reason why the node is of no use to its swarm, and the remedy."""
     fallback: str = ""
-    """That the node computes with the fallback for llama.cpp 1.0, and what that costs its model."""
+    """A note that the node computes with the fallback for llama.cpp 1.0, and what that costs its model."""
     phase: str = ""
     """The `home_files.Phase` that `dsd up` would publish for it. A node that takes no orders from `dsd` states none."""
     is_needed: bool = False

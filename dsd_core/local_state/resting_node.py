@@ -19,7 +19,7 @@ WAKE_FILE = "wake"
 WAKE_SECONDS = 300.0
 """How long a woken node may take to load its layers, which are on its disk."""
 DIRECTORY_VARIABLE = "_DSD_OWN_NODE"
-"""Through this, `dsd` tells its clients the directory of its node, which need not be a default one."""
+"""The variable by which `dsd` tells its clients the directory of its node, which need not be a default one."""
 
 
 @dataclass(frozen=True, slots=True)

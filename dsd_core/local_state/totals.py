@@ -31,7 +31,7 @@ class Totals:
         return Totals(*(own + more for own, more in zip(astuple(self), astuple(other), strict=True)))
 
     def describe(self) -> str:
-        requests = f"{self.served_requests:,} request{'s' * (self.served_requests != 1)}"
+        requests = f"{self.served_requests:,} {'request' if self.served_requests == 1 else 'requests'}"
         sent = format_bytes(self.sent_bytes)
         return f"{requests} and {self.computed_tokens:,} tokens in {_duration(self.served_seconds)}, with {sent} sent"
 
@@ -40,7 +40,7 @@ def _duration(seconds: int) -> str:
     if seconds >= HOUR_SECONDS:
         return f"{seconds / HOUR_SECONDS:,.1f} hours"
     count, unit = (seconds // 60, "minute") if seconds >= 60 else (seconds, "second")
-    return f"{count} {unit}{'s' * (count != 1)}"
+    return f"1 {unit}" if count == 1 else f"{count} {unit}s"
 
 
 @dataclass(frozen=True, slots=True)

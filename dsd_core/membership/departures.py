@@ -20,7 +20,7 @@ class Departure:
     """A machine that has left, or that no member can reach."""
 
     record: PeerRecord
-    """Its last record, with its name and its layers."""
+    """The member's last record, with its name and its layers."""
     at: float
     """When it announced that it leaves, or else was last heard from, in Unix time on this machine's clock."""
 

@@ -38,7 +38,7 @@ class Gossip:
     """The digest that the receiver compares with its table. It is None in responses and in pushes of records."""
     records: tuple[ForwardedRecord, ...] = ()
     wanted: tuple[Handle, ...] = ()
-    """In a response, the handles of the peers whose records the responder lacks."""
+    """The handles of the peers whose records a responder lacks."""
     suspected: Mapping[Handle, int] = field(default_factory=dict)
     """The unresponsive peers, each with the sequence number of its record when it became suspected."""
 

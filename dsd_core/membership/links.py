@@ -13,7 +13,7 @@ MAX_ADAPTERS, MAX_ADAPTER_PEERS = 4, 7
 
 
 class LinkKind(StrEnum):
-    """What connects two machines. Of two equally fast links the earlier kind wins, since fewer machines share it."""
+    """The medium that connects two machines. Of two equally fast links the earlier kind wins, since fewer machines share it."""
 
     THUNDERBOLT = "Thunderbolt"
     DIRECT = "direct cable"
@@ -27,7 +27,7 @@ class LinkKind(StrEnum):
 ASSUMED_MEGABITS = {LinkKind.THUNDERBOLT: 10_000, LinkKind.DIRECT: 1000, LinkKind.ETHERNET: 1000}
 """The speed of a cable whose adapter does not report one."""
 WIRELESS_MEGABITS = 400
-"""What good Wi-Fi carries between two machines. Its adapters report up to ten times as much."""
+"""The bandwidth of good Wi-Fi between two machines. Its adapters report up to ten times as much."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 MAX_NAME_CHARACTERS = 40
-"""Enough for usual host names and GPU models, and short enough for one line of a phone's screen."""
+"""The limit is long enough for usual host names and GPU models, and short enough for one line of a phone's screen."""
 MAX_MARKS = 2
 """The most combining marks on one character. Taller stacks are drawn over neighbouring lines."""
 ID_CHARACTERS = 6

@@ -1,4 +1,4 @@
-"""What a peer reports about its paths to nodes behind NAT, and about its own relay. It is for display only."""
+"""A peer's report about its paths to nodes behind NAT, and about its own relay. It is for display only."""
 
 from dataclasses import dataclass
 
@@ -13,12 +13,12 @@ class Saturation:
 
     port: int
     megabits: float
-    """Its `--relay-bandwidth`."""
+    """The relay's `--relay-bandwidth`."""
 
 
 @dataclass(frozen=True, slots=True)
 class NatReport:
-    """Of the relayed nodes that the peer has last sent to, it reached some directly and the others through a relay."""
+    """The peer's paths to the relayed nodes that it has last sent to: some are direct, and the others use a relay."""
 
     direct: tuple[Handle, ...] = ()
     relayed: tuple[Handle, ...] = ()

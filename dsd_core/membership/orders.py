@@ -14,7 +14,7 @@ from dsd_core.membership.ids import PeerId
 from dsd_core.membership.profile import Profile
 
 PUBLIC_PROOF = b"dsd-public-swarm"
-"""What a host signs in place of a founder's proof, so that no statement for a private swarm counts in a public one."""
+"""The text that a host signs in place of a founder's proof, so that no statement for a private swarm counts in a public one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class OrderedModel:
     weights_root: str = ""
     """The hex SHA-256 of the hash list that verifies weights from peers; "" if the founder shares none."""
     settings: str = ""
-    """As in `Holding`."""
+    """The model's settings, as in `Holding`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class Order:
     is_stored_only: bool = False
     """Whether a request has asked for the wanted model. Nodes then load the layers that they have stored, or none."""
     switched_by: str = ""
-    """Who has asked for the switch to `current`, for display; "" if the founder was started with that model."""
+    """The user who asked for the switch to `current`, for display; "" if the founder was started with that model."""
 
     @property
     def is_public(self) -> bool:
@@ -67,7 +67,7 @@ class SwitchInfo:
     sequence: int = 0
     """The order that this answers; 0 if the node has nothing to do, or has not yet read the model's header."""
     reach: bytes = b""
-    """For each layer of that model, how many layers from it on fit in the node's memory."""
+    """The number of layers that fit in the node's memory, from each layer of that model on."""
     layer_seconds: float = 0.0
     head_seconds: float = 0.0
     span: range = range(0)

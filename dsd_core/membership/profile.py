@@ -38,7 +38,7 @@ class Profile:
     headless_lengths: frozenset[int] = frozenset()
     """The lengths of the last spans for which the machine lacks the memory for the model's draft head."""
     surcharges: tuple[Steps, ...] = ((), (), ())
-    """For each of the three curves, what the score adds to a span's time, in percent."""
+    """The percentages that the score adds to a span's time, for each of the three curves."""
     given_context: int = 0
     """The context that the machine's owner has chosen for the split, or 0."""
 

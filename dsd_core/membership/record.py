@@ -39,7 +39,7 @@ class Reachability(StrEnum):
     UNTESTED = "untested"
     DIRECT = "direct"
     MAPPED = "mapped"
-    """Through a port that its router opened on request."""
+    """The peer is reached through a port that its router opened on request."""
     RELAYED = "relayed"
     UNREACHABLE = "unreachable"
 
@@ -144,7 +144,7 @@ class MachineInfo:
     second_model: str = ""
     """The name of the model that a second node is to keep loaded on this machine."""
     voucher: bytes = field(default=b"", repr=False)
-    """Set on such a second node. `network.access.voucher.first_node_of` verifies it."""
+    """The proof that only such a second node has. `network.access.voucher.first_node_of` verifies it."""
     resources: Resources | None = None
     """The memory and speeds that the peer has for another model; None in a public swarm, and on PyTorch."""
     link_problem: str = ""
@@ -177,7 +177,7 @@ class PlacementInfo:
     head_seconds: float = 0.0
     """The compute time of the LM head for one token."""
     reach: bytes = b""
-    """For each layer, how many layers from it on fit in the node's memory. Empty if the node keeps its span."""
+    """The number of layers that fit in the node's memory, from each layer on; empty if the node keeps its span."""
     next_span: range | None = None
     """The span that the node proposes to move to."""
     is_ready: bool = False
@@ -195,7 +195,7 @@ class PlacementInfo:
     profile: Profile | None = None
     """The speed and the context that the spans within `reach` would have; never None unless `reach` is empty."""
     traffic: Traffic | None = None
-    """What the node's links and its prefix cache cost; None until it has reported them."""
+    """The costs of the node's links and its prefix cache; None until it has reported them."""
     is_estimated: bool = False
     """Too few requests have been timed on the node's span, so its speed may be far off."""
     draft_layers: float = 0.0
@@ -203,9 +203,9 @@ class PlacementInfo:
     has_drafter: bool = False
     """The node plans its memory for a draft model, on any device."""
     drafts_ahead: bool = False
-    """With the whole model, it would have memory for a draft model of its own."""
+    """Whether the node would have memory for a draft model of its own beside the whole model."""
     better_split: BetterSplit | None = None
-    """Set while the node would move to other layers if an owner ordered it."""
+    """The gain of a move to other layers that waits for an owner's order, if there is one."""
     orders_rebalance: bool = False
     """The node's owner has given that order."""
 
@@ -256,7 +256,7 @@ class PeerRecord:
     order: bytes = field(default=b"", repr=False)
     """The founder's signed order as the peer passes it on. `network.founder.latest_order` verifies it."""
     switch: SwitchInfo | None = None
-    """None unless the peer follows the founder's orders."""
+    """The peer's progress with the founder's latest order; None unless it follows orders."""
     adapters: tuple[Adapter, ...] = ()
     """The peer's interfaces on local networks, which may be faster than the way to its `addresses`."""
     nat: NatReport = field(default_factory=NatReport)

@@ -12,7 +12,7 @@ class GpuResources:
     bytes_per_second: int = 0
     """How fast it reads weights; 0 if that has not been measured."""
     dedicated: int | None = None
-    """For a GPU in host memory, the bytes that the firmware has set aside for it."""
+    """The bytes that the firmware reserves for a GPU in host memory."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,7 +48,7 @@ class Tombstone:
 
     sequence: int
     is_dead: bool
-    """True if the peer was detected as failed, and False if its record expired."""
+    """Whether the peer was detected as failed. Otherwise its record expired."""
     signed: SignedRecord | None = None
     """A confirmed peer's last record. It proves to that peer which sequence number it has to exceed."""
 

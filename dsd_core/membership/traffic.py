@@ -1,4 +1,4 @@
-"""What a peer advertises about the traffic that it carries, so that placement can price its links and its prefix cache."""
+"""The traffic that a peer advertises, so that placement can price its links and its prefix cache."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -16,7 +16,7 @@ class Traffic:
     row_seconds: Mapping[Handle, float] = field(default_factory=dict, hash=False)
     """A row's transfer time to each distant peer. Peers on the same LAN are not listed."""
     usual_row_seconds: float = 0.0
-    """The same for a distant peer that is not listed."""
+    """A row's transfer time to a distant peer that is not listed."""
     cache_seconds: float = 0.0
     """How long the peer would take to prefill again the conversations in its prefix cache."""
     has_user: bool = False

@@ -22,7 +22,7 @@ NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST = 4, 20, 1
 ALL_STATES, TCP_LISTEN = 0xFFFFFFFF, 10
 NO_COOKIE = b"\xff" * 8
 OVERFLOW_UID_FILE = Path("/proc/sys/kernel/overflowuid")
-"""It has the uid under which a user namespace, such as systemd's sandbox, shows all accounts that it does not map."""
+"""The file with the uid under which a user namespace, such as systemd's sandbox, shows all accounts that it does not map."""
 _REQUEST = struct.Struct("=IHH8x BB2xI 36s4x8s")
 """`nlmsghdr` (length, type, flags), `inet_diag_req_v2` (family, protocol, states) and its socket id (ends, cookie)."""
 _ENDS = struct.Struct("!HH16s16s")

@@ -99,7 +99,7 @@ class Seeds:
 
     @property
     def anchor(self) -> Anchor | None:
-        """What this peer recognises a private swarm's founder by, or None in a public swarm."""
+        """The secret or key by which this peer recognises a private swarm's founder, or None in a public swarm."""
         return self.secret or (self.invitation.grant.founder if self.invitation else None)
 
     @property

@@ -34,7 +34,7 @@ def is_worth_waiting(away_seconds: float, price_seconds: float = math.inf) -> bo
 
 @dataclass(slots=True)
 class LoadDeadline:
-    """Until when to wait for a machine that loads layers. Its progress buys time, but each part of the download only once.
+    """The deadline of a machine that loads layers. Its progress buys time, but each part of the download only once.
 
     So a download that stalls, trickles or keeps starting again gains little, and a false report gains no more than a true one.
     """

@@ -55,7 +55,7 @@ class Round:
     network_seconds: float
     """The part of `seconds` that is the links' delay."""
     can_branch: bool = True
-    """False if a stage has recurrent layers, which verify only chains."""
+    """Whether the stages verify trees. Recurrent layers verify only chains."""
 
     @property
     def is_far(self) -> bool:

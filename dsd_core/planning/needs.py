@@ -26,9 +26,9 @@ class SwarmModel:
     fingerprint: str = ""
     """The model's fingerprint, or "" if no peer advertises one."""
     revisions: Mapping[str, str] = field(default_factory=dict, hash=False)
-    """For each name of a hub model, the commit that most peers serve under it."""
+    """The commit that most peers serve under each name of a hub model."""
     settings: str = ""
-    """As in `Holding`."""
+    """The model's settings, as in `Holding`."""
 
 
 def ordered_model(model: OrderedModel) -> SwarmModel:

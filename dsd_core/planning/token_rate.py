@@ -18,7 +18,7 @@ class HostTimes:
 
     plain_round: float
     head_round: float
-    """With MEASURED_DRAFTS drafts of a head."""
+    """A round with MEASURED_DRAFTS drafts of a head."""
 
     @property
     def per_stage(self) -> float:

@@ -30,13 +30,13 @@ class Reuse(IntEnum):
 
     NONE = 0
     REPEATED = 1
-    """Its prompt repeats an earlier one, or most of one, as a second question about a document does."""
+    """The prefix's prompt repeats an earlier one, or most of one, as a second question about a document does."""
     CONTINUED = 2
-    """Its prompt is a further turn of a conversation."""
+    """The prefix's prompt is a further turn of a conversation."""
 
 
 class Limit(Enum):
-    """What a cache has too much of."""
+    """The limit that a cache exceeds."""
 
     BYTES = auto()
     ENTRIES = auto()

@@ -21,7 +21,7 @@ Caller = TypeVar("Caller", bound=Hashable)
 MAX_PROMPTS, MAX_TOKENS = 1024, 1 << 22
 """The limits of a history, across all callers. So many tokens take up to 32 MiB."""
 MAX_ALIKE = 8
-"""Beyond so many prompts with one beginning, further ones are taken for the rows of a batch job, and do not count as reuse."""
+"""The most prompts with one beginning that count as reuse. Further ones are taken for the rows of a batch job."""
 NO_SETTINGS: Mapping[str, int] = MappingProxyType({})
 
 

@@ -12,9 +12,9 @@ from dsd_core.speculation.prefix_hashes import BLOCK, GENERATION_PROMPT_TOKENS
 from dsd_core.speculation.prefix_tree import Tokens
 
 MIN_MISSED_TOKENS = 2 * BLOCK
-"""Fewer tokens are prefilled again without any fault, since lookups and checkpoints work in blocks."""
+"""The smallest miss. Fewer tokens are prefilled again without any fault, since lookups and checkpoints work in blocks."""
 SAMPLES, SAMPLE_TOKENS = 8, 24
-"""So many short passages of an earlier prompt are looked for in a changed one."""
+"""The number and length of the passages of an earlier prompt that are looked for in a changed one."""
 
 
 class MissReason(StrEnum):
@@ -28,7 +28,7 @@ class MissReason(StrEnum):
 class Miss:
     reason: MissReason
     tokens: int
-    """About how many tokens were prefilled although they had been sent before."""
+    """The approximate number of tokens that were prefilled although they had been sent before."""
     changed_at: int | None = None
     """The index of the first token that differs from the earlier prompt, if that is the reason."""
     settings: tuple[str, ...] = ()

@@ -11,7 +11,7 @@ AGENT_TOKENS = 32_768
 ABSENCE_SECONDS = 3.0
 """How long a machine that the model does not need must be gone to be named. A busy one is often suspected for a moment."""
 MAX_OUTAGES, STEADY_SECONDS = 3, 120.0
-"""After this many outages within such a time, one line stands for all further ones, until the swarm has been steady."""
+"""The outages within that time after which one line stands for all further ones, until the swarm has been steady."""
 SETTLED_SECONDS = 30.0
 """How long a state must last to be told while the swarm is unsteady."""
 UNSPLIT = "each machine holds all layers, so the model is not split; to try a split, give each less than it needs with --memory"

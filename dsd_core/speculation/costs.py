@@ -58,7 +58,7 @@ class PipelineCosts:
     link_row_seconds: tuple[float, ...] = ()
     """The time to transmit one row, for each link between stages that was measured to be slow."""
     tapped_link_row_seconds: tuple[float, ...] = ()
-    """The same while the head is in use, so that rows include their tapped hidden states."""
+    """The links' times per row while the head is in use, so that rows include their tapped hidden states."""
     head_drafts_blocks: bool = False
     """The head drafts all its steps in one pass, so their number costs it nothing."""
     drafter_stage: int | None = None
@@ -68,11 +68,11 @@ class PipelineCosts:
     drafter_on_cpu: bool = False
     """The draft model computes on a CPU. That goes without saying unless a stage is `on_gpus`."""
     rollback_rows: int = 0
-    """If it `prefers_chains`: the most drafts after a frame's first row that every stage takes back without a replay."""
+    """The most drafts after a frame's first row that every stage takes back without a replay, if it `prefers_chains`."""
     decodes_ahead: bool = False
     """One node has the whole model, and can decode without waiting for the client."""
     node_draft_seconds: float | None = None
-    """If it `decodes_ahead`: a step of that node's own draft model, or None if it has none."""
+    """A step of the draft model of a node that `decodes_ahead`, or None if it has none."""
 
     @property
     def drafts_on_gpu(self) -> bool:

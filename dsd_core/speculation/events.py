@@ -123,7 +123,7 @@ class LaneOpened:
     costs: PipelineCosts = UNKNOWN_COSTS
     """The cost curves that its stages advertise, and which processes share cores."""
     sends_keepalives: bool = False
-    """Its stages report the progress of a prefill, and that they are alive during a long pass."""
+    """Whether the lane's stages report the progress of a prefill, and that they are alive during a long pass."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +206,7 @@ class VerdictsArrived:
     drafts_follow: bool = field(default=False, repr=False)
     """Whether the lane's next event is the `HeadDrafted` of this frame."""
     run: RunProgress | None = field(default=None, repr=False)
-    """Set if the node has decoded ahead. These verdicts must come in order and once: each is for the choice before it."""
+    """The run's progress, if the node decodes ahead. Its verdicts come in order and once: each is for the choice before it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,7 +230,7 @@ class Tick:
 
 
 LaneEvent = VerdictsArrived | HeadDrafted | LaneDraining | LaneWaiting | LanePrefilled
-"""What an open lane reports."""
+"""The events that an open lane reports."""
 Event = Ask | Drafted | Judged | LaneOpened | LaneDescribed | LaneEvent | LaneLost | Stop | Tick
 
 # -- actions -----------------------------------------------------------------------------------------------------------

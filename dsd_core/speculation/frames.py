@@ -60,7 +60,7 @@ class Frame:
     following: "FrameAhead | None" = field(default=None, repr=False)
     """The next frame, if its inputs come late. A frame without rows may announce it."""
     grant: "Grant | None" = field(default=None, repr=False)
-    """With rows, it begins a run after the last one. Without, it renews or ends that run. Any other frame ends the run too."""
+    """A grant with rows begins a run after the last one, and one without renews or ends it. Any other frame ends it too."""
 
 
 @dataclass(frozen=True, slots=True)

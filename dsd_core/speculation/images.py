@@ -33,7 +33,7 @@ class Image:
     columns: int = 0
     """The width of its grid under M-RoPE, otherwise 0."""
     is_causal: bool = True
-    """If false, its rows attend to each other in both directions, and are computed in one pass."""
+    """Whether the image's attention is causal. If not, it is bidirectional, and its rows are computed in one pass."""
 
     @property
     def stop(self) -> int:
@@ -73,7 +73,7 @@ class PlacedImages:
     embeddings: Mapping[int, Embedding]
     """The inputs of the frame's image rows, by increasing row index. Only the first stage has them."""
     is_causal: bool = True
-    """If false, the frame holds one non-causal image and nothing else."""
+    """Whether the frame's attention is causal. If not, it holds one non-causal image and nothing else."""
 
 
 def is_image_token(token: int) -> bool:

@@ -47,7 +47,7 @@ class Lane:
         self._costs = costs
         self.decodes_ahead = costs.decodes_ahead
         self.run: GrantedRun | None = None
-        """Set while its node decodes ahead."""
+        """The run that the lane's node is decoding ahead, if any."""
         self._late_verdicts = 0
         """How many verdicts may still arrive from runs that the client has ended."""
         self._held = held

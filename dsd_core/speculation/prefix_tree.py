@@ -24,7 +24,7 @@ class _Node(Generic[Item]):
     stems: set[Item] = field(default_factory=set)
     """The items whose stem ends here."""
     children: "dict[int, _Node[Item]]" = field(default_factory=dict)
-    """By the token at `depth`."""
+    """The children, by the token at `depth`."""
 
     @property
     def tokens(self) -> Tokens:

@@ -22,12 +22,12 @@ from dsd_core.speculation.ids import ROOT, TokenId, TreeTokenId
 from dsd_core.speculation.tree import TokenTree
 
 MAX_MISSES, PAUSE_FRAMES = 4, 256
-"""After so many announced frames in a row whose inputs did not come late, none is announced for so many frames. Inputs that
+"""The announced frames in a row whose inputs may fail to come late, and the frames of the pause that follows. Inputs that
 a stage never reads would fill its link."""
 
 
 class SendAhead:
-    """What one lane has been told about its next frame. Ids are lane-local unless a tree is involved."""
+    """The announcement of one lane's next frame. Ids are lane-local unless a tree is involved."""
 
     def __init__(self) -> None:
         self.is_offered = False

@@ -112,7 +112,7 @@ class Session:
         self._decided: list[tuple[Sequence[TreeToken], TreeToken]] = []
         """The drafts and the committed token of each position that is not settled yet."""
         self._unsettled: View | None = None
-        """What the policy saw in the last step, until that is settled."""
+        """The policy's view in the last step, until that is settled."""
 
     @property
     def answering(self) -> bool:

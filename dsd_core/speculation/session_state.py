@@ -66,7 +66,7 @@ class Completion:
     begun: bool = False
     """Whether the first completion token has been committed."""
     finish_reason: FinishReason | None = None
-    """Set once the last token is committed."""
+    """The reason for the end, once the last token is committed."""
     relaxed: LateRule | None = None
     """The state of relaxed acceptance; None in exact mode."""
     paused_at: float | None = None

@@ -94,7 +94,7 @@ class StageTree(CompactTree[_Row]):
         self._pruned_early: set[TreeTokenId] = set()
         """Pruned tree tokens that have not arrived yet."""
         self._choices: dict[TreeTokenId, TokenId] = {}
-        """On the last stage: the target's choice after each live tree token from `keep` on that has had its verdict."""
+        """The target's choice after each live tree token from `keep` on that has a verdict. Only the last stage has any."""
         self.held = len(read)
         """The number of live tree tokens in the KV cache."""
 
@@ -334,4 +334,3 @@ class StageTree(CompactTree[_Row]):
         if row.placed:
             self.held -= 1
             self._freed.append(row.id)
-

@@ -25,7 +25,7 @@ Result = TypeVar("Result")
 DRAFT_PREFIX = ".new-"
 """The start of the name of a file that is being written."""
 NOTE_FILE = "writing-to"
-"""In a data directory: the path of a folder elsewhere, while a private file is written there."""
+"""A file in the data directory with the path of a folder elsewhere, while a private file is written there."""
 MAX_LISTED_FILES = 256
 """How many of a folder's files a write examines. Only caches have more, and they delete their own leftovers."""
 SETTLED_SECONDS = 10.0

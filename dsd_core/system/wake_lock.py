@@ -19,7 +19,7 @@ LINGER_SECONDS, BATTERY_LINGER_SECONDS = 600.0, 30.0
 REFUSAL_SECONDS = 1.0
 """A tool that is still running after this has got its lock."""
 SYSTEMD_MARK = Path("/run/systemd/system")
-"""Exists if systemd runs the machine. In a container there is nobody to ask."""
+"""The path that exists if systemd runs the machine. In a container there is nobody to ask."""
 ES_CONTINUOUS, ES_SYSTEM_REQUIRED = 0x80000000, 0x1
 
 

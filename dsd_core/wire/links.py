@@ -41,7 +41,7 @@ def adapters_from_bytes(content: bytes) -> tuple[Adapter, ...]:
 
 
 def _adapter(said: peer_pb2.Links.Link) -> Adapter:
-    """Raises ValueError for an unknown kind, or an address that cannot be dialled."""
+    """Parse an adapter. Raises ValueError for an unknown kind, or an address that cannot be dialled."""
     interface = IPv4Interface((said.ip, said.prefix_length))
     if not 0 < said.port <= MAX_PORT or interface.ip.is_loopback or interface.ip.is_unspecified:
         raise ValueError("an adapter's address cannot be dialled")

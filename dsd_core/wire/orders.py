@@ -97,7 +97,7 @@ def model_to_wire(model: OrderedModel) -> peer_pb2.OrderedModel:
 
 
 def model_from_wire(said: peer_pb2.OrderedModel) -> OrderedModel:
-    """Raises ValueError if a hash has the wrong length, or the dtype is unknown."""
+    """Parse an ordered model. Raises ValueError if a hash has the wrong length, or the dtype is unknown."""
     has_hashes = len(said.manifest_hash) == 32 and {len(said.fingerprint), len(said.weights_root)} <= {0, 32}
     if not (has_hashes and len(said.revision) in (0, 20)):
         raise ValueError("an ordered model has a hash of the wrong length")

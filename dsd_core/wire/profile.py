@@ -1,4 +1,4 @@
-"""What a stage measures of its backend for a benchmark report, and its wire form."""
+"""A stage's measurements of its backend for a benchmark report, and its wire form."""
 
 from dataclasses import asdict, dataclass, fields
 
@@ -20,9 +20,9 @@ class PlainTimes:
     """The seconds of the backend's own forward passes over a span's layers, without any code of DSD in between."""
 
     costs: CostCurve
-    """By rows, with logits for each and a reused graph."""
+    """The pass times by rows, with logits for each and a reused graph."""
     new_graph_seconds: float
-    """Of one row, if the graph has to be built first."""
+    """The time of a pass of one row, if the graph has to be built first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class ExpertCacheStats:
     """A stage's GPU cache of experts, and its counts in passes of up to 32 rows since the span was loaded."""
 
     nbytes: int
-    """Its size; 0 while the backend cannot allocate it."""
+    """The expert cache's size; 0 while the backend cannot allocate it."""
     expert_bytes: int
     """The experts in host memory that compete for it."""
     cpu_share: float

@@ -46,7 +46,7 @@ def _curve_to_wire(curve: Curve, surcharges: Steps) -> peer_pb2.Profile.Curve:
 
 
 def _curve_from_wire(said: peer_pb2.Profile.Curve) -> Curve:
-    """Raises ValueError unless the columns have one length, all values are positive, and the lengths increase."""
+    """Parse a curve. Raises ValueError unless the columns are equally long, all values positive, and the lengths increasing."""
     rows = list(zip(said.lengths, said.centilayers, said.context_tokens, strict=True))
     if len(rows) > MAX_POINTS or not all(map(all, rows)) or any(one >= other for one, other in pairwise(said.lengths)):
         raise ValueError("a curve of a profile is malformed")
@@ -54,7 +54,7 @@ def _curve_from_wire(said: peer_pb2.Profile.Curve) -> Curve:
 
 
 def _steps_from_wire(content: bytes) -> Steps:
-    """Raises ValueError unless the bytes are pairs, and their lengths increase."""
+    """Parse a curve's steps. Raises ValueError unless the bytes are pairs, and their lengths increase."""
     steps = tuple(zip(content[::2], content[1::2], strict=True))
     if len(steps) > MAX_STEPS or any(one >= other for one, other in pairwise(content[::2])):
         raise ValueError("the surcharges of a profile are malformed")

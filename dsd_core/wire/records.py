@@ -60,7 +60,7 @@ MAX_LAYERS = 1024
 MAX_LISTED_RELAYS = 3
 """The maximum number of dedicated relays in a peer list for clients."""
 MAX_LISTED_INCOMPATIBLE = 8
-"""The same for machines of another protocol, which follow the relays."""
+"""The most listed machines of another protocol, which follow the relays."""
 
 ROLE_TO_WIRE = {Role.TARGET: peer_pb2.ROLE_TARGET, Role.DRAFTER: peer_pb2.ROLE_DRAFTER, Role.RELAY: peer_pb2.ROLE_RELAY}
 _ROLE_FROM_WIRE = {number: role for role, number in ROLE_TO_WIRE.items()}

@@ -37,7 +37,7 @@ def stored_from_wire(messages: Sequence[switch_pb2.StoredSpan]) -> list[StoredSp
 
 
 def span_from_wire(said: switch_pb2.StoredSpan) -> StoredSpan:
-    """Raises ValueError if the model or the layers are invalid."""
+    """Parse a stored span. Raises ValueError if the model or the layers are invalid."""
     if not (said.num_layers and said.first_layer <= said.end_layer <= said.num_layers <= MAX_REACH_LAYERS):
         raise ValueError("a stored span has layers that its model lacks")
     return StoredSpan(

@@ -7,7 +7,7 @@ import click
 from dsd_core.cli.grouped_help import GroupedCommand
 
 ARGUMENTS_VARIABLE = "_DSD_DOCTOR_ARGUMENTS"
-"""It holds them as JSON. They may include a join code, and other users can read a command line."""
+"""The variable that holds the arguments as JSON. They may include a join code, and other users can read a command line."""
 STOP_SECONDS = 10.0
 """How long an interrupted doctor gets to undo its port mappings."""
 

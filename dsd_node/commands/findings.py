@@ -10,7 +10,7 @@ from rich.text import Text
 
 
 class Level(StrEnum):
-    """From the worst to the best."""
+    """The severity of a finding, from the worst to the best."""
 
     WRONG = "wrong"
     WARNING = "warning"
@@ -28,7 +28,8 @@ class Finding:
     """The name of the machine to look at, if the check covers several."""
 
     def describe(self) -> str:
-        return f"{self.level:<8}{self.subject:<14}{f'{self.machine}: ' * bool(self.machine)}{self.says}"
+        says = f"{self.machine}: {self.says}" if self.machine else self.says
+        return f"{self.level:<8}{self.subject:<14}{says}"
 
 
 def check_fallback(note: str) -> list[Finding]:

@@ -117,7 +117,7 @@ def check_sysmem_fallback() -> list[Finding]:
         return []
     with suppress(DsdError):  # Other checks report a llama.cpp that is missing or broken.
         if any(gpu.backend == "cuda" for gpu in gpus_of(preferred_library(library.candidates()))):
-            return [Finding("GPU", Level.NOTE, SYSMEM_FALLBACK + ", though WSL may ignore it" * is_wsl)]
+            return [Finding("GPU", Level.NOTE, f"{SYSMEM_FALLBACK}, though WSL may ignore it" if is_wsl else SYSMEM_FALLBACK)]
     return []
 
 

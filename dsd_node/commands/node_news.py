@@ -166,7 +166,7 @@ def _activity(status: NodeStatus, own: PeerRecord | None) -> str:
     loaded, total = status.read if is_reading else status.progress
     what = "the draft model" if own.role is Role.DRAFTER else f"layers {span.start}:{span.stop} of"
     text = f"{verb} {what} {own.holding.model[:MAX_NAME_CHARACTERS]!r}"
-    return f"{text}, {100 * loaded // total}%{' in memory' * is_reading}" if total and verb == "loading" else text
+    return f"{text}, {100 * loaded // total}%{' in memory' if is_reading else ''}" if total and verb == "loading" else text
 
 
 def _work(own: PeerRecord | None) -> str:

@@ -32,7 +32,7 @@ class OptionKind(Enum):
     """An option's subject decides how long it stays saved."""
 
     LIMIT = auto()
-    """It bounds what the machine gives, reveals or accepts. It holds in any swarm, and even a start that fails saves it."""
+    """The option bounds what the machine gives, reveals or accepts. It holds in any swarm, and even a failed start saves it."""
     ADDRESS = auto()
     MODEL = auto()
     """The model, and how it runs."""
@@ -43,7 +43,7 @@ class OptionKind(Enum):
 @dataclass(frozen=True, slots=True)
 class Option:
     flags: str
-    """As click declares them, separated by spaces. A switch is followed by its opposite, as in --cpu-moe/--no-cpu-moe."""
+    """The flags for click, separated by spaces. A switch is followed by its opposite, as in --cpu-moe/--no-cpu-moe."""
     metavar: str
     help: str
     kind: OptionKind
@@ -292,7 +292,7 @@ _TABLE = (
     ),
 )  # fmt: skip
 NODE_OPTIONS = {option.flag: option for option in _TABLE}
-"""By flag. An option sets the field of `NodeConfig` that has its `name`, or else is placed by `node_config`."""
+"""The options by flag. An option sets the field of `NodeConfig` that has its `name`, or else is placed by `node_config`."""
 
 
 def flags_of(*kinds: OptionKind) -> tuple[str, ...]:

@@ -27,7 +27,7 @@ from dsd_node.sizing import Sizing
 CONTEXT_LENGTHS = (4096, 8192, 32_768, 131_072)
 """The context lengths to list, besides the requested one and the model's maximum."""
 DEVICE_FLAGS = frozenset({"--memory", "--device"})
-"""These describe one machine, so with them the plan is not the running swarm's."""
+"""The flags that describe one machine. With them, the plan is not the running swarm's."""
 SIZING_FLAGS = frozenset({"--context-length", "--sessions", "--kv-cache-type", "--cpu-moe", "--expert-cache", "--swa-full"})
 UNDERSTOOD = {True: "understood", False: "not understood", None: "no format of its own"}
 

@@ -52,7 +52,7 @@ EXPLICIT = (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT)
 
 @dataclass(slots=True)
 class SavedOptions:
-    """What one start saves. All methods block."""
+    """The options that one start saves. All methods block."""
 
     data_dir: Path
     earlier: Options

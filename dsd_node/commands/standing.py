@@ -50,7 +50,7 @@ def with_drafter_standing(
     *,
     has_drafted: bool,
 ) -> NodeState:
-    """The same for a drafter node that suits `target`, if that is known, and `has_drafted` within DRAFTING_MINUTES."""
+    """Add the standing of a drafter node that suits `target`, if that is known, and `has_drafted` within DRAFTING_MINUTES."""
     held = held_models(records)
     if not held:
         return replace(state, model="no node serves a model", is_ready=False, use="unused until one does", is_used=False)
@@ -90,7 +90,7 @@ def _awaited_by(own: PeerRecord, others: Sequence[PeerRecord], serving: Connecti
         return "it awaits machines with the layers around its own"
     can_copy = any(len(span) <= reach[span.start] for span in serving.spans)
     if awaiting_order(others):
-        return "it awaits `dsd rebalance`" + ", and may copy a stage meanwhile" * can_copy
+        return "it awaits `dsd rebalance`, and may copy a stage meanwhile" if can_copy else "it awaits `dsd rebalance`"
     if can_copy:
         return "it will copy a stage within a few minutes if the swarm needs another replica"
     return "it awaits more machines or a better split; no stage fits its memory"

@@ -123,7 +123,7 @@ async def _keep_totals(config: NodeConfig, status: NodeStatus) -> None:
 
 
 async def _until_started(status: NodeStatus) -> None:
-    """Until the node has its port and its lock, the directory may be that of another. One without TLS joins no swarm."""
+    """Wait for the node's port and lock, before which the directory may be another's. A node without TLS joins no swarm."""
     while not (status.listening or status.has_loaded):  # noqa: ASYNC110 - the loading thread sets one of them
         await asyncio.sleep(LISTEN_POLL_SECONDS)
 

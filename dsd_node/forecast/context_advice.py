@@ -17,12 +17,12 @@ SET_BY_VOLUNTEERS = "in a public swarm, that also depends on the memory and the 
 
 @dataclass(frozen=True, slots=True)
 class ContextAdvisor:
-    """Its methods compute for some seconds, and raise DsdError if the model cannot be planned."""
+    """Finds ways to a longer context. Each method computes for some seconds, and raises DsdError if it cannot plan."""
 
     source: Model
     machines: Sequence[SwarmMachine]
     is_public: bool = False
-    """In a public swarm, the user can run commands on this machine only."""
+    """Whether the swarm is public, so that the user can run commands on this machine only."""
 
     def remedy(self, tokens: int) -> str:
         """Plan the cheapest way to a context of `tokens`, and name its commands, machines and price.
@@ -96,7 +96,8 @@ def _alternative(smaller: SmallerFile, tokens: int) -> str:
 def _outcome(remedy: Remedy, present: SwarmPlan) -> str:
     plan, before, after = remedy.plan, format_rate(present.tokens_per_second or 0.0), format_rate(remedy.tokens_per_second)
     speed = f"the same {after} tokens/s" if before == after else f"{after} tokens/s instead of {before}"
-    means = ["a q8_0 KV cache"] * any(stage.kv_cache_type == "q8_0" for stage in plan.stages)
+    means = ["a q8_0 KV cache"] if any(stage.kv_cache_type == "q8_0" for stage in plan.stages) else []
     if (spilled := plan.spilled_bytes - present.spilled_bytes) > 0:
         means.append(f"{format_bytes(spilled)} more of the weights in RAM")
-    return f"the plan then has {plan.context_length:,} tokens at {speed}" + f", with {' and '.join(means)}" * bool(means)
+    outcome = f"the plan then has {plan.context_length:,} tokens at {speed}"
+    return f"{outcome}, with {' and '.join(means)}" if means else outcome

@@ -23,9 +23,9 @@ class Change:
 
     context_length: tuple[str, ...]
     quantised_kv: tuple[str, ...] = ()
-    """Those whose planner may not choose q8_0, because of their settings."""
+    """The machines whose planner may not choose q8_0, because of their settings."""
     all_memory: tuple[str, ...] = ()
-    """Those whose `--memory` is lifted."""
+    """The machines whose `--memory` is lifted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ class SmallerFile:
     """The same model with fewer bits per weight, and the way to the context with it."""
 
     name: str
-    """As `dsd use` takes it, with the present model's settings."""
+    """The file's name as `dsd use` takes it, with the present model's settings."""
     remedy: Remedy
 
 

@@ -37,7 +37,7 @@ class SwarmMachine:
     assumed_memory: str = ""
     """The assumptions about its memory, for display; "" if all of it is known."""
     states_ram: bool = True
-    """False for a node with a GPU that says nothing of its RAM, as in a public swarm."""
+    """Whether the machine's RAM is known. A node with a GPU may say nothing of it, as in a public swarm."""
     holding: Holding | None = None
     """The layers that it has in the swarm's fastest pipeline."""
     follows_switches: bool = True
@@ -64,7 +64,7 @@ def machines_in(records: Sequence[PeerRecord], own_peer: str | None = None) -> l
             name=names[record.handle],
             resources=record.machine.resources or _assumed_resources(record),
             gpu=record.machine.gpu,
-            assumed_memory=f"{USUAL_RAM_GIB} GB of RAM" * (not _states_ram(record)),
+            assumed_memory="" if _states_ram(record) else f"{USUAL_RAM_GIB} GB of RAM",
             states_ram=_states_ram(record),
             holding=None if record.placement.is_spare else record.holding,
             follows_switches=record.switch is not None or not has_founder,

@@ -19,7 +19,7 @@ from dsd_node.placement.serving_plan import ServingPlan, workload_of
 class Outline:
     source: Model
     runtime: Runtime = field(repr=False)
-    """It is bound to this machine's CPU, and only gives sizes."""
+    """The runtime is bound to this machine's CPU, and only gives sizes."""
     with_head: Runtime | None = field(repr=False)
     drafts: DrafterSize
     """The size of its automatic draft model."""

@@ -37,7 +37,7 @@ def _without_second_model(plan: ServingPlan) -> ServingPlan:
 
 
 def _spilled_layers(before: StagePlan, after: StagePlan) -> str:
-    old, new = (each.layout.host_layers * each.layout.spills for each in (before, after))
+    old, new = (each.layout.host_layers if each.layout.spills else 0 for each in (before, after))
     more_bytes = after.layout.spilled_bytes - before.layout.spilled_bytes
     if more_bytes <= 0:
         return "no further layer spills into RAM"
@@ -53,4 +53,4 @@ def _context(before: StagePlan, after: StagePlan) -> str:
 def _drafts(name: str, had: bool, has: bool) -> list[str]:
     if had:
         return [f"the {name} stays" if has else f"the {name} is dropped"]
-    return ["it had no draft model"] * (name == "draft model" and not has)
+    return ["it had no draft model"] if name == "draft model" and not has else []

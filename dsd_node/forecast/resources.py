@@ -24,9 +24,9 @@ from dsd_node.sizing import Sizing
 CARD_SPEEDS = {8: 220e9, 12: 330e9, 16: 400e9, 24: 700e9}
 """The bytes of weights per second that typical cards read, by their GiB. Cards between these are interpolated."""
 UNIFIED_SPEEDS = {11: UNIFIED_BYTES_PER_SECOND, 21: 200e9}
-"""The same for GPUs in host memory, by the GiB that they may use: a Mac of 16 GB, and a larger one or a Strix Halo."""
+"""The speeds of GPUs in host memory, by the GiB that they may use: a Mac of 16 GB, and a larger one or a Strix Halo."""
 DESKTOP_BYTES, DRIVER_BYTES = GIB, 300 * MIB
-"""About what a desktop, and the driver of a node's process, take of a card."""
+"""The approximate bytes that a desktop, and the driver of a node's process, take of a card."""
 
 
 def resources_of(plan: ServingPlan, *, wants_head: bool) -> Resources | None:

@@ -70,7 +70,7 @@ class FasterSetting:
 
     context_length: int
     machines: tuple[str, ...]
-    """Those that have yet to get it."""
+    """The machines that have yet to get that context length."""
     tokens_per_second: float
     spilled_bytes: int
 
@@ -105,16 +105,16 @@ class SwarmPlan:
     download_bytes: int = 0
     """The layers and the head that the machines lack, without a draft model."""
     tokens_per_second: float | None = None
-    """None if there are no `stages`."""
+    """The predicted decode speed; None if there are no `stages`."""
     alone_tokens_per_second: float | None = None
     """The rate of the best single machine; None if none holds the model."""
     alone_machine: str = ""
     alone_context_length: int = 0
     alone_spilled_bytes: int = 0
     alone_is_comparable: bool = True
-    """False if some of the machines behind the two rates were timed, and the speed of others is assumed."""
+    """Whether the two rates are comparable. They are not if some machines were timed, and the speed of others is assumed."""
     kv_conversion_seconds: float = 0.0
-    """What q8_0 KV caches add to a round, in a conversation that fills the context."""
+    """The seconds that q8_0 KV caches add to a round, in a conversation that fills the context."""
     faster: FasterSetting | None = None
     """Only `dsd plan` looks for one (`faster_context.py`), and only if weights spill for the default context."""
     round_trip_seconds: float = 0.0
@@ -314,7 +314,7 @@ def _report(outline: Outline, stage: PlannedStage) -> StageReport:
         machine=machine.name,
         layers=(span.start, span.stop),
         layout=layout.describe(),
-        cpu_layers=layout.cpu_layers * layout.spills,
+        cpu_layers=layout.cpu_layers if layout.spills else 0,
         expert_layers=max(0, layout.host_experts - layout.cpu_layers),
         spilled_bytes=layout.spilled_bytes,
         download_bytes=0 if is_stored else runtime.download_bytes(span),

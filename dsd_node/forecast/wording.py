@@ -57,7 +57,7 @@ def describe_faster(plan: SwarmPlan) -> str:
 def projector_place(plan: SwarmPlan) -> str:
     """Say where a gateway encodes images once the KV caches have taken their memory."""
     lenders = " and ".join(stage.machine for stage in plan.stages if stage.has_drafter)
-    in_drafters = f", in the draft model's on {lenders}" * bool(lenders)
+    in_drafters = f", in the draft model's on {lenders}" if lenders else ""
     return f"in the GPU memory that the KV cache leaves{in_drafters}, or else on the CPU"
 
 
@@ -74,11 +74,12 @@ def _unused(names: list[str]) -> list[str]:
 def _spills(plan: SwarmPlan) -> str:
     if not plan.spilled_bytes:
         return "nothing"
-    on_cpu, experts = sum(each.cpu_layers for each in plan.stages), sum(each.expert_layers for each in plan.stages)
-    parts = [f"{count_of(on_cpu, 'layer')} that a CPU computes"] * (on_cpu > 0)
-    ffn = sum(each.ffn_layers for each in plan.stages)
-    parts += [f"the feed-forward weights of {count_of(ffn, 'layer')}"] * (ffn > 0)
-    parts += [f"the experts of {count_of(experts, 'layer')}"] * (experts > 0)
+    counts = {
+        "{} that a CPU computes": sum(each.cpu_layers for each in plan.stages),
+        "the feed-forward weights of {}": sum(each.ffn_layers for each in plan.stages),
+        "the experts of {}": sum(each.expert_layers for each in plan.stages),
+    }
+    parts = [phrase.format(count_of(layers, "layer")) for phrase, layers in counts.items() if layers > 0]
     weights = f"{format_bytes(plan.spilled_bytes)} of weights into RAM: {' and '.join(parts)}"
     return f"{weights}; the split's host memory also counts buffers"
 
@@ -104,7 +105,9 @@ def _expert_caches(plan: SwarmPlan) -> dict[str, list[str]]:
 
 def _drafts(plan: SwarmPlan) -> str:
     drafting = " and ".join(stage.machine for stage in plan.stages if stage.has_drafter)
-    sources = [f"the {plan.draft_head} head"] * bool(plan.draft_head) + [f"a draft model on {drafting}"] * bool(drafting)
+    sources = [f"the {plan.draft_head} head"] if plan.draft_head else []
+    if drafting:
+        sources.append(f"a draft model on {drafting}")
     drafts = ", and ".join(sources) or "only the draft cache"
     if plan.head_problem:
         return f"{drafts}; the model's head is left out of this plan, because {plan.head_problem}"
@@ -155,7 +158,7 @@ def _verdict(plan: SwarmPlan) -> list[str]:
     """Say so if the further machines add no speed."""
     if len(plan.stages) == 1 or not plan.alone_is_comparable or not one_machine_is_as_fast(plan):
         return []
-    spills = f" and {format_bytes(plan.alone_spilled_bytes)} in RAM" * (plan.alone_spilled_bytes > 0)
+    spills = f" and {format_bytes(plan.alone_spilled_bytes)} in RAM" if plan.alone_spilled_bytes > 0 else ""
     return [f"so that machine alone may be as fast, with a context of {plan.alone_context_length:,} tokens{spills}"]
 
 

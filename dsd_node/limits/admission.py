@@ -39,7 +39,7 @@ class AdmissionPhase(Enum):
 
 
 class Activity(Protocol):
-    """What the scheduler reads of a `ServedSession`."""
+    """The part of a `ServedSession` that the scheduler reads."""
 
     frames_here: int
     last_frame_at: float
@@ -65,7 +65,7 @@ class SessionAdmission:
         """Whether a session has ended beside another. A stage is not told if one of its neighbours has suspended it."""
         self._busy_at = -math.inf
         self._swept = -math.inf, -1
-        """Until when no place lapses, and the version of the quotas within which all were found to be."""
+        """The time until which no place lapses, and the version of the quotas within which all were found to be."""
 
     # -- events --------------------------------------------------------------------------------------------------------
 

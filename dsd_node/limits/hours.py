@@ -26,7 +26,7 @@ class Hours:
                 raise UsageError(
                     f"--hours is {text[:40]!r}", "write periods of the 24-hour clock, such as 22-7 or 9-12,14:30-18"
                 )
-            minutes.update(minute % DAY_MINUTES for minute in range(start, end + DAY_MINUTES * (end < start)))
+            minutes.update(minute % DAY_MINUTES for minute in range(start, end + DAY_MINUTES if end < start else end))
         return cls(frozenset(minutes))
 
     def minutes_until_open(self, now: datetime) -> int:

@@ -36,7 +36,7 @@ class Blocked(Enum):
     """The peers that lack a resource."""
 
     PEER = auto()
-    """Only the one that asks, because of what it holds itself."""
+    """Only the peer that asks is affected, because of what it holds itself."""
     STRANGERS = auto()
     EVERYONE = auto()
 

@@ -34,7 +34,7 @@ class QueuePlace:
     has_begun: bool = False
     """Whether it continues an unfinished answer, from this stage or from another."""
     quota: QuotaShare | None = None
-    """Its share of the queue's length, while it waits."""
+    """The request's share of the queue's length, while it waits."""
     admitted_at: float | None = None
 
 

@@ -113,7 +113,7 @@ class Pool:
     def _account(self, claim: QuotaShare, sign: int) -> None:
         self._held[claim.peer] += sign * claim.amount
         self._in_use += sign * claim.amount
-        self._held_by_unknown += sign * claim.amount * claim.stranger
+        self._held_by_unknown += sign * claim.amount if claim.stranger else 0
 
 
 class Quotas:

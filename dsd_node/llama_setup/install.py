@@ -63,7 +63,7 @@ class SetupRun:
         self._listings: dict[str, dict[str, Asset]] = {}
 
     def run(self) -> None:
-        """Raises a DsdError if no build could be installed for a GPU, or with `no_wheel` none of the preferred release."""
+        """Install. Raises a DsdError if a GPU gets no build, or with `no_wheel` if none of the preferred release installs."""
         if os.environ.get(library.VARIABLE):
             click.echo(f"{library.VARIABLE} is set, and takes precedence over what this command installs.")
         try:
@@ -91,7 +91,9 @@ class SetupRun:
         if self._choice == "cpu":
             with self._directory():
                 self._save(Record("cpu") if self._record.gpu_library else replace(self._record, choice="cpu"))
-            click.echo(f"Models {'would ' * self._dry_run}run on the CPU. To use a GPU, run {SETUP} --backend auto.")
+            click.echo(
+                f"Models {'would run' if self._dry_run else 'run'} on the CPU. To use a GPU, run {SETUP} --backend auto."
+            )
             self._offer_cpu_build()
         elif self._choice != "auto":
             self._use_first_of([self._choice])

@@ -53,7 +53,7 @@ class Target:
 
     @classmethod
     def of_this_machine(cls) -> "Target":
-        """Raises UsageError if llama.cpp publishes no suitable build for this platform."""
+        """Detect the platform. Raises UsageError if llama.cpp publishes no suitable build for this platform."""
         system, processor = SYSTEMS.get(sys.platform), PROCESSORS.get(platform.machine().lower())
         if system is None or processor is None or (system, processor) == ("macos", "x64"):
             advice = "build it yourself, and set DSD_LLAMA_LIBRARY to its library"

@@ -37,7 +37,7 @@ PREFILL_ROWS = 64
 TIMING_SECONDS, MIN_ROUNDS, MAX_ROUNDS = 1.5, 3, 30
 """The time and the rounds for each size of pass. The libraries take turns, so that a changing load slows both."""
 DEVICE_VARIABLE = "DSD_DEVICE"
-"""It tells the child process the device: cpu, or auto for each library's GPU."""
+"""The variable that tells the child process the device: cpu, or auto for each library's GPU."""
 
 
 @dataclass(frozen=True, slots=True)

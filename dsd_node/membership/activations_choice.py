@@ -14,7 +14,7 @@ log = logging.getLogger(__name__)
 ADOPTION_SECONDS = 120.0
 """How long a joining node waits to learn its swarm's setting. Nodes that are started together come up in any order."""
 _SETTINGS = (EXACT, *(each.value for each in Activations if each is not Activations.FP32), AUTO)
-"""What a record may say, in the order that breaks a tie."""
+"""The values that a record may have, in the order that breaks a tie."""
 
 
 class ActivationsChoice:

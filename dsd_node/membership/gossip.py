@@ -113,7 +113,7 @@ class Gossiper:
         self.on_exchanged: Callable[[int], None] = lambda nbytes: None
         """Gets the bytes of each exchange that this node has started. Its server counts the others."""
         self.has_met = asyncio.Event()
-        """Set after the first successful gossip exchange that this node started."""
+        """The event that is set after the first successful gossip exchange that this node started."""
 
     @property
     def records(self) -> list[SignedRecord]:
@@ -132,7 +132,7 @@ class Gossiper:
 
     @property
     def departed(self) -> list[Departure]:
-        """The same members, with times on this machine's clock."""
+        """The members of `last_records`, with times on this machine's clock."""
         return [Departure(last.signed.record, time.time() - last.age_seconds) for last in self.last_records]
 
     @property

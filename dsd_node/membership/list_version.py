@@ -8,7 +8,7 @@ from contextlib import suppress
 class ListVersion:
     def __init__(self) -> None:
         self.number = self._first = 1 + secrets.randbits(62)
-        """It starts at random, so that a restarted node does not repeat a version."""
+        """The version starts at random, so that a restarted node does not repeat a version."""
         self._changed = asyncio.Event()
         self._is_closed = False
 

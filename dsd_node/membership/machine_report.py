@@ -19,7 +19,7 @@ ROUNDS_PER_MEMBER = 0.25
 """Gossip rounds between two updates, per member of the swarm, since each update travels to every member."""
 MIN_ROUNDS = 2.0
 WORK_ROUNDS_PER_MEMBER = 1.0
-"""The same for the work done, which changes all the time. A large swarm renews its records that often anyway."""
+"""The interval for publishing the work done, which changes all the time. A large swarm renews its records that often anyway."""
 
 
 class MachineReport:

@@ -53,7 +53,7 @@ class LayerChoice:
 
     @property
     def known_records(self) -> list[PeerRecord]:
-        """The same, and those of suspected members. A busy machine is suspected now and then, and refutes it within seconds."""
+        """The records, with those of suspected members. A busy machine is suspected now and then, for a few seconds."""
         return [*self.all_records, *(signed.record for signed in self._gossiper.suspected)]
 
     def _as_listed(self, record: PeerRecord) -> PeerRecord:

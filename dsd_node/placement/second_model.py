@@ -21,7 +21,7 @@ from dsd_node.placement.serving_plan import SecondModel, ServingPlan
 from dsd_node.sizing import SECOND_CONTEXT_TOKENS, SESSIONS
 
 GPU_PROCESS_BYTES = 384 << 20
-"""About what a GPU's driver takes for each further process. A node's headroom has only enough for its draft model's."""
+"""A GPU driver's approximate memory for each further process. A node's headroom has only enough for its draft model's."""
 
 
 def with_second_model(plan: ServingPlan) -> ServingPlan:
@@ -66,7 +66,7 @@ def _size(name: str, device: str) -> SecondModel:
     size, parts = runtime.size(math.ceil(cache_tokens / SESSIONS), SESSIONS), runtime.parts()
     masks = Packer(parts).mask_bytes(MemoryDemand(cache_tokens, SESSIONS, PASS_ROWS))
     memory = size.span_bytes(range(shape.num_layers)) + masks + cache_tokens * parts.scratch_token_bytes
-    return SecondModel(name, shape, device, memory, memory + GPU_PROCESS_BYTES * (device != "cpu"))
+    return SecondModel(name, shape, device, memory, memory if device == "cpu" else memory + GPU_PROCESS_BYTES)
 
 
 def _require_room(second: SecondModel, plan: ServingPlan) -> None:

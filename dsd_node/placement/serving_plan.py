@@ -55,7 +55,7 @@ class SecondModel:
     memory: int
     """That node's budget for weights and KV cache, in bytes."""
     reserved: int
-    """The same with what its process takes of the device."""
+    """That budget plus what its process takes of the device."""
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,7 @@ class ServingPlan:
         if self.speed is None or parts.read_bytes < (MIN_TIMED_GPU_BYTES if has_gpu else MIN_TIMED_CPU_BYTES):
             return None
         seconds, is_mixture = self.speed.layer_seconds, parts.active_share < 1
-        reading_seconds = max(seconds / 2, seconds - ROUTING_SECONDS * is_mixture)
+        reading_seconds = max(seconds / 2, seconds - ROUTING_SECONDS if is_mixture else seconds)
         return parts.read_bytes / reading_seconds if reading_seconds else None
 
     @property
@@ -194,7 +194,7 @@ class ServingPlan:
             return max(0, budget)
         unseen = self._unseen_bytes(layout, memory)
         planned, free = span.kv_bytes(layout.tokens) + self.planner.shared_cache_bytes(layout), span.free_bytes()
-        lent = layout.reserved_bytes * bool(layout.cache_beside_drafter)  # After a move, the draft model is loaded already.
+        lent = layout.reserved_bytes if layout.cache_beside_drafter else 0  # After a move, the draft model is still loaded.
         return max(budget - unseen, planned if free is None else min(planned, free + lent))
 
     def spare_bytes(self, span: Span, kv_budget: int, memory: int | None) -> int:

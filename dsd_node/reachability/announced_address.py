@@ -23,7 +23,7 @@ from dsd_core.network.tls.certificates import peer_id_at
 from dsd_node.reachability.hosts import resolve
 
 DOUBT_FILE = "address-warning.txt"
-"""In the node's data directory while its address is in doubt, so that `invite` and the next start know."""
+"""A file in the data directory while the node's address is in doubt, so that `invite` and the next start know."""
 CGNAT_RANGE = ip_network("100.64.0.0/10")
 DIAL_SECONDS = 3.0
 WITHOUT_PORTS = "use a VPN such as Tailscale, or `dsd relay` on a server"
@@ -42,7 +42,7 @@ class AddressFacts:
     hosts: tuple[str, ...] = ()
     """The IP addresses that it resolves to."""
     is_local: bool = False
-    """It belongs to an interface of this machine, such as a VPN's."""
+    """Whether the address belongs to an interface of this machine, such as a VPN's."""
     router_host: str | None = None
     """The router's outer address by UPnP: "" if it says that it has no public one, and None if it does not answer."""
     seen_host: str | None = None

@@ -1,4 +1,4 @@
-"""What the operating system itself may block: Windows' rules for a program, and macOS's local network permission."""
+"""The operating system's own blocks: Windows' rules for a program, and macOS's local network permission."""
 
 import asyncio
 import errno

@@ -42,7 +42,7 @@ FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS = 0.5, 30.0
 CHECK_SECONDS = 20.0
 """The interval at which a node dials itself through each relay. A relay may keep the registration but not forward."""
 CALM_CHECK_SECONDS = 600.0
-"""The same in a calm swarm, where each check's handshake would outweigh the gossip. A failed call ends the calm."""
+"""The interval of checks in a calm swarm, where each handshake would outweigh the gossip. A failed call ends the calm."""
 NEARER_SECONDS = 60.0
 """The interval at which a node with a far relay tries a nearer one. After an outage, it takes whichever answers first."""
 HANDOVER_SECONDS = 120.0

@@ -38,7 +38,7 @@ _RIGHTS = {
     "/dsd.v1.PeerService/Probe": Right.SERVE,
     "/dsd.v1.RelayService/Register": Right.SERVE,
 }
-"""What a caller in a private swarm needs for each method, unless that is `Right.USE`."""
+"""The right that a caller in a private swarm needs for each method, unless that is `Right.USE`."""
 
 
 class Admission(grpc.aio.ServerInterceptor):
@@ -53,7 +53,7 @@ class Admission(grpc.aio.ServerInterceptor):
         self._banned = banned
         self._metrics = metrics or Metrics()
         self.on_session: Callable[[ConnectionOrigin], None] | None = None
-        """Called with the source of every session that has opened."""
+        """The callback that gets the source of every session that has opened."""
         self._calls: defaultdict[PeerId, dict[asyncio.Task[Any], Callable[[], PeerId]]] = defaultdict(dict)
         """The running calls of each peer, with the check that admitted them."""
 

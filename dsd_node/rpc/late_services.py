@@ -26,11 +26,11 @@ class LateServices(grpc.GenericRpcHandler):
         self._awaited = awaited
         self._handlers: list[grpc.GenericRpcHandler] = []
         self._is_moving = is_moving
-        """While true, no session can start. Clients take the refusal for that of a loading node, and wait."""
+        """No session can start while the node moves. Clients take the refusal for that of a loading node, and wait."""
         self.is_outdated: Callable[[], bool] = lambda: False
         """Whether the loaded weights may have been replaced elsewhere in the pipeline. It has the same effect."""
         self.is_paused = False
-        """While true, the awaited services are refused as by a dedicated relay, for which clients do not wait."""
+        """Whether the awaited services are refused as by a dedicated relay, for which clients do not wait."""
 
     def remove_awaited(self) -> None:
         """Remove the awaited services, so that others can take their place."""

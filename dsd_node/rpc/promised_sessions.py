@@ -24,7 +24,7 @@ from dsd_node.stage.session_options import SessionOptions
 MAX_OPENING_WAIT_SECONDS = 3.0
 """How long a caller waits for the real outcome. A refusal for lack of quota comes at once."""
 MAX_COMPILING_WAIT_SECONDS = COMPILE_SECONDS + 1.0
-"""The same if a grammar must be compiled. A client would take a compile timeout after the promise for a lost stage."""
+"""The wait if a grammar must be compiled. A client would take a compile timeout after the promise for a lost stage."""
 MAX_PROMISE_SECONDS = MAX_CAPACITY_WAIT_SECONDS
 """How long a promised session may take to open: as long as its client accepts keepalives."""
 RECHECK_SECONDS = 0.1

@@ -56,7 +56,7 @@ from dsd_node.uplink.reassembly import NO_LIMIT
 OPENING_SECONDS = 10.0
 """Seconds that a stream may wait for its session to open. The OpenSession call takes another route and may be queued."""
 MAX_CLOSING_WAIT_SECONDS = 0.6
-"""After this long, CloseSession reports the tokens that are about to be cached. Clients wait one second."""
+"""The time after which CloseSession reports the tokens that are about to be cached. Clients wait one second."""
 AWAITING_PROBE_SECONDS = 10.0
 """How long the probe of a request that waits for another stage counts. On a busy machine, its probes are seconds apart."""
 KV_MEMORY_FRACTION = 0.8

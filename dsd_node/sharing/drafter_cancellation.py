@@ -12,7 +12,7 @@ CANCELLATION_FILE = "drafter-cancellation.json"
 
 
 def cancel_drafter_download(data_dir: Path) -> None:
-    """Raises UsageError or StorageFull."""
+    """Ask the node to cancel its drafter's download. Raises UsageError or StorageFull."""
     write_json(data_dir / CANCELLATION_FILE, secrets.token_hex(8))
 
 

@@ -7,7 +7,7 @@ from dsd_core.membership.record import PeerRecord
 from dsd_core.planning.drafter_choice import DraftModel, Round, choose_draft_model
 
 SIZING_POLLS = 10
-"""For how many polls in a row another size must be the better one. A joining or busy peer answers late for a few seconds."""
+"""The polls in a row for which another size must be better. A joining or busy peer answers late for a few seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class SizeWatch:
         self.smallest = sizes.family[0]
         self.held = self.smallest
         self._polls = 0
-        """For how many polls in a row `held` was not the choice."""
+        """The polls in a row for which `held` was not the choice."""
 
     def observe(self, records: Sequence[PeerRecord]) -> DraftModel:
         """Take one poll's records, and return the size to use."""

@@ -133,7 +133,7 @@ class GatewayDrafter:
         self._request: DrafterRequest | None = None
         self._changed = asyncio.Event()
         self._shared: DrafterCandidate | None = None
-        """What peers are told: a drafter that is being fetched, and then also its root."""
+        """The drafter that peers are told of while it is being fetched, and afterwards with its root."""
         self._claim = FileClaim()
         """Keeps the drafter on the disk, whether or not a gateway has loaded it."""
         self._ready: dict[str, FetchedDrafter] = {}

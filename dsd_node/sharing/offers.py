@@ -41,9 +41,9 @@ class Offers:
         self._draft_head = draft_head
         self._is_busy = is_busy
         self._entries: dict[tuple[str, str], _Entry] = {}
-        """By manifest hash and fingerprint, the latest last. The dictionary is replaced, never changed."""
+        """The offers by manifest hash and fingerprint, the latest last. The dictionary is replaced, never changed."""
         self._templates: dict[bytes, bytes] = {}
-        """The same for chat templates, by SHA-256."""
+        """The offered chat templates, by SHA-256."""
         self._lock = threading.Lock()
         self._turn = threading.Lock()
         self._is_closed = False

@@ -73,7 +73,7 @@ class WeightSharing:
         self.is_on_one_machine = all(address.is_loopback for address, _ in Seeds.parse(config.join).peers or seeds.peers)
         """Whether all seeds run on this machine. The paths that its peers serve are then this node's too."""
         self._has_owners_names = config.model is not None or config.role is not Role.TARGET
-        """Otherwise `find` gets the name of the model that was served last, which a stranger may have chosen."""
+        """Whether `find` gets the owner's names. If not, it gets the last served model's, which a stranger may have chosen."""
         self._peer, self._records, self._is_busy = transport.peer_id, records, is_busy
         self.is_outdated: Callable[[], bool] = lambda: False
         """Whether the founder may have replaced the weights that this node has from it. Set if the node then renews them."""

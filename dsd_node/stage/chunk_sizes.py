@@ -69,7 +69,7 @@ WHOLE_MODEL = Route()
 
 @dataclass(frozen=True, slots=True)
 class PassDemands:
-    """What a prefill pass has to allow for."""
+    """The constraints that a prefill pass has to allow for."""
 
     max_rows: int
     """The rows of the span's largest pass."""

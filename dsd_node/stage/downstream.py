@@ -38,7 +38,7 @@ class Downstream:
         self._stage = stage
         self._flow: tuple[StripedLink, SessionFlow] | None = None
         self._is_striped = asyncio.Event()
-        """Set once the next stage has been told that pieces follow."""
+        """The event that is set once the next stage has been told that pieces follow."""
         if stage is not None:
             stage.sessions += 1
             self._using.callback(self._leave, stage)

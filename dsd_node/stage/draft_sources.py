@@ -40,7 +40,7 @@ class LocalDraftModel:
 
     title: str
     share: float
-    """Its size relative to the target's."""
+    """The draft model's size relative to the target's."""
     load: Callable[[ComputeThread], DraftModelSource]
     """Blocks, and raises what loading raises."""
 
@@ -51,7 +51,7 @@ class DraftSources:
     def __init__(self, scheduler: Scheduler) -> None:
         self.scheduler = scheduler
         self.model: LocalDraftModel | None = None
-        """It is set at most once, and withdrawn if it does not load."""
+        """The draft model is set at most once, and withdrawn if it does not load."""
         self.warm_starts = WarmStartCache()
         self.measured_draft_seconds = 0.0
         self.closing = TaskSet()

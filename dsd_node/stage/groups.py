@@ -31,7 +31,7 @@ ABSENT_PASSES = 8
 FOLLOW_SHARE = 0.25
 """A later stage's wait for the rest of a group, as a share of a pass. Its frames left together, or took another pipeline."""
 UNSHARED_BATCHES = 3
-"""After so many batches in a row whose sessions each took a pass, the backend is taken to be unable to share one."""
+"""The batches in a row whose sessions each take a pass, after which the backend counts as unable to share one."""
 MIN_SKIPPED_CELLS = 24_576
 """The other sessions' KV cells in a group from which chains pay. Simulated on `dense` GPUs, chains lose 4 % to trees at 4,000
 cells, tie at 16,000, and gain 10 to 20 % at 96,000."""

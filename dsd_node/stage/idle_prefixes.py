@@ -44,7 +44,7 @@ ABANDONED_SECONDS = 300.0
 
 @dataclass(frozen=True, slots=True)
 class _Probe:
-    """What `cells` idle cells added to a pass of one row at the time `at`."""
+    """The time that `cells` idle cells added to a pass of one row at the time `at`."""
 
     cells: int
     seconds: float

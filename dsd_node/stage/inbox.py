@@ -43,7 +43,7 @@ class InboundFrame:
     """Whether this is a keepalive without tokens: an earlier stage is waiting for KV capacity or for a long pass."""
     taps: Taps | None = None
     replay_to: TreeTokenId = ROOT
-    """In a keepalive, the tree token up to which an earlier stage is replaying, if any."""
+    """The tree token up to which a keepalive's earlier stage is replaying, if any."""
     embedding_bytes: int = 0
     """The size of its image rows, which wait in the session's tree."""
     is_indivisible: bool = False
@@ -204,7 +204,7 @@ class Inbox:
         self._shared.free += _excess(self._bytes) - _excess(self._bytes + sign * entry.nbytes)
         self._bytes += sign * entry.nbytes
         self._rows += sign * len(entry.arrived.frame.nodes)
-        self._closed_frames += sign * (not entry.is_open_ended)
+        self._closed_frames += 0 if entry.is_open_ended else sign
 
 
 def _excess(nbytes: int) -> int:

@@ -33,7 +33,7 @@ class KnownChats:
         self._in_use = WeakValueDictionary[str, KnownChat]()
         self._deleted_at = OrderedDict[str, float]()
         self.has_deleted = asyncio.Event()
-        """Set by every deletion, for a drafter's prefixes, which refer to their chats only by id."""
+        """The event that every deletion sets, for a drafter's prefixes, which refer to their chats only by id."""
 
     def of(self, client: PeerId, label: bytes, now: float) -> KnownChat:
         """Return the chat for a new session."""

@@ -10,7 +10,7 @@ from dsd_node.limits.kv_queue import QueuePlace
 QUEUE_POLL_SECONDS = 2.0
 """The longest time for which a QueueSession call waits for admission, before it reports the position."""
 FAR_POSITION, FAR_POLL_SECONDS = 8, 5.0
-"""Beyond this position a call waits longer, so that a long queue takes little time from the running sessions."""
+"""The position beyond which a call waits this long, so that a long queue takes little time from the running sessions."""
 
 
 class KvWaits:

@@ -38,7 +38,7 @@ class PrefillCosts:
         self.mean_row_seconds = 0.0
         """The duration of the latest pass, divided by its rows."""
         self.small_row_seconds = 0.0
-        """The same for the latest pass that was too small for an upload."""
+        """The time per row of the latest pass that was too small for an upload."""
         self._fitted_row_seconds = 0.0
         self._best_small_row_seconds = 0.0
         self._row_seconds_by_depth: dict[int, float] = {}

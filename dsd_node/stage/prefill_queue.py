@@ -16,7 +16,7 @@ MAX_DECODE_ROWS = 64
 UNKNOWN_PROMPT_ROWS = 4096
 """The assumed remainder of a prompt whose end has not arrived. It is constant, so such prompts run in order of arrival."""
 MAX_ANNOUNCED_ROWS = 1 << 24
-"""More than any context has, so that a sum with it still fits a frame's field."""
+"""The limit exceeds any context, and a sum with it still fits a frame's field."""
 AGEING_PERIOD = 5
 """One prefill pass in this many goes to the prompt that has waited longest, so that short ones cannot starve it."""
 MAX_WAIT_SECONDS = 5.0

@@ -62,10 +62,10 @@ class CachedPrefix:
     prompt_tokens: int = 0
     """How many of its tokens precede its last answer; 0 if it was loaded from the disk, which still has all of them."""
     prefilling: asyncio.Lock | None = None
-    """For an open session, the lock that it holds while it prefills a chunk. Whoever else holds it keeps the prompt still."""
+    """The lock that an open session holds while it prefills a chunk. Whoever else holds it keeps the prompt still."""
     reuse: Reuse = Reuse.NONE
     unshared_bytes: int = 0
-    """Its size if it shared no cells, where that may exceed `kv_cache.nbytes`."""
+    """The prefix's size if it shared no cells, where that may exceed `kv_cache.nbytes`."""
 
     @property
     def usage(self) -> PrefixUsage:

@@ -1,4 +1,4 @@
-"""What a client and a stage agree on when a session opens."""
+"""The options that a client and a stage agree on when a session opens."""
 
 from dataclasses import dataclass
 
@@ -48,4 +48,4 @@ class SessionOptions:
     prompt_tokens: int = 0
     """The length of the first prompt, or 0 if the client has not stated it."""
     ring: Ring | None = None
-    """Set if frames may travel ahead of their inputs."""
+    """The ring of the lane's workers, if frames may travel ahead of their inputs."""

@@ -39,7 +39,7 @@ class SessionTaps:
     async def read(
         self, frame: Frame, message: stage_pb2.Frame, span: Span, received: Activations
     ) -> tuple[Frame, Taps | None]:
-        """Like `resolve`, with the taps of the earlier stages. Raises ProtocolError."""
+        """Resolve a frame as `resolve` does, with the taps of the earlier stages. Raises ProtocolError."""
         frame, taps = self.resolve(frame)
         width = span.hidden_size * bisect_left(self.layers, span.layers.start)
         if taps is None or not width:

@@ -56,7 +56,7 @@ class _Neighbour:
     failure: str = ""
     """Why the latest call has failed, if no link has been made since."""
     problem: str = ""
-    """The same, if no link can be made until somebody acts."""
+    """The reason why no link can be made until somebody acts, if there is one."""
 
     def end_pause(self) -> None:
         self.retry_at = -math.inf
@@ -74,7 +74,7 @@ class WorkerLinks:
         self._port = 0
         self._is_member: Callable[[PeerId], bool] = lambda _: False
         self._neighbours: dict[PeerId, _Neighbour] = {}
-        """Only members, so that clients cannot fill it."""
+        """The neighbours are only members, so that clients cannot fill it."""
         self._numbers = count(1)
         self._port_in_use = asyncio.Lock()
         """One listener at a time, so that each gets the port that a firewall has been opened for."""

@@ -36,7 +36,7 @@ class ModelChoice:
     name: str
     """The argument for `dsd use`."""
     title: str
-    """The same for display. For a short name it is the hub's name."""
+    """The name for display. For a short name it is the hub's name."""
     source: str
     size_bytes: int | None
     fits: bool | None
@@ -44,19 +44,19 @@ class ModelChoice:
     is_current: bool = False
     is_supported: bool = True
     missing_library: str = ""
-    """What to install, if it is unsupported only because this machine's llama.cpp is too old."""
+    """The library to install, if the model is unsupported only because this machine's llama.cpp is too old."""
     drafter: str | None = None
     """The short title of its automatic draft model; "" if only the draft cache drafts for it, and None if that is unknown."""
     draft_head: str = ""
     """The kind of its automatic draft head, or "" if none is known."""
     swarm: SwarmPlan | None = None
-    """Its plan, as in `dsd plan`; None if its header is not stored, so that `fits` is rough."""
+    """The model's plan, as in `dsd plan`; None if its header is not stored, so that `fits` is rough."""
     spills: bool = False
     """Whether some of its weights are known to lie in RAM for lack of GPU memory."""
 
     @property
     def summary(self) -> str:
-        """Its plan in one line, or "" without one."""
+        """The model's plan in one line, or "" without one."""
         return plan_summary(self.swarm) if self.swarm else ""
 
 

@@ -41,7 +41,7 @@ MAX_NAMED_MACHINES = 8
 WHY_MEMBERS_STAY = "started with a model or layers, or too little memory"
 WHY_VOLUNTEERS_STAY = "they do not follow, or cannot hold or download it"
 OWNERS_REQUEST = "the owner, on the founder"
-"""Who has asked for a switch of `dsd use`, or of the page's controls."""
+"""The requester of a switch of `dsd use`, or of the page's controls."""
 
 
 class Coordinator:
@@ -77,14 +77,14 @@ class Coordinator:
         self._owners_report: SwitchReport | None = None
         """The state of the owner's latest request, which the report file shows."""
         self._queued: SwitchReport | None = None
-        """That request, until its switch begins."""
+        """The queued request, until its switch begins."""
         self._own: Order | None = None
         """The latest order that this process has signed or adopted."""
         self._names_model = current.config.model is not None
         self._fallback: Order
         """The order to return to if the present switch fails."""
         self._asker = ""
-        """Who has asked for the present switch."""
+        """The requester of the present switch."""
         self._caveat = ""
         """Added to every report of the present switch."""
 
@@ -314,8 +314,9 @@ class Coordinator:
     def _advice_for_more_memory(self) -> str:
         """Name a flag only if some machine has set it."""
         resources = [machine.resources for machine in machines_in(self._choice.known_records)]
-        flags = ["more --memory"] * any(each.unbudgeted_bytes for each in resources)
-        flags += ["a lower --context-length"] * any(each.context_length > SESSION_POSITIONS for each in resources)
+        flags = ["more --memory"] if any(each.unbudgeted_bytes for each in resources) else []
+        if any(each.context_length > SESSION_POSITIONS for each in resources):
+            flags.append("a lower --context-length")
         if not flags:
             return "add a machine, or choose a smaller model or quantisation"
         return f"add a machine, choose a smaller model or quantisation, or run `dsd up` with {' or '.join(flags)}"

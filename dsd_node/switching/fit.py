@@ -17,7 +17,7 @@ CHECKPOINT_MEMORY_FACTOR = 2.5
 CACHE_FACTOR = 1.25
 """A node holds more KV cache than one request may use."""
 MACHINE_SHARE, MACHINE_BYTES = 1 / 16, 150_000_000
-"""What each machine may lose: a layer that does not fit any more or a copy of the embedding, and its compute buffers."""
+"""The memory that each machine may lose: a layer that no longer fits or a copy of the embedding, and its compute buffers."""
 
 
 def fast_budgets(machines: Sequence[SwarmMachine]) -> list[int]:

@@ -14,7 +14,7 @@ from dsd_core.network.seeds import Seeds
 from dsd_node.node_config import NodeConfig
 
 FILE, VERSION = "follow.json", 1
-"""In a volunteer's data directory: `Consent`, from its first start in a public swarm."""
+"""A file in a volunteer's data directory with its `Consent`, from its first start in a public swarm."""
 TERMS = "whichever model the swarm's host chooses, now and later, within its limits (--no-follow)"
 
 

@@ -84,7 +84,7 @@ def is_cancelled(data_dir: Path, request_id: str) -> bool:
 
 
 def allow_auto_switch(data_dir: Path, is_allowed: bool) -> None:
-    """Raises UsageError or StorageFull."""
+    """Save whether API requests may switch the model. Raises UsageError or StorageFull."""
     if is_allowed:
         private_file.create(data_dir / AUTO_SWITCH_FILE, b"")
     else:

@@ -39,12 +39,12 @@ MAX_PROBE_SECONDS = 10.0
 
 @dataclass(slots=True)
 class NextStage:
-    """What is known about the link on one pooled channel."""
+    """The known state of the link on one pooled channel."""
 
     paths: Paths
     peer: PeerId
     striped: StripedLink | None = None
-    """None while frames go on each session's own stream."""
+    """The striped link; None while frames go on each session's own stream."""
     check: asyncio.Task[None] | None = None
     """The latest measurement of the round trip and the speed."""
     near_at: float | None = None

@@ -13,7 +13,7 @@ from dsd_core.planning.partition.recent_minimum import RecentMinimum
 MIN_WINDOW_BYTES, FIRST_WINDOW_BYTES, MAX_WINDOW_BYTES = 16 << 10, 112 << 10, 4 << 20
 """The limits of the window. It starts at what eight TCP connections send without waiting for an acknowledgement."""
 SLOW_BYTES_PER_SECOND = 0.5e6
-"""On a slower link the first window would overflow a router's queue, and TCP's recovery from that takes seconds."""
+"""The speed below which the first window would overflow a router's queue. TCP's recovery from that takes seconds."""
 TARGET_SECONDS, TARGET_SHARE = 0.025, 0.25
 """The queue that the window aims at: this long, or this share of the base round trip. It must exceed the usual jitter."""
 MAX_GROWTH, MAX_DECREASE = 2.0, 0.6

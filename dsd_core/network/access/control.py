@@ -50,7 +50,7 @@ log = logging.getLogger(__name__)
 
 CREDENTIAL_KEY = "dsd-credential-bin"
 DIRECTORY = "revocations"
-"""In a data directory. A swarm's file has the list in hex, and is named by its id, founder's proof or host's id."""
+"""A folder in the data directory. A swarm's file has the list in hex, and is named by its id, founder's proof or host's id."""
 
 FORGED = ErrorText("this invitation is not from the founder of this swarm", "ask the founder for one")
 RETIRED = ErrorText("the founder has retired this swarm's shared code", "ask the founder for an invitation")
@@ -63,18 +63,18 @@ AWAITS_MEMBERS = ErrorText(
 
 
 class Right(Enum):
-    """What a call needs."""
+    """The permission that a call needs."""
 
     LEARN = auto()
-    """To read the revocations. A revoked caller still may, so that it need not take a peer's word for its revocation."""
+    """The right to read the revocations. A revoked caller still has it, so that it need not take a peer's word for that."""
     MEET = auto()
-    """To make first contact. It needs what USE does, but a member must be able to meet a restored founder that waits for it."""
+    """The right to make first contact. It needs what USE does, but is granted by a restored founder that awaits its members."""
     USE = auto()
     SERVE = auto()
 
 
 class AccessControl:
-    """In a public swarm, which has neither a secret nor invitations, it shows nothing."""
+    """A peer's proofs of membership, and its checks of others'. A public swarm has neither a secret nor invitations."""
 
     def __init__(
         self, peer: PeerId, secret: bytes | None = None, invitation: Invitation | None = None, data_dir: Path | None = None
@@ -121,12 +121,12 @@ class AccessControl:
 
     @property
     def anchor(self) -> Anchor | None:
-        """What verifies orders and revocations, or None in a public swarm without a known host."""
+        """The secret or key that verifies orders and revocations, or None in a public swarm without a known host."""
         return Founder(self.host, PUBLIC_PROOF) if self.host else self._anchor
 
     @property
     def own_proof(self) -> bytes:
-        """What any member can verify of this peer: its credential, or else its code signature."""
+        """This peer's proof, which any member can verify: its credential, or else its code signature."""
         return self.credential or self.code_signature
 
     def metadata_for(self, server: PeerId) -> Metadata:

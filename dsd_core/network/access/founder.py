@@ -27,13 +27,13 @@ from dsd_core.network.joining.join_code import JoinCode
 from dsd_core.wire.orders import order_from_bytes, order_to_bytes
 
 PROOFS_FILE = "founded"
-"""In a node's data directory: one proof in hex per line, for each swarm that was created with its key."""
+"""A file in the data directory with one proof in hex per line, for each swarm that was created with its key."""
 MAX_KEPT_PROOFS = 100
 """The file must stay below `private_file.MAX_BYTES`."""
 RESTORED_FILE = "restored"
-"""In a node's data directory: the proof, in hex, of the swarm that was restored there from a backup."""
+"""A file in the data directory with the proof, in hex, of the swarm that was restored there from a backup."""
 MAX_SEQUENCE_STEP = 1000
-"""In milliseconds: less than the time between two of the owner's commands."""
+"""The largest step in milliseconds, which is less than the time between two of the owner's commands."""
 NONCE_BYTES = 16
 DOMAIN = b"dsd-order-v1"
 

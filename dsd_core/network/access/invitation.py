@@ -46,12 +46,12 @@ class Founder:
 
 
 Anchor: TypeAlias = bytes | Founder
-"""What a member recognises its founder by: the swarm's secret, or the key in an invitation or a public swarm's token."""
+"""The proof of a founder's identity: the swarm's secret, or the key in an invitation or a public swarm's token."""
 
 
 @dataclass(frozen=True, slots=True)
 class InvitationGrant:
-    """What the founder has signed about an invitation."""
+    """The terms of an invitation, which the founder has signed."""
 
     founder: Founder
     key: PeerId
@@ -59,7 +59,7 @@ class InvitationGrant:
     may_serve: bool
     name: str
     code_key: PeerId | None = field(default=None, compare=False)
-    """None in version 1. An invitation stays the same one when it is signed again with this key."""
+    """The key of the swarm's code; None in version 1. An invitation stays the same when it is signed again with this key."""
 
     @property
     def came_with_secret(self) -> bool:

@@ -22,7 +22,7 @@ from dsd_core.network.private_json import write_json
 from dsd_core.system.file_lock import lock_file
 
 DIRECTORY = "invitations"
-"""It has a JSON file for each swarm, named by the swarm's id."""
+"""The folder with a JSON file for each swarm, named by the swarm's id."""
 VERSION = 1
 MAX_FILE_BYTES = 1024 * MAX_INVITATIONS
 UNSEEN_GENERATIONS = 4
@@ -33,7 +33,7 @@ UNSEEN_GENERATIONS = 4
 class LedgerEntry:
     invitation: Invitation
     created_at: int
-    """In seconds since the epoch."""
+    """The time of creation, in seconds since the epoch."""
 
     @classmethod
     def from_json(cls, fields: dict[str, Any]) -> "LedgerEntry":

@@ -19,7 +19,7 @@ from dsd_core.network.access.invitation import InvitationGrant
 from dsd_core.network.access.revocations import MAX_INVITATIONS, Revocations
 
 SUFFIX = ".awaited"
-"""That of the file beside a swarm's revocations which exists during the wait.
+"""The suffix of the file beside a swarm's revocations which exists during the wait.
 
 Its first line is MARK. Each other has a peer of the backup, or INVITATION and the hex handle of an invitation to serve.
 """
@@ -29,7 +29,7 @@ MAX_FILE_BYTES = 64 * MAX_INVITATIONS
 
 
 class RollCall:
-    """Without a `path`, there is never a wait."""
+    """A restored founder's wait for its members' revocations. Without a `path`, there is never a wait."""
 
     def __init__(self, path: Path | None = None) -> None:
         self._path = path

@@ -15,7 +15,7 @@ from dsd_core.network.tls.known_peers import KnownPeers
 
 FILE = "swarm.token"
 SWARMS_FOLDER = "swarms"
-"""In a data directory: a file for each private swarm, so that joining another destroys no code."""
+"""A folder in the data directory with a file for each private swarm, so that joining another destroys no code."""
 
 
 def swarm_file_stem(seeds: Seeds) -> str:

@@ -117,7 +117,7 @@ def rank(interfaces: Iterable[Interface], default_routes: Sequence[str]) -> list
 
 
 def rank_for_devices(interfaces: Sequence[Interface], default_routes: Sequence[str]) -> list[str]:
-    """Like `rank`, without the networks of containers and VMs, and without a VPN that carries all traffic to its provider.
+    """Rank as `rank` does, without the networks of containers and VMs, or a VPN that carries all traffic to its provider.
 
     The kinds are guessed from names, so all addresses are returned if no other is left.
     """

@@ -9,7 +9,7 @@ _PRIVATE = [
 ]
 """The ranges of LANs, VPNs and carrier-grade NAT. `ipaddress.is_private` omits the last, which Tailscale also uses."""
 _BETWEEN_HOMES = [ip_network("100.64.0.0/10"), ip_network("fd7a:115c:a1e0::/48")]
-"""Those of carrier-grade NAT and of Tailscale."""
+"""The address ranges of carrier-grade NAT and of Tailscale."""
 
 
 class Scope(IntEnum):

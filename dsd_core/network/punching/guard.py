@@ -23,11 +23,11 @@ HOME_PREFIX_BITS = 56
 HOST_FAILURES, HOST_REFILL_SECONDS = 4, 20.0
 """The attempts that one host may leave unanswered, and the time after which it gets one more."""
 ALL_FAILURES, ALL_REFILL_SECONDS = 16, 5.0
-"""The same for all hosts together."""
+"""The failures allowed and their refill time, for all hosts together."""
 MAX_HOSTS = 1024
 
 _GLOBAL_IPV6 = ip_network("2000::/3")
-"""It excludes the mapped, compatible and NAT64 forms of IPv4 addresses."""
+"""The global unicast range, which excludes the mapped, compatible and NAT64 forms of IPv4 addresses."""
 _SPECIAL = [
     ip_network(network)
     for network in (

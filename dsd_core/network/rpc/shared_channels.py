@@ -23,7 +23,7 @@ DIRECT_RETRY_SECONDS = 10.0
 KNOWN_LINK_SECONDS = 2.0
 """How long a call waits for the handshake on a fast link that has worked before. A session keeps the path that it starts on."""
 KNOWN_HOLE_SECONDS = 1.5
-"""The same for a peer that punching has reached before. An introduction and the handshakes take eight round trips."""
+"""The wait for a peer that punching has reached before. An introduction and the handshakes take eight round trips."""
 MAX_PUNCHED_PEERS = 32
 """The maximum number of peers with a punched path. Each takes two file descriptors, and three more for each connection."""
 IDLE_SECONDS, WARM_SECONDS = 20.0, 300.0
@@ -88,9 +88,7 @@ class SharedChannel:
         self._users += 1
         return self._channel
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
         self._users -= 1
         self.used_at = time.monotonic()
 
@@ -169,7 +167,7 @@ class SharedChannels:
     async def shortest(
         self, paths: Paths, peer: PeerId, seconds: float | None = None, *, is_patient: bool = False
     ) -> SharedChannel:
-        """Like `to`, but on the best path: the fastest local link, one of the peer's own addresses, a hole, or a relay.
+        """Return a channel as `to` does, on the best path: the fastest local link, the peer's own address, a hole, or a relay.
 
         A caller that `is_patient` also waits for the outcome of a first attempt to punch a hole. Raises PeerLost if no path
         connects, or none has within `seconds`.

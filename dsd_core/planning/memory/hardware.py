@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 GPU_BYTES_PER_SECOND, CPU_BYTES_PER_SECOND = 300e9, 40e9
 """The assumed speeds of devices that were not measured: a mid-range card, and two channels of DDR4."""
 UNIFIED_BYTES_PER_SECOND = 90e9
-"""The same for a small GPU in host memory, such as that of a Mac of 16 GB."""
+"""The assumed memory bandwidth of a small GPU in host memory, such as that of a Mac of 16 GB."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,7 +17,7 @@ class Gpu:
     bytes_per_second: float = GPU_BYTES_PER_SECOND
     """How fast it reads weights when it computes one token."""
     dedicated: int | None = None
-    """For a GPU in host memory, the bytes that the firmware has set aside for it. Only the rest is charged to the host."""
+    """The bytes that the firmware reserves for a GPU in host memory. Only the rest is charged to the host."""
 
     def host_bytes(self, used: int) -> int:
         return 0 if self.dedicated is None else max(0, used - self.dedicated)

@@ -16,7 +16,9 @@ class Ends:
     """The part that both include, and that a span with both ends stores once."""
 
     def nbytes(self, *, starts: bool, ends: bool) -> int:
-        return self.first * starts + self.last * ends - self.shared * (starts and ends)
+        if starts:
+            return self.first + self.last - self.shared if ends else self.first
+        return self.last if ends else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,18 +26,18 @@ class LayerParts:
     """The bytes of one layer."""
 
     weights: int
-    """Its weights, without the routed experts. Under PyTorch on CUDA, also the tensors that its graphs keep."""
+    """The layer's weights, without the routed experts. Under PyTorch on CUDA, also the tensors that its graphs keep."""
     experts: int = 0
     token_bytes: int = 0
-    """Its KV cache for one token, if it attends to all tokens."""
+    """The layer's KV cache for one token, if it attends to all tokens."""
     window_token_bytes: int = 0
-    """The same if it evicts the tokens that leave its sliding window."""
+    """The layer's KV cache for one token, if it evicts the tokens that leave its sliding window."""
     session_bytes: int = 0
     """The recurrent states of one session that lie with the layer."""
     host_session_bytes: int = 0
     """The checkpoints of one session, if the layer lies in a GPU's own memory."""
     feed_forward: int = 0
-    """In a model without experts, the part of `weights` that can lie in host memory while the layer attends on a GPU."""
+    """The part of a dense layer's `weights` that can lie in host memory while the layer attends on a GPU."""
     snapshot_bytes: int = 0
     """One recurrent state, if llama.cpp can keep snapshots of it."""
 
@@ -64,7 +66,7 @@ class ModelParts:
     cpu_ends: Ends
     """The host memory of the embedding, the LM head and the logits, without a GPU."""
     host_ends: Ends = Ends()
-    """The same beside a GPU."""
+    """The host memory of those parts beside a GPU."""
     gpu_head: int = 0
     """The GPU memory of the LM head and the logits."""
     idle_gpu_head: int = 0
@@ -88,7 +90,7 @@ class ModelParts:
     scratch_token_bytes: int = 0
     """A GPU's compute buffers for each token of the KV cache, besides the mask."""
     bias_bytes: int = 0
-    """What a bias, a sparse selection or stored scores add to the mask, for each row of a pass and token of the KV cache."""
+    """The bytes that a bias, a sparse selection or stored scores add to the mask, per row of a pass and cached token."""
     full_masks: int = 1
     """The attention masks that span the whole KV cache. Sliding-window layers that keep all tokens add a second one."""
     lm_head_bytes: int = 0
@@ -122,17 +124,19 @@ class ModelParts:
     def size(self, tokens: int = 0, sessions: int = 1, *, gpus: int = 0, experts_on_host: bool = False) -> ModelSize:
         """Return the bytes for `sessions` sessions of `tokens` tokens on `gpus` GPUs together, or without any on the host."""
         total, is_apart = tokens * sessions, gpus > 0 and experts_on_host
-        layers = (one.weights + one.experts * (not is_apart) + self.cache_bytes(one, total, sessions) for one in self.layers)
+        layers = (
+            one.weights + (0 if is_apart else one.experts) + self.cache_bytes(one, total, sessions) for one in self.layers
+        )
         buffers = self.common_bytes + PASS_ROWS * self.row_bytes
         if not gpus:
             return ModelSize(tuple(layers), self.cpu_ends, buffers + self.saved_input_bytes(total, sessions), self.refused)
-        idle_head = self.idle_gpu_head * is_apart
+        idle_head = self.idle_gpu_head if is_apart else 0
         return ModelSize(tuple(layers), Ends(idle_head, self.gpu_head, idle_head), gpus * buffers, self.refused)
 
     def host_bytes(self, tokens: int, sessions: int, *, experts_on_host: bool) -> int:
         """Return the host memory that the whole model needs beside its `size` on GPUs."""
-        experts = sum(layer.experts for layer in self.layers) * experts_on_host
-        checkpoints = sum(layer.host_session_bytes for layer in self.layers) * sessions * (tokens > 0)
+        experts = sum(layer.experts for layer in self.layers) if experts_on_host else 0
+        checkpoints = sum(layer.host_session_bytes for layer in self.layers) * sessions if tokens > 0 else 0
         saved = self.saved_input_bytes(tokens * sessions, sessions) + checkpoints
         return experts + self.host_ends.nbytes(starts=True, ends=True) + saved
 
@@ -140,7 +144,7 @@ class ModelParts:
         """Return the KV cache and states in `layer` of `sessions` sessions that hold `tokens` tokens altogether."""
         in_windows = min(tokens, sessions * self.window_tokens + max(0, pass_rows - PASS_ROWS))
         further_states = max(0, (sessions + 1) * (1 + snapshots) - sessions * self.session_states)
-        states = (layer.session_bytes * sessions + layer.snapshot_bytes * further_states) * (tokens > 0)
+        states = layer.session_bytes * sessions + layer.snapshot_bytes * further_states if tokens > 0 else 0
         return layer.token_bytes * tokens + layer.window_token_bytes * in_windows + states
 
     def saved_input_bytes(self, tokens: int, sessions: int) -> int:

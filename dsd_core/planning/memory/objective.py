@@ -18,11 +18,11 @@ HEAD_GAIN = 1.5
 """The factor by which a draft head counts as shortening the time per token. It is between the measured gains of a mixture of
 experts and of a dense model."""
 DRAFTER_GAIN = 1.3
-"""The same for a draft model. Beside a head it counts for nothing, since the head drafts faster on a LAN.
+"""The gain of a draft model. Beside a head it counts for nothing, since the head drafts faster on a LAN.
 Between homes it may then take SURPLUS_SLOWDOWN."""
 
 TARGET_CONTEXT = 32_768
-"""Below this, half the context counts as twice the time. A coding agent's first prompt alone has up to half as many tokens."""
+"""The context below which half the length counts as twice the time. A coding agent's first prompt takes up to half."""
 AGENT_CONTEXT, AGENT_SLOWDOWN = 65_536, 1.2
 """The context that coding agents need, and what it is worth beyond TARGET_CONTEXT."""
 CONTEXT_LEVELS = (AGENT_CONTEXT, TARGET_CONTEXT, 24_576, 16_384, 12_288, 8192, 6144, 4096)
@@ -34,7 +34,7 @@ CONTEXT_SLACK = 1.1
 MIN_CONTEXT_GAIN = 1.5
 """The factor by which a context below TARGET_CONTEXT must grow to be worth a move of layers."""
 SURPLUS_SLOWDOWN = 1.1
-"""What a split may pay for a context beyond its level, or for the even cuts that prefill faster."""
+"""The slowdown that a split accepts for a context beyond its level, or for the even cuts that prefill faster."""
 
 SNAPSHOT_PRICES = {4: 1.0, 3: 1.01, 2: 1.095, 0: 1.34}
 """A hybrid's time per token by the snapshots of its recurrent states, as raced on emulated cards (BENCHMARKS.md). Three drafts
@@ -47,7 +47,7 @@ four runs each of `python -m benchmarks devices agent_turns --result-tokens 2000
 """
 UPLOAD_PASS_ROWS = 2048
 UPLOAD_PASS_PRICES = {UPLOAD_PASS_ROWS: 1.0, 1024: 1.1, 512: 1.2, 256: 1.4, 128: 2.0, 64: 3.0}
-"""The same for passes that upload weights from host memory. A large one spreads that time over more rows."""
+"""The prices of passes that upload weights from host memory. A large one spreads that time over more rows."""
 
 
 def context_price(context: float) -> float:

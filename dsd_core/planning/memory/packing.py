@@ -28,7 +28,7 @@ CPU_ATTENTION_FACTOR = 4
 
 @dataclass(frozen=True, slots=True)
 class MemoryDemand:
-    """What a span needs memory for, besides its weights."""
+    """A span's need for memory besides its weights: KV cache, sessions, activations and snapshots."""
 
     tokens: int
     """The cells of the KV cache, for all sessions together."""
@@ -55,7 +55,7 @@ class Packer:
         """The bytes of experts before each layer boundary."""
         self._read_weights = [0, *accumulate(one.weights * parts.runs(layer) for layer, one in enumerate(layers))]
         self._read_experts = [0, *accumulate(one.experts * parts.runs(layer) for layer, one in enumerate(layers))]
-        """The same for other weights and for experts, each counted as often as it runs."""
+        """The bytes of other weights and of experts before each layer boundary, each counted as often as it runs."""
         self._known_residents: dict[MemoryDemand, list[int]] = {}
         self._inseparable_layers = parts.inseparable_layers
 
@@ -67,7 +67,7 @@ class Packer:
 
     def _least_spill(self, span: range, hardware: Hardware, demand: MemoryDemand) -> tuple[int, list[GpuShare]] | None:
         """Return the fewest steps of spilling after which the GPUs hold the rest, and their shares."""
-        steps = range(len(span) * self._has_cpu_moe(hardware), 2 * len(span) - self._inseparable_layers + 1)
+        steps = range(len(span) if self._has_cpu_moe(hardware) else 0, 2 * len(span) - self._inseparable_layers + 1)
         if shares := self._pack(span, hardware, demand, steps.start):  # No spill is a case apart: it needs no upload buffer.
             return (steps.start, shares) if steps else None
         for step in range(max(steps.start + 1, self._pooled_steps(span, hardware, demand)), steps.stop):
@@ -108,11 +108,11 @@ class Packer:
         """Return the layout after `step` steps of spilling, or None if the host lacks the memory for it."""
         parts, (cpu_stop, experts_stop) = self.parts, _stops(span, step)
         on_cpu, experts = self._sum(span.start, cpu_stop), self._experts[experts_stop] - self._experts[span.start]
-        weights = on_cpu.weights + experts * (not self._has_cpu_moe(hardware))
+        weights = on_cpu.weights + (0 if self._has_cpu_moe(hardware) else experts)
         cpu_cache = self._cache(on_cpu, demand)
         spilled = weights + cpu_cache
         host = on_cpu.weights + experts + cpu_cache
-        host += demand.pass_rows * parts.row_bytes * (host > 0)
+        host += demand.pass_rows * parts.row_bytes if host > 0 else 0
         host += parts.host_ends.nbytes(starts=span.start == 0, ends=span.stop == len(parts.layers))
         host += self._working_bytes(span, hardware, demand, MAX_PREALLOCATED_CELLS)
         unified = sum(gpu.host_bytes(share.nbytes) for gpu, share in zip(hardware.gpus, shares, strict=True))
@@ -166,11 +166,11 @@ class Packer:
         parts, (start, experts_stop) = self.parts, _stops(span, step)
         uploads = start > span.start or self._experts[experts_stop] > self._experts[span.start]
         head, buffers = self._head_bytes(span, uploads=uploads), self._buffer_bytes(demand)
-        upload = parts.upload_bytes * uploads  # llama.cpp uploads to the first GPU in use
+        upload = parts.upload_bytes if uploads else 0  # llama.cpp uploads to the first GPU in use
 
         def nbytes(stop: int) -> int:
             held, experts = self._sum(start, stop), self._experts[stop] - self._experts[min(stop, max(start, experts_stop))]
-            return held.weights + experts + self._cache(held, demand) + buffers + upload + head * (stop == span.stop)
+            return held.weights + experts + self._cache(held, demand) + buffers + upload + (head if stop == span.stop else 0)
 
         shares: list[GpuShare] = []
         for gpu in hardware.gpus:
@@ -188,7 +188,9 @@ class Packer:
 
     def _head_bytes(self, span: range, *, uploads: bool) -> int:
         parts = self.parts
-        return parts.gpu_head if span.stop == len(parts.layers) else parts.idle_gpu_head * (uploads and span.start == 0)
+        if span.stop == len(parts.layers):
+            return parts.gpu_head
+        return parts.idle_gpu_head if uploads and span.start == 0 else 0
 
     def _buffer_bytes(self, demand: MemoryDemand) -> int:
         """Return the compute buffers of each GPU."""
@@ -228,7 +230,7 @@ class Packer:
             relative_time=self._relative_time(span, hardware, seconds),
             spills=spills,
             host_name=hardware.host_name,
-            spilled_bytes=(held.weights + held.experts) * spills,
+            spilled_bytes=held.weights + held.experts if spills else 0,
             quantises_kv=self._quantises_kv,
             sessions=demand.sessions,
             snapshots=demand.snapshots,
@@ -244,18 +246,18 @@ class Packer:
         saved = 0 if saves_only_ids else parts.saved_input_bytes(demand.tokens, demand.sessions)
         saved += self._sum(span.start, span.stop).host_session_bytes * demand.sessions
         if not hardware.counts_transients:  # A budget for weights and KV cache still pays for a pass beyond the usual.
-            return saved + self.mask_bytes(demand) * (demand.pass_rows > PASS_ROWS or parts.bias_bytes > 0)
+            return saved + (self.mask_bytes(demand) if demand.pass_rows > PASS_ROWS or parts.bias_bytes > 0 else 0)
         copy = self.cache_bytes(span, demand) if demand.tokens > allocated_tokens else 0
-        queued = QUEUED_PASSES * demand.pass_rows * parts.input_bytes * (len(span) < len(parts.layers))
-        return saved + copy + queued + self.mask_bytes(demand) * (parts.row_bytes > 0)
+        queued = QUEUED_PASSES * demand.pass_rows * parts.input_bytes if len(span) < len(parts.layers) else 0
+        return saved + copy + queued + (self.mask_bytes(demand) if parts.row_bytes > 0 else 0)
 
     def cache_bytes(self, span: range, demand: MemoryDemand) -> int:
         return self._cache(self._sum(span.start, span.stop), demand)
 
     def mask_bytes(self, demand: MemoryDemand) -> int:
         parts = self.parts
-        in_windows = min(demand.tokens, demand.sessions * parts.window_tokens + demand.pass_rows) * (parts.window_tokens > 0)
-        cells = demand.tokens + demand.sessions * parts.state_cells * (demand.tokens > 0)
+        in_windows = min(demand.tokens, demand.sessions * parts.window_tokens + demand.pass_rows) if parts.window_tokens else 0
+        cells = demand.tokens + demand.sessions * parts.state_cells if demand.tokens > 0 else 0
         masks = MASK_BYTES * (parts.full_masks * cells + in_windows)
         return demand.pass_rows * (masks + parts.bias_bytes * (cells + in_windows))
 

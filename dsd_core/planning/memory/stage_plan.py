@@ -31,7 +31,7 @@ class StagePlanner:
         workloads = self.workload, replace(self.workload, spills_for_head=True)
         self._with_head = [MemoryPlanner(head_parts, hardware, each) for each in workloads] if head_parts else []
         self._headless = MemoryPlanner(parts, hardware, replace(workload, has_head=False))
-        """For a last span without the head. Earlier stages expect the head until they see the last one's claim."""
+        """The planner for a last span without the head. Earlier stages expect the head until they see the last one's claim."""
         self._given_context = workload.given_context if workload.request_share == 1 else 0
         """The split's target, or 0. In a public swarm, one owner's choice must not shorten everybody's context."""
         self._num_layers = len(parts.layers)
@@ -65,7 +65,7 @@ class StagePlanner:
 
     @cached_property
     def reach(self) -> bytes:
-        """For each layer, how many layers from it on the machine can serve."""
+        """The number of layers that the machine can serve, from each layer on."""
         return bytes(len(self._plain.widest(start)) for start in range(self._num_layers))
 
     @cached_property

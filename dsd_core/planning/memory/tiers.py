@@ -1,4 +1,4 @@
-"""What a span costs on a machine whose first layers lie in fast memory and whose later ones spill into slower memory.
+"""The cost of a span on a machine whose first layers lie in fast memory and whose later ones spill into slower memory.
 
 A node samples its own memory planner by span length, and advertises the few points that describe the result.
 """
@@ -36,7 +36,7 @@ class SpanEstimate:
     spills: bool = False
     """A part of the span lies in slower memory."""
     surcharge_time: float = 0.0
-    """What the score adds to `relative_time` for a q8_0 KV cache, few snapshots or small passes."""
+    """The relative time that the score adds for a q8_0 KV cache, few snapshots or small passes."""
 
 
 def profile_of(estimate: Callable[[range], SpanEstimate | None], reach: bytes, *, has_middle: bool = True) -> Profile:

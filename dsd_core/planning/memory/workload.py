@@ -23,7 +23,7 @@ class Workload:
     drafter_bytes: int = 0
     """The memory to leave free on the fastest device for a draft model, if the span can spare it."""
     larger_drafter_bytes: int = 0
-    """The same for a larger draft model that a far pipeline would gain from. It gets only spare memory."""
+    """The memory for a larger draft model that a far pipeline would gain from. It gets only spare memory."""
     drafter_gives_way: bool = False
     """Whether the draft model can be unloaded while the KV cache needs its memory."""
     drafter_spares_context: bool = False

@@ -20,7 +20,7 @@ AGREEMENT_SECONDS = 15.0
 
 @dataclass(frozen=True, slots=True)
 class Price:
-    """What a move costs, in seconds."""
+    """The cost of a move, in seconds."""
 
     download: float
     interruption: float
@@ -56,7 +56,9 @@ class AbsentStages:
             if peer in given_up or not is_worth_waiting(now - at):
                 del self._stages[peer]
         self._away = {
-            peer: max(0.0 if peer in present else now - at, flapping.get(peer, 0.0), REBOOT_SECONDS * stage.is_leaving)
+            peer: max(
+                0.0 if peer in present else now - at, flapping.get(peer, 0.0), REBOOT_SECONDS if stage.is_leaving else 0.0
+            )
             for peer, (stage, at) in self._stages.items()
             if peer not in present or peer in flapping or stage.is_leaving
         }

@@ -31,7 +31,7 @@ TARGET_SLOWDOWN = 4 / 3
 DOUBLING_SLOWDOWN = 1.25
 """How much slower a split may be for twice the context below TARGET_CONTEXT, up to TARGET_SLOWDOWN in all."""
 MIN_TOKEN_SECONDS = 0.01
-"""These shares are of at least this time per token. Otherwise a fast mixture would not pay one hop on a LAN for any context."""
+"""The least time per token that these shares apply to. Otherwise a fast mixture would pay no LAN hop for any context."""
 CONTEXT_SHARE_WITH_HEAD = 3 / 4
 """The share of its context that a model on one machine, without spilling, must keep beside a draft head."""
 LAN_HOP_MARGIN = 1.1
@@ -67,7 +67,7 @@ class HeadContest:
     plain: float
     drafting: float
     bounds: Bounds
-    """What a serving split must meet to stand in for either."""
+    """The bounds that a serving split must meet to stand in for either."""
 
 
 class ContextChoice:

@@ -14,7 +14,7 @@ from dsd_core.planning.partition.members import SpanHolder, round_trip
 from dsd_core.planning.partition.splits import TEAM_STAGE_SECONDS
 
 LOADING_SECONDS = 3600.0
-"""What a stage that does not serve yet adds to the time per token. It puts its pipeline behind all that serve."""
+"""The seconds that a stage that does not serve yet adds to the time per token. It puts its pipeline behind all that serve."""
 MAX_COMPARED = 16
 """How many stages with the same first layer are compared by their distance from the stage before."""
 
@@ -70,5 +70,6 @@ def _round_seconds(member: SpanHolder, num_layers: int) -> float:
     """Estimate what a stage adds to a round, whichever its neighbours are."""
     seconds = member.speed.seconds(member.span, num_layers, member.profile) + TEAM_STAGE_SECONDS
     if member.row_seconds:
-        seconds += median(member.round_trips.values() or [0.0]) / 2 + member.send_seconds * (member.span.stop < num_layers)
-    return seconds + LOADING_SECONDS * (not member.is_serving)
+        sending = member.send_seconds if member.span.stop < num_layers else 0.0
+        seconds += median(member.round_trips.values() or [0.0]) / 2 + sending
+    return seconds if member.is_serving else seconds + LOADING_SECONDS

@@ -25,7 +25,7 @@ class Machine:
     row_seconds: Mapping[str, float] = field(default_factory=dict, hash=False)
     """The time to send a row of hidden states to each machine in another home."""
     round_trips: Mapping[str, float] = field(default_factory=dict, hash=False)
-    """Its own round trips to other machines, where they are known."""
+    """The machine's round trips to other machines, where they are known."""
     has_user: bool = False
 
 
@@ -38,7 +38,7 @@ class Stage:
 @dataclass(frozen=True, slots=True)
 class Forecast:
     stages: tuple[Stage, ...]
-    """In layer order. A machine that the fastest pipeline does not need has none."""
+    """The stages in layer order. A machine that the fastest pipeline does not need has none."""
     pass_seconds: float
     """One token's time in all layers and the LM head. It leaves out the hops, the hosts' work and all drafts."""
 

@@ -1,4 +1,4 @@
-"""What the network adds to a round: the delay of each hop, the transfer of hidden states, and the ways to and from the user.
+"""The network's share of a round: the delay of each hop, the transfer of hidden states, and the ways to and from the user.
 
     user -> first stage -> ... -> last stage -> user
 
@@ -43,7 +43,7 @@ class Hops:
     delays: Seconds
     transfers: Seconds
     closing: Seconds
-    """From the last stage to the user, and on to the first. The diagonal is for a member with the whole model."""
+    """The time from the last stage to the user, and on to the first. The diagonal is for a member with the whole model."""
     way_in: Seconds
     """The second part of that, shape [receiver]; zero on a LAN."""
 

@@ -11,7 +11,7 @@ from dsd_core.planning.partition.splits import Split
 class JointMove:
     split: Split
     stages: tuple[SpanHolder, ...]
-    """Those of its nodes that are present."""
+    """The split's nodes that are present."""
 
     @classmethod
     def of(cls, split: Split, members: Iterable[SpanHolder]) -> "JointMove":

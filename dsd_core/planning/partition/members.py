@@ -39,7 +39,8 @@ class Speed:
 
     def seconds(self, span: range, num_layers: int, profile: Profile | None = None) -> float:
         """Return one token's time in `span`. With a `profile`, layers that spill into slower memory take longer."""
-        return relative_time(profile, span, num_layers) * self.layer_seconds + self.head_seconds * (span.stop == num_layers)
+        head_seconds = self.head_seconds if span.stop == num_layers else 0.0
+        return relative_time(profile, span, num_layers) * self.layer_seconds + head_seconds
 
     def scaled(self, factor: float) -> "Speed":
         return Speed(self.layer_seconds * factor, self.head_seconds * factor)
@@ -51,10 +52,10 @@ class SpanHolder:
 
     peer: str
     span: range
-    """Empty before the node's first claim."""
+    """The node's layers; empty before its first claim."""
     speed: Speed
     reach: bytes = b""
-    """For each layer, how many layers from it on fit in the node's memory. Empty if the node keeps its span."""
+    """The number of layers that fit in the node's memory, from each layer on; empty if the node keeps its span."""
     is_serving: bool = True
     next_span: range | None = None
     """The span that the node proposes to move to. It equals `span` while the node reloads for that move."""
@@ -76,7 +77,7 @@ class SpanHolder:
     row_seconds: Mapping[str, float] = field(default_factory=dict, hash=False)
     """The time to send one row of hidden states to each distant member."""
     usual_row_seconds: float = 0.0
-    """The same for a distant member that is not listed."""
+    """A row's transfer time to a distant member that is not listed."""
     cache_seconds: float = 0.0
     """The time to prefill again what the node has cached, all of which a move loses."""
     has_user: bool = False
@@ -87,7 +88,7 @@ class SpanHolder:
     draft_layers: float = 0.0
     has_drafter: bool = False
     drafts_ahead: bool = False
-    """For these three, see `PlacementInfo`."""
+    """`PlacementInfo` explains these three fields."""
     overlaps: bool = False
     """Whether splits are planned for stages that work on one answer at once. `overlap.with_overlap` sets it."""
     awaits_order: bool = field(default=False, compare=False)
@@ -98,7 +99,7 @@ class SpanHolder:
     @property
     def send_seconds(self) -> float:
         """The time per round that the node's uplink is busy unless it is the last stage; 0 on a LAN."""
-        return ROWS_PER_ROUND * self.usual_row_seconds * bool(self.row_seconds)
+        return ROWS_PER_ROUND * self.usual_row_seconds if self.row_seconds else 0.0
 
     @property
     def target(self) -> range:
@@ -116,7 +117,7 @@ class SpanHolder:
 
     def holding(self, span: range, num_layers: int) -> HeldSpan:
         seconds = self.speed.seconds(span, num_layers, self.profile)
-        return HeldSpan(span, 1 / max(seconds, self.send_seconds * (span.stop < num_layers)))
+        return HeldSpan(span, 1 / max(seconds, self.send_seconds if span.stop < num_layers else 0.0))
 
     def carrying(self, traffic: Traffic | None, peers: Mapping[Handle, str]) -> "SpanHolder":
         """Return the member with its advertised `traffic`. `peers` are the ids of all members."""

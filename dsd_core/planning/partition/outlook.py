@@ -1,4 +1,4 @@
-"""What the records of one round imply for the fastest pipeline: the one that serves, and the split to aim for.
+"""The fastest pipeline according to one round's records: the one that serves, and the split to aim for.
 
 The exact search (split_choice.py) takes at most MAX_SEARCHED nodes. If a swarm has more, it takes the stages of the fastest
 pipeline and the fastest free nodes. If such a swarm has no pipeline, all its nodes help to fill the gaps (gaps.py).

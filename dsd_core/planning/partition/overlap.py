@@ -22,7 +22,7 @@ def with_overlap(members: Sequence[SpanHolder]) -> list[SpanHolder]:
 
 def draft_seconds(member: SpanHolder) -> float:
     """Return the time per token that a member spends on drafting for its user."""
-    return member.draft_layers * member.speed.layer_seconds * (member.overlaps and member.has_user)
+    return member.draft_layers * member.speed.layer_seconds if member.overlaps and member.has_user else 0.0
 
 
 def overlapped_seconds(round_seconds: float, first_stage_seconds: float, busiest_seconds: float) -> float:

@@ -36,7 +36,7 @@ class OfferedResources:
     """The time per frame that its uplink is busy, unless it holds the last layer."""
 
     def holding(self, span: range) -> HeldSpan:
-        sending = self.send_seconds * (span.stop < self.planner.num_layers)
+        sending = self.send_seconds if span.stop < self.planner.num_layers else 0.0
         return HeldSpan(span, 1 / max(self.layer_seconds * len(span), sending))
 
 

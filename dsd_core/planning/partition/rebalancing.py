@@ -93,7 +93,7 @@ class Rebalancer:
         self._fastest = FastestPipeline(peer, self._search, self._reliability, is_public=is_public)
         self._teams = TeamPlanner(self._search)
         self._members: Sequence[SpanHolder] = ()
-        """Those of the present round."""
+        """The members of the present round."""
         self._layout: tuple[Sequence[SpanHolder], DisjointPipelines] = (), DisjointPipelines()
         self._absent = AbsentStages(self._num_layers)
         self._last_served: dict[str, range] = {}
@@ -111,7 +111,7 @@ class Rebalancer:
         """The nodes that were loading when a pipeline last served."""
         self._faster_since: float | None = None
         self._better_since: float | None = None
-        """Like `_faster_since`, for a split that needs a pause."""
+        """The time since which a split that needs a pause has been better."""
         self._better: tuple[range, BetterSplit] | None = None
         """This node's part of that split, with the gain as first advertised. Noise in it would be news for every peer."""
         self._moved_at: list[float] = []

@@ -1,4 +1,4 @@
-"""What a node has learnt about its peers' conduct, and so which of them a split may rely on. Times are in gossip rounds."""
+"""A node's record of its peers' conduct, which decides whom a split may rely on. Times are in gossip rounds."""
 
 import math
 from collections import Counter, defaultdict

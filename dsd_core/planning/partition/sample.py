@@ -22,7 +22,7 @@ WHOLE_LIST = 32
 MAX_WANTED = 64
 """The most peers that a client may ask for by name."""
 MAX_MODELS = 4
-"""So many of the most widespread models have a pipeline in even the smallest sample."""
+"""The number of the most widespread models that have a pipeline in even the smallest sample."""
 AUDIT_PIPELINES = 3
 """The pipelines without a common node that an audit needs: the audited one, one that checks it, and one that decides."""
 

@@ -25,12 +25,12 @@ from dsd_core.planning.partition.splits import TIE_SECONDS, Bounds, Prices, Spli
 MIN_SPEEDUP = 1.08
 """Serving nodes move for speed only if the ratio between the two times per token is at least this."""
 CLEAR_SPEEDUP = 1.25
-"""The same ratio for a split with a further machine. As a stage it can stop the model, whereas as a spare it protects it."""
+"""The speed-up required of a split with a further machine. As a stage it can stop the model, but as a spare it protects it."""
 REPLICA_CONTEXT_GAIN = 2.0
 """The factor by which a further stage must lengthen a public swarm's context to be worth a replica. Volunteers leave at any
 time, and each stage without a replica then stops the model."""
 MIN_BALANCE_GAIN, BALANCED_SLOWDOWN = 1.15, 1.02
-"""In a swarm of several pipelines, the fastest is cut anew for this much more throughput, at this much more time per token."""
+"""The gain in throughput for which the fastest of several pipelines is cut anew, and the slowdown that this may cost."""
 AGREEMENT_MARGIN, AGREEMENT_SLACK = 1.04, 1.1
 """The factors within which a peer's choice is adopted: for the time per token, and for the slowest stage."""
 

@@ -26,7 +26,7 @@ from dsd_core.planning.token_rate import STAGE_SECONDS
 MAX_SEARCHED = 8
 """The most nodes whose subsets and orders are searched. Nodes in a given order may be any number."""
 TEAM_STAGE_SECONDS = 0.0005
-"""What repairs and the teams of a large swarm charge a stage in place of `token_rate.STAGE_SECONDS`. They aim at coverage and
+"""The price of a stage in repairs and a large swarm's teams, in place of `token_rate.STAGE_SECONDS`. They aim at coverage and
 throughput, so the charge only makes the shorter of two equal pipelines win."""
 TIE_SECONDS = 0.0005
 """Times per token that differ by less count as equal."""
@@ -57,21 +57,21 @@ class Split:
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """What every stage of a split must meet."""
+    """The limits that every stage of a split must meet."""
 
     context: float = 0.0
     stage_seconds: float = math.inf
     layers: float = math.inf
     busy_seconds: float = math.inf
-    """Like `stage_seconds`, but with the time that the stage's machine spends on drafting."""
+    """The bound on `stage_seconds` plus the time that the stage's machine spends on drafting."""
 
 
 @dataclass(frozen=True, slots=True)
 class Prices:
-    """What a node's change of span adds to the cost of a split, in seconds per token."""
+    """The penalties that a node's change of span adds to the cost of a split, in seconds per token."""
 
     new_layer: float = 0.0
-    """For each layer that it must download."""
+    """The price of each layer that the node must download."""
     reload: float = 0.0
 
 

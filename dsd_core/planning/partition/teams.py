@@ -40,7 +40,7 @@ class _Team:
     rate: float
     """Frames per second with the best cuts."""
     present: Pipeline = ()
-    """Empty for a new pipeline."""
+    """The team's present stages; empty for a new pipeline."""
     joiners: list[SpanHolder] = field(default_factory=list)
 
 

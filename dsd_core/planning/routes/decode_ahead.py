@@ -24,7 +24,7 @@ class Ahead:
     """How a node that decodes ahead would serve one request."""
 
     pass_share: float
-    """Its time per token as a share of its pass. Its own drafts bring that below 1."""
+    """The node's time per token as a share of its pass. Its own drafts bring that below 1."""
     client_drafts: bool = False
     """Whether the client would keep any other pipeline full with a draft model."""
 

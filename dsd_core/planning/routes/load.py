@@ -1,4 +1,4 @@
-"""What the other requests on a stage add to each decode round of a new one."""
+"""The delay that the other requests on a stage add to each decode round of a new one."""
 
 from dataclasses import dataclass
 

@@ -42,7 +42,7 @@ class Offer:
     is_taken: bool = False
     """The stage already serves this request. A pipeline has as few taken stages as its strikes allow."""
     ahead: Ahead | None = None
-    """Set if the stage holds the whole model, and this request lets it decode ahead."""
+    """The stage's speed in decoding ahead, if it holds the whole model and this request allows that."""
 
     def hidden_seconds(self, round_trip: float) -> float:
         """Return by how much decoding ahead shortens the round that the stage counts as."""

@@ -17,7 +17,7 @@ class StoredSpan:
 
     model: OrderedModel
     layers: range
-    """Empty if their files have been deleted or replaced."""
+    """The stored layers; empty if their files have been deleted or replaced."""
     num_layers: int
     context_tokens: int
     """The longest request that the span had memory for."""

@@ -18,7 +18,7 @@ peer was unreachable."""
 
 @dataclass(frozen=True, slots=True)
 class SwitchOffer:
-    """What this machine can do for an ordered model."""
+    """This machine's offer for an ordered model."""
 
     model: OrderedModel
     size: ModelSize
@@ -59,7 +59,7 @@ class FollowerInputs:
 
 @dataclass(frozen=True, slots=True)
 class Actions:
-    """What the node should be doing. Whatever a step does not name any more is to be stopped."""
+    """The work that the node should be doing. Whatever a step does not name any more is to be stopped."""
 
     answer: SwitchInfo
     """The answer to publish."""

@@ -46,7 +46,7 @@ class TooLarge:
 
 
 Action: TypeAlias = ModelTurn | Downloads | TooLarge | DsdError
-"""What the founder does next. After a refusal or an error it orders the old model again."""
+"""The founder's next action. After a refusal or an error it orders the old model again."""
 
 
 class SwitchLeader:
@@ -67,7 +67,7 @@ class SwitchLeader:
         self._awaited: set[str] = set()
         self._fraction = 0.0
         self._enough_since: float | None = None
-        """Since when the nodes that have finished the present step form a pipeline."""
+        """The time since which the nodes that have finished the present step form a pipeline."""
 
     def step(self, records: Sequence[PeerRecord], order: Order, now: float) -> Action:
         """Decide from the peers' records and the founder's latest order. This may search all splits of a small swarm."""

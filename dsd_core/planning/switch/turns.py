@@ -15,7 +15,7 @@ DEMAND_ROUNDS = 3.0
 MIN_IDLE_ROUNDS, MAX_IDLE_ROUNDS = 5.0, 30.0
 """The bounds of the pause that ends a turn. An agent's tool calls leave shorter ones."""
 IDLE_ROUNDS_PER_NODE = 2.0
-"""The same in a larger swarm, whose nodes publish their work less often."""
+"""The idle time for each node of a larger swarm, whose nodes publish their work less often."""
 TURN_SWITCHES = 4.0
 """A turn's length as a multiple of the last switch, so that two busy apps lose a fifth of the time to switches."""
 MIN_TURN_ROUNDS, MAX_TURN_ROUNDS = 30.0, 120.0

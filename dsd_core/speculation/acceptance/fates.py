@@ -1,4 +1,4 @@
-"""What became of the drafts for a committed position, which a session reports on request."""
+"""The outcomes of the drafts for a committed position, which a session reports on request."""
 
 from dataclasses import dataclass
 from enum import Enum
@@ -8,12 +8,12 @@ from dsd_core.speculation.ids import TokenId
 
 
 class Fate(Enum):
-    """What became of a draft."""
+    """The outcome of a draft."""
 
     ACCEPTED = "accepted"
-    """It was committed, and is the target's choice."""
+    """The draft was committed, and is the target's choice."""
     RELAXED = "relaxed"
-    """It was committed in place of the target's choice."""
+    """The draft was committed in place of the target's choice."""
     REJECTED = "rejected"
     """Another token was committed."""
 

@@ -1,6 +1,6 @@
 """The public protocols of relaxed acceptance, which DSD's own rules and a program's plug-ins both implement.
 
-    VerifiedDraft --> ImportanceSignal --> importance --> AcceptanceRule --> accepted or not
+VerifiedDraft --> ImportanceSignal --> importance --> AcceptanceRule --> accepted or not
 """
 
 from collections.abc import Mapping, Sequence
@@ -69,7 +69,7 @@ class AcceptanceRule(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Ruling:
-    """What a signal and a rule have returned for one draft."""
+    """The values that a signal and a rule have returned for one draft."""
 
     importance: float
     is_accepted: bool

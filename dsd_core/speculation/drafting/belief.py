@@ -57,7 +57,7 @@ class Belief:
     information: float
     """The Fisher information of this position about log sharpness."""
     shortlist: Shortlist | None = field(default=None, compare=False)
-    """What the candidates were chosen from, unless that was a whole vocabulary."""
+    """The tokens that the candidates were chosen from, unless that was a whole vocabulary."""
 
     def candidates(self, count: int) -> Candidates:
         """Return up to `count` candidates: the best one, and any others that are likely enough to be worth a row."""

@@ -57,7 +57,7 @@ class LookupIndex:
         # Single items of a memoryview are several times as fast as those of its array.
         self._tokens = np.zeros(self.capacity, np.int32).data
         self._ends = {length: np.zeros(self.capacity << SPARSENESS_BITS, np.int32).data for length in lengths}
-        """For each n-gram length, a table from a hash's top bits to the 1-based buffer index where that n-gram last ended."""
+        """A table for each n-gram length, from a hash's top bits to the 1-based buffer index where that n-gram last ended."""
 
     def extend(self, tokens: Integers) -> None:
         """Append tokens and index their n-grams. An n-gram is indexed only once its successor is known."""

@@ -61,7 +61,7 @@ class TextIndex(LookupIndex):
     def _clear(self, bits: int, lengths: Sequence[int]) -> None:
         super().__init__(bits, lengths)
         self._replaced = {length: np.zeros(self.capacity, np.int32).data for length in lengths}
-        """For each n-gram, by the position of its last token, what its table slot held before."""
+        """The earlier content of each n-gram's table slot, by the position of its last token."""
         self._batch_starts = packed(())
         self._counts = Counter[int]()
 

@@ -72,7 +72,7 @@ class RangeChoice:
     def __init__(self, ranges: Sequence[TokenRange]) -> None:
         self._ranges = ranges
         self._needed = deque[int](maxlen=RECENT_TOKENS)
-        """For each recent token, the index of the narrowest range that has it."""
+        """The index of the narrowest range that has each recent token."""
         self._index_of = partial(bisect_right, [each.stop for each in ranges])
 
     def see(self, tokens: Sequence[int]) -> None:

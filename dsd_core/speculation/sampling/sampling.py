@@ -42,7 +42,7 @@ class SamplingParams:
     min_p: float = 0.0
     logit_bias: tuple[tuple[int, float], ...] = ()
     penalty_window: int = 0
-    """If positive, all three penalties cover this many latest tokens, of the prompt too, like llama.cpp's `repeat_last_n`."""
+    """The latest tokens, of the prompt too, that all three penalties cover if positive, like llama.cpp's `repeat_last_n`."""
 
     @as_usage_error("a sampling parameter cannot be used")
     def __post_init__(self) -> None:

@@ -63,7 +63,7 @@ MAX_SHORTLIST_SHARE = 0.06
 MAX_SOFTMAX_TEMPERATURE = 1e30
 """Higher temperatures give the same uniform distribution in float32, and would overflow."""
 MIN_PRUNED_TOKENS = 4096
-"""Below this many tokens, computing all noise is faster than finding the tokens that need none."""
+"""The number of tokens below which computing all noise is faster than finding the tokens that need none."""
 MIN_LOG_PROB = -9999.0
 """The log-probability reported for a prompt token that the model rules out."""
 NO_HISTORY = np.empty(0, dtype=np.int64)

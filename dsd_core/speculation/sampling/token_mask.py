@@ -12,7 +12,7 @@ TokenMask = NDArray[np.uint8]
 """The tokens that a grammar allows: one bit per token, least significant bit first."""
 
 MAX_GATHERED_TOKENS = 4096
-"""So many allowed tokens are gathered even if fewer are banned. Otherwise a verdict's top tokens could include banned ones."""
+"""The most allowed tokens that are gathered even if fewer are banned, so that a verdict's top tokens are all allowed."""
 CACHED_MASKS = 16
 """The masks whose exceptions are kept. All rows of free text have the same mask, and so have those of a string."""
 

@@ -30,7 +30,7 @@ MIN_GAIN_RATIO = 1.1
 PROBE_AFTER = 64
 """Tokens without a draft after which one is made to measure the drafter."""
 UNEVEN_PASS_SHARE = 0.3
-"""What a frame of another size adds to a round where stages want chains. The whole group then attends to all its KV cells."""
+"""The share that a frame of another size adds to a round of chains. The whole group then attends to all its KV cells."""
 
 
 class BlockingPolicy(Lookahead):
@@ -230,7 +230,7 @@ class BlockingPolicy(Lookahead):
             return tuple(drafts)
         seconds = self._round_seconds(view, min(limit + 1, max(len(tokens), 2 * size.usual)))
         if is_chain:
-            seconds = [each * (1 + UNEVEN_PASS_SHARE * (rows != agreed)) for rows, each in enumerate(seconds, start=1)]
+            seconds = [each if rows == agreed else each * (1 + UNEVEN_PASS_SHARE) for rows, each in enumerate(seconds, start=1)]
         return tuple(drafts[: size.choose(tokens, seconds, measured.new_graph_seconds, agreed) - 1])
 
     def _round_seconds(self, view: View, most: int) -> list[float]:
@@ -250,7 +250,7 @@ class BlockingPolicy(Lookahead):
     def on_drafted(self, levels: int, seconds: float, host_seconds: float, *, branches: int = 1) -> None:
         is_staking, self._is_staking = self._is_staking, False
         if not self.planner.is_prefilling:
-            self._loss_limit.spend(self._stake(1, seconds) * is_staking)
+            self._loss_limit.spend(self._stake(1, seconds) if is_staking else 0.0)
         self.planner.on_drafted(levels, seconds, host_seconds, branches)
 
     def on_verdicts(self, lane: LaneId, rows: Sequence[TreeTokenId | None], time: ComputeTime, now: float) -> None:

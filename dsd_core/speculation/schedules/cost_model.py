@@ -85,15 +85,15 @@ class CostModel:
 
         `build_seconds` is a guess at the host's part in the price of a new graph, which `prior` lacks.
         """
-        build_seconds = min(build_seconds, MAX_BUILD_SHARE * prior(1)) * on_gpus
+        build_seconds = min(build_seconds, MAX_BUILD_SHARE * prior(1)) if on_gpus else 0.0
         self._prior = np.array([prior(rows) + build_seconds for rows in range(1, MAX_ROWS + 1)])
         build_share = log1p(build_seconds / prior(1))
-        graph_share = NEW_GRAPH_SHARE * on_gpus + build_share
+        graph_share = NEW_GRAPH_SHARE + build_share if on_gpus else build_share
         self._first_state = np.append(np.zeros(len(SIZES)), (DEPTH_EXPONENT, 0.0, graph_share, *shared))
         self._first_covariance = (_ADVERTISED if advertised else _GUESSED) + _CONTEXT
         self._first_covariance[-3, -3] += build_share**2
-        self._graph_weights = -self._prior[0] / self._prior * on_gpus
-        self._reversion = REVERSION * on_gpus
+        self._graph_weights = -self._prior[0] / self._prior if on_gpus else np.zeros_like(self._prior)
+        self._reversion = REVERSION if on_gpus else 0.0
         self.start_over()
         self._confirmed: np.ndarray | None = self._first_state
         """The state that `doubt` compares with; None while it is being measured again."""
@@ -169,7 +169,7 @@ class CostModel:
         self.replayed_share += REPLAY_SMOOTHING * (is_replayed - self.replayed_share)
         if rows > MAX_ROWS or (is_routine and not is_rare):
             return
-        context = self._log_depth, self._log_depth * log(rows), is_replayed * self._graph_weights[rows - 1]
+        context = self._log_depth, self._log_depth * log(rows), self._graph_weights[rows - 1] if is_replayed else 0.0
         features = np.append(_WEIGHTS[rows - 1], (*context, log1p(frames), log1p(drafts)))
         error = log(seconds / self._prior[rows - 1]) - features @ self._state
         noise = NOISE**2 + (COLLISION_NOISE * (log1p(frames) + log1p(drafts) + is_crowded / 2)) ** 2

@@ -18,7 +18,7 @@ MIN_SPEEDUP = 1.05
 
 @dataclass(slots=True)
 class DrafterUse:
-    """What drafted the committed tokens of one request that has a drafter."""
+    """The sources of the committed tokens of one request that has a drafter."""
 
     tokens: int = 0
     drafted: int = 0

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from dsd_core.speculation.schedules.policy import View
 
 MAX_CATCH_UP = 16
-"""From this many unseen tokens on, a request to the drafter counts as a prefill."""
+"""The number of unseen tokens from which a request to the drafter counts as a prefill."""
 
 
 class _Report(NamedTuple):

@@ -95,7 +95,7 @@ class Estimates:
     """How many frames in a row have kept the graphs of the frame before."""
     _retry: Retry = field(default_factory=Retry)
     are_trials_outdated: bool = False
-    """Set when clearly other costs replace measured ones, until what was tried and judged on those is forgotten too."""
+    """Whether clearly other costs have replaced measured ones, and the trials that rest on those are yet to be forgotten."""
 
     def begin_request(self, *, has_drafter: bool) -> None:
         """Doubt the bad news that would keep its own correction from being measured."""
@@ -138,7 +138,7 @@ class Estimates:
                 advertised=True,
                 shared=self._shared,
                 on_gpus=costs.on_gpus,
-                build_seconds=GRAPH_BUILD_SECONDS * len(costs.stages) * bool(costs.rollback_rows),
+                build_seconds=GRAPH_BUILD_SECONDS * len(costs.stages) if costs.rollback_rows else 0.0,
             )
             slowest = max([*(curve.seconds(1) for curve in curves), *costs.link_row_seconds])
             self._slowest_share = self._advertised_slowest = slowest / (sum(seconds) + costs.transfer_seconds(1))
@@ -219,7 +219,7 @@ class Estimates:
 
     @property
     def _late_seconds(self) -> float:
-        """What late inputs save a round, or 0 while the pipeline takes none."""
+        """The seconds that late inputs save a round, or 0 while the pipeline takes none."""
         if self._lateness is Lateness.IMPOSSIBLE:
             return 0.0
         return LATE_SHARE * self._frame_host_seconds * (len(self.costs.stages) + 1)
@@ -266,7 +266,7 @@ class Estimates:
         if self.sharing.usual_rows > 1:  # The others draft, so a few rejections must not stop this one for good.
             measured = replace(measured, acceptance=max(measured.acceptance, PRIOR_ACCEPTANCE))
         replays = not sessions % groups and not (self.costs.prefers_chains and groups > 1)
-        graph = replays * size * measured.new_graph_seconds  # Neither unequal groups nor a hybrid's replay a graph.
+        graph = size * measured.new_graph_seconds if replays else 0.0  # Neither unequal groups nor a hybrid's replay a graph.
         measured = replace(measured, other_sessions=0.0, late_seconds=0.0)
         return replace(measured, curve=curve, new_graph_seconds=graph, groups=groups)
 

@@ -45,7 +45,9 @@ class FrameSize:
         steady = agreed or self.usual
 
         def gain(rows: int) -> float:
-            return tokens[rows - 1] - self.rate * (seconds[rows - 1] + (rows != steady) * NEW_GRAPHS * new_graph_seconds)
+            return tokens[rows - 1] - self.rate * (
+                seconds[rows - 1] + (0.0 if rows == steady else NEW_GRAPHS * new_graph_seconds)
+            )
 
         return max(range(1, len(tokens) + 1), key=gain)
 

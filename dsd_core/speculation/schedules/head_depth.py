@@ -28,7 +28,7 @@ class HeadDepth:
         self.step = LowQuantile()
         """The seconds of one pass of the head for one session."""
         self.is_batched, self.range_size = False, 0
-        """These are as in the latest `HeadDrafts`."""
+        """Both fields are as in the latest `HeadDrafts`."""
         self._probe = Retry(MIN_PAUSE_TOKENS, MAX_PAUSE_TOKENS, MIN_PAUSE_TOKENS)
         self._retry = Retry()
         """Decides which requests give a useless head a new start."""

@@ -28,7 +28,7 @@ MAX_FIRST_THRESHOLD = 0.3
 HORIZON = 16
 """The tokens after a rejection whose way is worked out. Later ones are taken to follow at the same pace."""
 FURTHER_SESSION_SHARE = 0.2
-"""What each further session adds to a batched step: little on the GPU, which reads the same weights, and its own ranking."""
+"""The share that each further session adds to a batched step. It is mostly ranking, as the GPU reads the same weights."""
 
 
 def step_factor(sessions: float, *, is_batched: bool) -> float:
@@ -87,7 +87,7 @@ def _best_rounds(measured: Measurements, costs: HeadCosts, present_depth: int) -
         extra, drafting = measured.extra(1 + depth), costs.seconds(depth)
         is_one_pass = measured.rollback_rows is None or depth <= measured.rollback_rows
         extra += measured.graph_seconds(is_steady=is_one_pass)
-        trip = measured.round_trip_seconds - measured.late_seconds * is_one_pass
+        trip = measured.round_trip_seconds - (measured.late_seconds if is_one_pass else 0.0)
         last_stage = measured.bottleneck_share * (measured.curve[0] + extra) + drafting
         seconds = max(trip + extra + drafting, measured.groups * last_stage)
         options.append(BestBlocking(depth, seconds, seconds / tokens, 0.0, drafting))

@@ -187,4 +187,4 @@ class InFlight:
     def _advance(self, now: float) -> None:
         elapsed, self._now = max(0.0, now - self._now), now
         self._frame_seconds += elapsed * self.load
-        self._draft_seconds += elapsed * self.is_drafting
+        self._draft_seconds += elapsed if self.is_drafting else 0.0

@@ -1,4 +1,4 @@
-"""What the speculation policies of one session share: the current plans, the frames in flight, and the drafter's state."""
+"""The state that one session's policies share: the current plans, the frames in flight, and the drafter's state."""
 
 from collections.abc import Sequence
 from math import inf
@@ -147,7 +147,7 @@ class Planner:
         self.is_prefilling = not self.is_prefilling and not -MAX_ROWS <= tip - self._prefill.drafted_to < MAX_CATCH_UP
         is_needless = not self.rounds.lookahead and not self.stalls_target
         patience = 0.0 if self.is_prefilling or draft > trip or is_needless else max(2 * steps * draft, trip)
-        self.drafts_overdue_at = inf if self._always_drafts else view.now + patience + delay * bool(patience)
+        self.drafts_overdue_at = inf if self._always_drafts else view.now + patience + (delay if patience else 0.0)
         self._prefill.drafted_to, self.in_flight.is_drafting = tip + steps, True
         self.in_flight.is_disturbed = self.is_prefilling and self.stalls_target
 

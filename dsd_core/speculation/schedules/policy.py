@@ -61,7 +61,7 @@ class View:
     may_decode_ahead: bool = False
     """Whether a `Verify` may state `ahead_tokens`."""
     promised: tuple[TreeTokenId, ...] | None = None
-    """If the leading lane's next frame has been announced: its drafts. It must leave as soon as there is a new tip."""
+    """The drafts of the leading lane's next frame, if that has been announced. It must leave as soon as there is a new tip."""
     tip_sent: bool = field(init=False)
     """Whether the leading lane had been sent the tip before this step."""
     deepest: int = field(init=False)
@@ -130,7 +130,7 @@ class Verify:
     is_pipelined: bool = False
     """Whether drafts may follow the next tip in a frame of their own. The verdicts then need not wait for a head."""
     next_drafts: int | None = None
-    """If the next frame is to be sent ahead of its inputs (`send_ahead.py`): the length of its chain of a head's drafts."""
+    """The length of the head's chain in the next frame, if that is to be sent ahead of its inputs (`send_ahead.py`)."""
     ahead_tokens: int = 0
     """The most tokens that the lane is to decode by itself after the tip's verdict (`ahead/`). It then gets no drafts."""
 
@@ -144,7 +144,7 @@ class Lookahead:
     wake_at: float | None = None
     """When to call `moves` again if no event comes first."""
     uses_replicas: bool = True
-    """False while only the leading lane is to serve. The other replicas then rest, and get no frames."""
+    """Whether lanes besides the leading one are to serve. Otherwise they rest, and get no frames."""
     choice: ScheduleChoice = ScheduleChoice(Schedule.PLAIN, 0.0, ScheduleReason.OFF)
     """The schedule of the latest moves."""
 

@@ -24,7 +24,7 @@ that takes three or four rejections."""
 
 
 class Reliability:
-    """For each source and rank, the ratio of accepted candidates to the number that their confidences predicted."""
+    """The ratio of accepted candidates to the number that their confidences predicted, for each source and rank."""
 
     def __init__(self) -> None:
         self._ratios = defaultdict[tuple[DraftKind, int], HitRate](partial(HitRate, 1.0, PRIOR_WEIGHT, WINDOW))

@@ -11,14 +11,14 @@ from dsd_core.speculation.schedules.plan import Measurements
 from dsd_core.speculation.schedules.retry import Retry
 
 TOKEN_COST = 1 / 16
-"""What replicas must gain per token. It is about a host's time for their frames, if a pass takes 20 ms."""
+"""The gain per token that replicas must bring. It is about a host's time for their frames, if a pass takes 20 ms."""
 TRIAL_BALANCE, MAX_BALANCE = 8 * TOKEN_COST, 32 * TOKEN_COST
 """Replicas rest after 8 tokens without a gain at the start of a trial, and after 32 however much they have gained."""
 
 
 @dataclass(slots=True)
 class ReplicaAccount:
-    """What replicas have lately gained beyond their cost. They are in use while that `pays`."""
+    """The recent gain of replicas beyond their cost. They are in use while that `pays`."""
 
     _balance: float = TRIAL_BALANCE
     _retry: Retry = field(default_factory=Retry)

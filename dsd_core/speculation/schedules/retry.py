@@ -30,7 +30,7 @@ class Retry:
 
     def on_committed(self, tokens: int = 1, *, was_useful: bool = False) -> None:
         self.tokens += tokens
-        self._useful += tokens * was_useful
+        self._useful += tokens if was_useful else 0
 
     def restart(self, pause: int | None = None) -> None:
         """Begin a pause of this length, or else of the last one's."""

@@ -16,7 +16,7 @@ GROUP_LOAD, GROUP_FRAME_ROWS = 0.5, 4
 """Sessions travel in groups if frames of so many rows would occupy the bottleneck for this share of a round trip. Pipelined
 frames would then mostly displace each other."""
 TREE_SPEEDUP = 1.25
-"""What second choices in flight add to the predicted speed of pipelining where rows are cheap, in simulation.
+"""The factor by which second choices in flight speed up pipelining where rows are cheap, in simulation.
 A trial counts on it for any rows."""
 
 
@@ -66,18 +66,18 @@ class ScheduleChoice(NamedTuple):
 
 
 class Situation(NamedTuple):
-    """What the choice depends on besides the plans. The defaults are those of a draft model on one lane, in mid-answer."""
+    """The inputs of the choice besides the plans. The defaults are those of a draft model on one lane, in mid-answer."""
 
     costs: PipelineCosts
     has_drafter: bool = True
-    """Without a drafter or a head, all drafts are lookups."""
+    """Whether the session has a drafter. Without one or a head, all drafts are lookups."""
     has_second_choices: bool = True
     """The drafter may propose several candidates for a position."""
     head: HeadPlan | None = None
     """The plan for a draft head, while that is the only source of drafts."""
     is_prompt: bool = False
     has_device_prefilled: bool = False
-    """While it `is_prompt`: whether the stage on the drafter's device is done with the prompt."""
+    """Whether the stage on the drafter's device is done with the prompt. It counts only while `is_prompt`."""
     serving_lanes: int = 1
     has_replicas: bool = False
     replicas_pay: bool = True

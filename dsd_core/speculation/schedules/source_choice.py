@@ -23,7 +23,7 @@ from dsd_core.speculation.schedules.retry import Retry
 MIN_LEAD = 1.05
 """How many times as fast as the head the model must be. It also costs a prefill in every request."""
 GROUP_LEAD = 1.12
-"""The same in a group, all of which waits for each session's prefill."""
+"""The lead required in a group, all of which waits for each session's prefill."""
 TRIAL_TOKENS, TOKEN_NOISE = 128, 1.2
 """The longest trial. It ends after n tokens if the logarithm of the lead is off by more than `TOKEN_NOISE / sqrt(n)`."""
 FIRST_TOKEN_NOISE, FIRST_PAUSE_TOKENS = 0.5, 128
@@ -31,7 +31,7 @@ FIRST_TOKEN_NOISE, FIRST_PAUSE_TOKENS = 0.5, 128
 TRIAL_SLOWDOWN = 1.05
 """How many times as long the model takes beside the head as alone, in simulation."""
 COST_NOISE = 0.4
-"""Like `TOKEN_NOISE`, for the predicted lead with which a trial begins. The first estimates of costs are rough."""
+"""The noise of the predicted lead with which a trial begins. The first estimates of costs are rough."""
 LEAD_TOKENS = 128
 """The recent tokens over which that lead is averaged. It peaks whenever the host is busy, or the head misses a few times."""
 PRIOR_TOKENS = 8
@@ -58,10 +58,10 @@ class SourceChoice:
         self.model_hits = HitRate(PRIOR_ACCEPTANCE, PRIOR_TOKENS)
         """How often the model's first candidate was right since the latest trial began."""
         self._tried_hits = PRIOR_ACCEPTANCE
-        """That rate when the trial ended. The head's is from then too, if it has rested since."""
+        """The acceptance rate when the trial ended. The head's is from then too, if it has rested since."""
         self._winner: DraftSource | None = None
         self._retry = Retry(MIN_PAUSE_TOKENS, MAX_PAUSE_TOKENS)
-        """It restarts whenever `source` changes, so it also counts the tokens of a trial."""
+        """The back-off restarts whenever `source` changes, so it also counts the tokens of a trial."""
         self._timed_tokens, self._seconds = 0, 0.0
         self._mean_lead, self._averaged_tokens = 0.0, 0
         """The mean logarithm of the model's predicted lead, and the tokens of this pause that have gone into it."""

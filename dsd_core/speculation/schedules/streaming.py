@@ -88,7 +88,7 @@ class Streaming(Lookahead):
         """The rounds that pipelining has to beat."""
         self._next_choice = self.choice
         self._chosen_for: tuple[Plans, Situation] | None = None
-        """What `_next_choice` was made from."""
+        """The inputs that `_next_choice` was made from."""
 
     def moves(self, view: View) -> Sequence[Move]:
         guard, replicas = self._state.guard, self._state.replicas

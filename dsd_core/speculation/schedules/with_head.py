@@ -49,7 +49,7 @@ class WithHead(Lookahead):
         self._candidates = candidates
         self._fixed_depth = fixed_depth and min(fixed_depth, MAX_HEAD_DEPTH)
         self._costs: dict[LaneId, HeadCosts] = {}
-        """What the head of each lane that has one advertises."""
+        """The advertised costs of each lane's head, if it has one."""
         self._replanning = Replanning()
         self._asked = 0
         """The depth that the next frames ask for."""

@@ -52,7 +52,7 @@ MIN_TOKENS = BLOCK
 SAVE_AFTER_SECONDS = 3.0
 """How long a prefix is unchanged before it is written. A tool call's quick next turn then goes first, and saves a write."""
 MAX_UNSAVED_SECONDS = 30.0
-"""After this long, a caller's prefixes are written although they keep changing."""
+"""The time after which a caller's prefixes are written although they keep changing."""
 MAX_COPY_BYTES = 16 << 20
 """The most that is copied from the device between two passes, unless one block is larger: a few milliseconds over PCIe."""
 MAX_STEP_BYTES = 512 << 20

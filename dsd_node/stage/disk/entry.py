@@ -68,12 +68,12 @@ class StoredBlock:
     name: str
     nbytes: int
     seal: str = field(default="", repr=False)
-    """As in `BlockFile`. It is empty until the block is written, and while its entry is locked."""
+    """The block's seal, as in `BlockFile`. It is empty until the block is written, and while its entry is locked."""
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Header:
-    """What a node knows of a prefix on disk without its key."""
+    """The metadata of a prefix on disk that a node can read without its key."""
 
     span: str
     """A hash of the weights, the layers, the cache type and the build."""
@@ -85,7 +85,7 @@ class Header:
     prompt_tokens: int = 0
     """How many of its tokens precede its last answer. It is 0 if unknown."""
     outline: SavedPrefix
-    """Its description without any blocks, which tells from which of its tokens a session can start."""
+    """The prefix's description without any blocks, which tells from which of its tokens a session can start."""
     marks: bytes
     """MARK_BYTES for each of its prefix hashes."""
     files: tuple[StoredBlock, ...]

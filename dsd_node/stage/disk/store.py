@@ -63,7 +63,7 @@ MAX_AGE_SECONDS = 7 * 24 * 3600.0
 MAX_ENTRIES = 1024
 """The index holds every entry's tokens in memory."""
 MAX_SIMILAR_ENTRIES = 8
-"""Beyond so many entries that differ only in their last tokens, further ones are taken for the requests of a batch job."""
+"""The most entries that differ only in their last tokens. Further ones are taken for the requests of a batch job."""
 MAX_ENTRY_BYTES = 64 << 20
 """The largest entry file that is read: several times that of a million tokens."""
 SPARE_DISK_BYTES, SPARE_DISK_SHARE = 2 << 30, 0.05
@@ -253,7 +253,7 @@ class PrefixStore:
             self._add(entry)
             for older in superseded:
                 self._forget(older)
-                own = [self._path(older.name, ENTRY)] * (older.name != entry.name)
+                own = [self._path(older.name, ENTRY)] if older.name != entry.name else []
                 _delete([*own, *self._release_blocks(older)], "a longer prefix has replaced it")
 
     def abort(self, pending: PendingWrite) -> None:

@@ -50,7 +50,7 @@ class Predictor(Protocol):
 
 
 class Translation:
-    """What the sessions of one draft model share. Not thread-safe."""
+    """The translation state that the sessions of one draft model share. Not thread-safe."""
 
     def __init__(self, translator: Translator) -> None:
         self.translator = translator

@@ -28,6 +28,7 @@ from dsd_core.errors import PromptTooLong, UsageError
 from dsd_core.speculation.acceptance.acceptance import Acceptance, Exact, RelaxedDraft
 from dsd_core.speculation.acceptance.evidence import After, LateRule
 from dsd_core.speculation.acceptance.gain import Gain
+from dsd_core.speculation.ahead.streamed_runs import StreamedRuns
 from dsd_core.speculation.counts import Counts
 from dsd_core.speculation.drafting.builder import DraftBuilder
 from dsd_core.speculation.drafting.draft_cache import DraftCacheView
@@ -100,6 +101,7 @@ class Session:
         self._chain_lanes: set[LaneId] = set()
         """The lanes whose stages prefer chains of drafts to trees."""
         self._lanes = Lanes(self.tree, serving=config.lanes, standby=config.standby, round_seconds=config.round_seconds)
+        self._runs = StreamedRuns(self.tree, self._lanes, self.counts, config, draft_cache)
         self._leading: Lane | None = None
         self._serving: tuple[Lane, ...] = ()
         self._capacity = config.capacity
@@ -210,7 +212,7 @@ class Session:
         actions: list[Action] = []
         match event:
             case VerdictsArrived(run=RunProgress() as progress):
-                actions += self._take_streamed(event, progress, now)
+                actions += self._runs.take(event, progress, self._completion, self._advance, now)
             case VerdictsArrived():
                 self._take_verdicts(event, now)
             case Drafted():
@@ -350,26 +352,6 @@ class Session:
                 if self._draft_cache is not None:
                     self._draft_cache.learn(self.tree, row, verdict)
 
-    def _take_streamed(self, arrived: VerdictsArrived, progress: RunProgress, now: float) -> list[Action]:
-        """Commit the choices of a node that decodes ahead. End its run if another lane has committed another token."""
-        lane = self._lanes.get(arrived.lane)
-        run = lane.run_of(arrived.verdicts, progress, now) if lane is not None else None
-        completion = self._completion
-        if lane is None or run is None or completion is None:
-            return []
-        self.counts.add_run(progress)
-        for verdict, origin in zip(arrived.verdicts, progress.origins, strict=True):
-            if completion.finish_reason or self.tree.tokens[run.position] != run.choice:
-                return [Send(lane.id, frame)] if (frame := lane.end_run()) else []
-            row = self.tree.at(run.position)
-            lane.adopt(row, verdict, now)
-            run.advance(verdict)
-            if row is self.tree.tip:
-                self._commit_streamed(completion, lane, verdict, origin)
-        if progress.is_last:
-            lane.run = None
-        return []
-
     def _take_head_drafts(self, lane: Lane, drafts: HeadDrafts) -> None:
         after = lane.node(drafts.node) if drafts.steps else None
         lane.ahead.on_drafts(drafts)
@@ -448,14 +430,6 @@ class Session:
         emitted = CommittedToken(committed.token, origin, verdict, tip.judge, drift, kl_bound, drafts=fates)
         self._advance(completion, committed, emitted)
 
-    def _commit_streamed(self, completion: Completion, lane: Lane, verdict: Verdict, origin: Origin) -> None:
-        """Commit a choice that was made without this session's drafts, so that its policy has nothing to learn."""
-        tip = self.tree.tip
-        if self._draft_cache is not None:
-            self._draft_cache.learn(self.tree, tip, verdict)
-        committed = self.tree.child(tip.id, verdict.choice) or self.tree.add(tip.id, verdict.choice)
-        self._advance(completion, committed, CommittedToken(committed.token, origin, verdict, lane.id))
-
     def _advance(self, completion: Completion, committed: TreeToken, emitted: CommittedToken) -> None:
         """Move the tip to its child `committed`."""
         tip = self.tree.tip
@@ -498,11 +472,10 @@ class Session:
         if lanes != self._serving:
             self._serve_with(lanes)
             actions += self._lanes.end_runs(but=lanes[0])
-        if lanes[0].run is not None and lanes[0].should_take_over(now, is_repeating=self._repeats_earlier_text()):
-            actions += self._lanes.end_runs()
         if lanes[0].run is not None:
-            renewal = lanes[0].renew_run()
-            return actions if renewal is None else [*actions, Send(lanes[0].id, renewal)]
+            actions += self._runs.renew_or_end(lanes[0], now)
+        if lanes[0].run is not None:
+            return actions
         ahead = lanes[0].ahead
         if ahead.awaits_drafts:
             return actions + self._announce(lanes[0], completion)
@@ -523,7 +496,7 @@ class Session:
             builder=self._builder,
             has_replicas=self._lanes.has_replicas,
             may_send_ahead=self._may_send_ahead(lanes[0], completion),
-            may_decode_ahead=lanes[0].decodes_ahead and self._may_decode_ahead(lanes[0], completion),
+            may_decode_ahead=lanes[0].decodes_ahead and self._runs.may_begin(lanes[0], completion),
             promised=ahead.promised_drafts(self.tree, self._builder),
         )
         for move in self._policy.moves(view):
@@ -539,15 +512,6 @@ class Session:
         """Whether the next tip is sure to be this lane's own choice."""
         is_only_lane = self.config.lanes + self.config.standby == 1 and len(self._lanes.all) == 1 and not lane.is_leaving
         return lane.ahead.is_offered and is_only_lane and completion.begun and completion.relaxed is None
-
-    def _may_decode_ahead(self, lane: Lane, completion: Completion) -> bool:
-        """Whether the lane's own choices are all that this session needs. Replicas and relaxed acceptance need its drafts."""
-        is_allowed = lane.has_ids_to_grant and self.config.may_decode_ahead and self.config.lanes == 1
-        return is_allowed and completion.relaxed is None and completion.remaining > 1 and not self._repeats_earlier_text()
-
-    def _repeats_earlier_text(self) -> bool:
-        """Whether the draft cache is likely to know the next tokens, and a node is not."""
-        return self._draft_cache is not None and self._draft_cache.repeats_earlier_text(self.tree)
 
     def _announce(self, lane: Lane, completion: Completion) -> list[Action]:
         """Send the shape of the next frame while the head drafts its tokens."""

@@ -237,3 +237,8 @@ def _advertised_speed(record: PeerRecord) -> Speed | None:
     if not layer:
         layer, head = (record.capacity.frame_seconds + record.capacity.node_seconds) / len(record.holding.span), 0.0
     return Speed(min(max(layer, MIN_LAYER_SECONDS), MAX_LAYER_SECONDS), min(head, MAX_LAYER_SECONDS)) if layer else None
+
+
+def credible(members: Sequence[SpanHolder]) -> Sequence[SpanHolder]:
+    """Remove the noise of estimates. If all speeds are measured, they stay as they are."""
+    return without_speed_noise(members) if any(each.is_estimated for each in members) else members

@@ -30,17 +30,9 @@ from dsd_core.planning.partition.disjoint import DisjointPipelines
 from dsd_core.planning.partition.flow import Connections
 from dsd_core.planning.partition.hops import with_traffic
 from dsd_core.planning.partition.joint_move import JointMove
-from dsd_core.planning.partition.lone_move import REBALANCE_ROUNDS, LoneMove
-from dsd_core.planning.partition.members import SpanHolder, without_speed_noise
+from dsd_core.planning.partition.lone_move import REBALANCE_ROUNDS, LoneMove, LoneSpans
+from dsd_core.planning.partition.members import SpanHolder, credible, without_speed_noise
 from dsd_core.planning.partition.outlook import SLOWDOWN_ROUNDS, FastestPipeline, Outlook, candidates
-from dsd_core.planning.partition.placement import (
-    LayerClaim,
-    OfferedResources,
-    better_span,
-    choose_span,
-    fixed_spans,
-    spare_span,
-)
 from dsd_core.planning.partition.reliability import PeerReliability
 from dsd_core.planning.partition.splits import MAX_SEARCHED, TEAM_STAGE_SECONDS, Split, SplitSearch
 from dsd_core.planning.partition.teams import TeamPlanner
@@ -87,6 +79,7 @@ class Rebalancer:
         self._place = last
         """The span with which this node was last a stage."""
         self._planner = planner
+        self._alone = LoneSpans(planner)
         self._num_layers = planner.num_layers
         self._search = SplitSearch(self._num_layers, planner.refused, stage_seconds=TEAM_STAGE_SECONDS)
         self._reliability = PeerReliability(peer)
@@ -127,7 +120,7 @@ class Rebalancer:
         wanted = self._planned_span(me, members, elders, on_gpu)
         if self._is_public and self._form_pipeline([each for each in members if each.is_serving]):
             connections = Connections(self._num_layers, (each.span for each in members if each is not me))
-            if wanted not in connections and (alone := self._span_alone(me, members, elders)) in connections:
+            if wanted not in connections and (alone := self._alone.first(me, members, elders)) in connections:
                 return alone
         return wanted
 
@@ -147,7 +140,7 @@ class Rebalancer:
         split = self._fastest.choose(planned) if any(each.peer == me.peer for each in planned) else None
         if wanted := (split and split.spans.get(self._peer)) or last:
             return wanted
-        if wanted := self._end_span(me.reach, with_head=on_gpu):
+        if wanted := self._alone.at_end(me.reach, with_head=on_gpu):
             # A founder that gave up its end for an early peer would leave its user in the middle of the pipeline.
             is_undisputed = wanted == me.span and all(set(wanted).isdisjoint(each.span) for each in members if each is not me)
             if len(members) == 1 or (is_undisputed and split is None):
@@ -155,13 +148,7 @@ class Rebalancer:
         earlier = [each for each in members if each.is_serving or each.peer in elders or each.peer <= self._peer]
         if team := self._plan_team(earlier, layout, set(split.spans if split else ())):
             return team.spans[self._peer]
-        return self._span_alone(me, members, elders)
-
-    def _span_alone(self, me: SpanHolder, members: Sequence[SpanHolder], elders: frozenset[str]) -> range:
-        """Return the span that the swarm needs most if no other node moves."""
-        claimants = (each for each in _credible(members) if each.span)
-        claims = [LayerClaim(each.peer, each.holding(each.span, self._num_layers), not each.is_serving) for each in claimants]
-        return choose_span(self._machine(me), fixed_spans(claims, self._peer, elders))
+        return self._alone.first(me, members, elders)
 
     def step(
         self,
@@ -188,7 +175,7 @@ class Rebalancer:
         decision = self._follow_splits(me, members, now, given_up, may_pause=may_pause)
         if decision.switch or not self._is_left_out(me, decision.next_span or me.span, members) or not self._is_rested(now):
             self._for_replica.forget()
-        elif replica := self._for_replica.confirmed(me, partial(self._replica, me, members), now):
+        elif replica := self._for_replica.confirmed(me, partial(self._alone.replica, me, members), now):
             is_ready = me.is_ready and me.next_span == replica
             decision = self._when_unnoticed(me, Decision(replica, switch=is_ready, is_spare=True), now)
         if decision.switch:
@@ -308,7 +295,7 @@ class Rebalancer:
         """Plan without the nodes of the `fastest` pipeline. Beyond MAX_SEARCHED nodes, not all know its next split."""
         if sum(map(len, (*layout.pipelines, layout.free))) > MAX_SEARCHED:
             fastest = {stage.peer for pipeline in layout.pipelines[:1] for stage in pipeline}
-        members = _credible(members)
+        members = credible(members)
         untimed = {stage.peer for stages in layout.pipelines for stage in stages if stage.is_estimated and stage.is_serving}
         free = (each for each in members if each.peer not in fastest)
         others = [each.pinned(each.span) if each.peer in untimed else each for each in free]
@@ -431,16 +418,8 @@ class Rebalancer:
         """Move alone to where the swarm needs this node much more."""
         if not self._is_rested(now):
             self._for_throughput.forget()
-        found = self._for_throughput.confirmed(me, partial(self._better_alone, me, members), now)
+        found = self._for_throughput.confirmed(me, partial(self._alone.better, me, members), now)
         return self._when_unnoticed(me, Decision(found, switch=me.is_ready), now) if found else Decision()
-
-    def _better_alone(self, me: SpanHolder, members: Sequence[SpanHolder]) -> range | None:
-        machine = self._machine(me)
-        others = [each.holding(each.target, self._num_layers) for each in _credible(members) if each.peer != me.peer]
-        connections = Connections(self._num_layers, (each.span for each in others))
-        if connections.has_pipeline and (me.is_estimated or me.span not in connections):
-            return None
-        return better_span(machine, machine.holding(me.span), others)
 
     def _is_left_out(self, me: SpanHolder, wanted: range, members: Sequence[SpanHolder]) -> bool:
         """Return whether no pipeline runs through this node, nor would through `wanted` after the moves that peers propose."""
@@ -449,26 +428,6 @@ class Rebalancer:
         if not (me.reach and present.has_pipeline) or me.span in present or self._absent.are_expected:
             return False
         return wanted not in Connections(self._num_layers, (each.target for each in others))
-
-    def _replica(self, me: SpanHolder, members: Sequence[SpanHolder]) -> range | None:
-        """Return a span that the present stages can use. Their proposals may wait for long, unlike those of unused nodes."""
-        others = [each for each in _credible(members) if each.peer != me.peer]
-        present = Connections(self._num_layers, (each.span for each in others))
-        spans = ((each, each.target if each.span not in present else each.span) for each in others)
-        return spare_span(self._machine(me), [each.holding(span, self._num_layers) for each, span in spans])
-
-    def _end_span(self, reach: bytes, *, with_head: bool) -> range | None:
-        """Return the widest span at one end of the model whose remainder another node can serve, if any fits.
-
-        The LM head belongs on the faster machine. A founder that guesses right will only shrink, and download nothing more.
-        """
-        count, refused = self._num_layers, self._planner.refused
-        cuts = [cut for cut in range(1, len(reach)) if range(cut) not in refused and range(cut, count) not in refused]
-        spans = (range(cut, count) if with_head else range(cut) for cut in cuts)
-        return max((span for span in spans if len(span) <= reach[span.start]), key=len, default=None)
-
-    def _machine(self, me: SpanHolder) -> OfferedResources:
-        return OfferedResources(me.peer, self._planner, me.speed.layer_seconds, me.send_seconds)
 
     def _completes_pipeline(self, me: SpanHolder, members: Sequence[SpanHolder]) -> bool:
         """Return whether the spans of other members continue that of `me` to both ends of the model."""
@@ -509,8 +468,3 @@ def _evidence_rounds(outlook: Outlook, split: Split) -> float:
     stages = [each for each in outlook.members if each.peer in split.spans]
     may_be_noise = len({each.gpu for each in stages}) == 1 or any(each.row_seconds for each in stages)
     return SLOWDOWN_ROUNDS if may_be_noise and outlook.serving == split.spans.keys() else 0.0
-
-
-def _credible(members: Sequence[SpanHolder]) -> Sequence[SpanHolder]:
-    """Remove the noise of estimates. If all speeds are measured, they stay as they are."""
-    return without_speed_noise(members) if any(each.is_estimated for each in members) else members

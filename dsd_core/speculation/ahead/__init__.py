@@ -6,6 +6,6 @@
 The seed fixes the target's choices, so the text is that of any other schedule. The client still commits, stops, audits and
 fails over. A grant is credit-based flow control: a client that stalls renews nothing, and the node then pauses.
 
-Start at `node_decoder.py`, the node's side, which runs an ordinary `Session` against its own stage. `granted_run.py` is the
-client's side. `dsd_core/speculation/schedules/ahead_choice.py` decides by predicted time when to decode ahead.
+Start at `node_decoder.py`, the node's side, which runs an ordinary `Session` against its own stage. The client's side is
+`granted_run.py` and `streamed_runs.py`. `schedules/ahead_choice.py` decides by predicted time when to decode ahead.
 """

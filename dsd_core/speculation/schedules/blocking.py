@@ -97,38 +97,6 @@ class BlockingPolicy(Lookahead):
         wanted_rows = self._wanted_rows(view, len(drafts)) if groups else 0
         return Verify(view.lanes[0].id, drafts, groups, wanted_rows, next_drafts=next_drafts)
 
-    def _next_drafts(self, view: View, *, has_drafts: bool) -> int | None:
-        """Return the drafts of a next frame whose inputs come late, or None if the client's own drafts are likely to win."""
-        if self.planner.grouped.groups:
-            return None
-        if self._length is not None:  # It takes effect only if a head drafts.
-            has_other_source = view.asks or (view.builder is not None and view.builder.is_copying())
-            return None if has_other_source else self._length
-        if view.head is None:
-            may_draft = has_drafts or self.planner.blocking.lookahead or self.planner.in_flight.is_drafting
-            return None if may_draft else 0
-        chain = view.head.rounds
-        is_tree_faster = not self._estimates.costs.prefers_chains and self._estimates.frame_size.rate * chain.token_seconds > 1
-        if is_tree_faster:
-            return None
-        return min(chain.lookahead, self._max_rows - 1) or None
-
-    def _wanted_rows(self, view: View, drafts: int) -> int:
-        """Return the size that this session would like the frames of its group to have."""
-        if not drafts or self._length is not None:
-            return 1 + drafts
-        if not self._chain_rows:
-            return self._estimates.frame_size.usual
-        # Chains of one size show nothing about longer ones.
-        return 1 + (view.head.rounds if view.head else self.planner.blocking).lookahead
-
-    @property
-    def _chain_rows(self) -> int:
-        """The rows of the chain that every session of the group should send, or 0 if any tree will do."""
-        sharing, grouped, is_free = self._estimates.sharing, self.planner.grouped, self._length is None
-        is_wanted = (sharing.wants_chains or self._estimates.costs.prefers_chains) and grouped.groups and is_free
-        return min(sharing.usual_rows, self._max_rows, len(grouped.curve)) if is_wanted else 0
-
     def steady_rows(self, view: View) -> int:
         """Return the rows that a hybrid's rounds should keep on GPUs, or 0. A chain has no siblings to fill a frame with."""
         costs = self._estimates.costs
@@ -262,3 +230,39 @@ class BlockingPolicy(Lookahead):
 
     def drafter_note(self) -> str:
         return self.planner.drafter_note()
+
+    # -- groups: sessions that share their passes --------------------------------------------------------------------
+
+    def _wanted_rows(self, view: View, drafts: int) -> int:
+        """Return the size that this session would like the frames of its group to have."""
+        if not drafts or self._length is not None:
+            return 1 + drafts
+        if not self._chain_rows:
+            return self._estimates.frame_size.usual
+        # Chains of one size show nothing about longer ones.
+        return 1 + (view.head.rounds if view.head else self.planner.blocking).lookahead
+
+    @property
+    def _chain_rows(self) -> int:
+        """The rows of the chain that every session of the group should send, or 0 if any tree will do."""
+        sharing, grouped, is_free = self._estimates.sharing, self.planner.grouped, self._length is None
+        is_wanted = (sharing.wants_chains or self._estimates.costs.prefers_chains) and grouped.groups and is_free
+        return min(sharing.usual_rows, self._max_rows, len(grouped.curve)) if is_wanted else 0
+
+    # -- late inputs: a frame that is sent ahead of its tokens (`send_ahead.py`) -------------------------------------
+
+    def _next_drafts(self, view: View, *, has_drafts: bool) -> int | None:
+        """Return the drafts of a next frame whose inputs come late, or None if the client's own drafts are likely to win."""
+        if self.planner.grouped.groups:
+            return None
+        if self._length is not None:  # It takes effect only if a head drafts.
+            has_other_source = view.asks or (view.builder is not None and view.builder.is_copying())
+            return None if has_other_source else self._length
+        if view.head is None:
+            may_draft = has_drafts or self.planner.blocking.lookahead or self.planner.in_flight.is_drafting
+            return None if may_draft else 0
+        chain = view.head.rounds
+        is_tree_faster = not self._estimates.costs.prefers_chains and self._estimates.frame_size.rate * chain.token_seconds > 1
+        if is_tree_faster:
+            return None
+        return min(chain.lookahead, self._max_rows - 1) or None

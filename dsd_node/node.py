@@ -14,50 +14,35 @@ from functools import partial
 import grpc.aio
 
 from dsd_core.cli.stop_signals import DRAIN_SECONDS, stop_signal, was_interrupted
-from dsd_core.errors import DsdError, ErrorText, InvalidSpan, NoPeers, OutOfCapacity
-from dsd_core.membership.orders import OrderedModel
+from dsd_core.errors import DsdError, ErrorText, OutOfCapacity
 from dsd_core.membership.record import PeerRecord, Role
-from dsd_core.model_settings import split_name
 from dsd_core.network.banned_peers import BannedPeers
 from dsd_core.network.channels import SERVER_OPTIONS
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure, Transport
-from dsd_core.planning.needs import SwarmModel, wanted_model
+from dsd_core.planning.needs import wanted_model
 from dsd_core.system.tasks import first_of, in_background
 from dsd_core.system.wake_lock import stay_awake_while
-from dsd_core.waiting import Reason
-from dsd_core.wire.hidden import DType
 from dsd_core.wire.v1 import prefixes_pb2_grpc
 from dsd_engine.llama_cpp.ipc.process import SPIN_ALONE, SPIN_SHARED, SPIN_VARIABLE
 from dsd_engine.llama_cpp.native.fallback import fallback_note
-from dsd_engine.llama_cpp.trials.dry_run import require_loadable
-from dsd_engine.loader.capabilities import compute_dtype, gguf_architecture
-from dsd_engine.loader.damage import Damage, OnRead, find_damage
-from dsd_engine.model.interface import Model
 from dsd_engine.model.load_attempt import LoadAbandoned
 from dsd_engine.weights.disk.sweeping import sweep_daily
-from dsd_engine.weights.hub.names import announced_name
-from dsd_engine.weights.retention.in_use import FileClaim
 from dsd_node.control import Leave
 from dsd_node.directory_lock import DirectoryLock
-from dsd_node.draft_head import AUTO, OFF, planned_for_head
+from dsd_node.draft_head import AUTO, OFF
 from dsd_node.kv_capacity import context_length
 from dsd_node.limits.quotas import Limits, Quotas
 from dsd_node.listening import bind
-from dsd_node.llama_setup.build_status import warn_about_gpu
 from dsd_node.membership.machine_report import published_name
 from dsd_node.metrics import Metrics
-from dsd_node.model_warnings import warn_about_model
-from dsd_node.node_config import NodeConfig, parse_layers
+from dsd_node.model_planner import ModelPlanner
+from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
-from dsd_node.outdated_options import require_current_options
 from dsd_node.own_drafter import supply_draft_model
 from dsd_node.pauses import Pauses, release_memory
 from dsd_node.phase import NodePhase
 from dsd_node.placement.current_model import Cause, CurrentModel, Move
-from dsd_node.placement.drafter_choice import choose_drafter, find_target, require_same_tokens
-from dsd_node.placement.second_model import with_second_model
-from dsd_node.placement.serving_plan import PeerSource, ServingPlan, plan_serving
 from dsd_node.presence import Presence
 from dsd_node.ready_message import print_ready
 from dsd_node.relay.dropped_relays import watch_dropped_relays
@@ -68,19 +53,17 @@ from dsd_node.rpc.late_services import DRAFT_SERVICE, HEALTH_SERVICE, STAGE_SERV
 from dsd_node.rpc.prefixes import PrefixService
 from dsd_node.rpc.stage import StageService
 from dsd_node.second_node import end_second_node, offer_memory
-from dsd_node.serving_history import open_last_served, read_pin, write_pin, write_placed_span
-from dsd_node.shortage import ShortageWatch, plan_after_shortage
+from dsd_node.serving_history import open_last_served, write_pin, write_placed_span
+from dsd_node.shortage import plan_after_shortage
 from dsd_node.span_loader import Load, SpanLoader
 from dsd_node.span_services import Loaded, SpanServices
+from dsd_node.span_watch import SpanWatch
 from dsd_node.stage.calibration import recalibrate_when_idle
 from dsd_node.stage.known_chats import KnownChats
 from dsd_node.stage.pass_costs import PassCosts
-from dsd_node.stage.scheduler import Scheduler
 from dsd_node.swarm_presence import SwarmPresence
 from dsd_node.unloaded_stage import UnloadedStage
 from dsd_node.upgraded_context import announce_price_of_head, contexts_of_other_stages
-
-__all__ = ["Load", "Loaded", "Node"]
 
 log = logging.getLogger(__name__)
 
@@ -92,10 +75,6 @@ MOVE_DRAIN_SECONDS = 3.0
 """The drain for a move in a small swarm. Its sessions usually have nowhere to go, and new requests are waiting."""
 SWITCH_DRAIN_SECONDS = 600.0
 """The drain for a change of model or settings. Running requests can go nowhere else, so they get the time to finish."""
-STRANDED_IDLE_SECONDS = 20.0
-"""How long a volunteer that cannot follow its host keeps the old layers in memory. Few clients ask for them any more."""
-WAKE_HOLD_SECONDS = 600.0
-"""How long a woken node waits for the request that woke it, which waits as long for the other stages to load."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +174,7 @@ class Node:
     async def _serve_until_paused(self, load: Load) -> None:
         """Choose layers and serve them, and with automatic placement reload whenever the swarm needs others."""
         config = self._config
+        planner = ModelPlanner(config, self._presence, self._status, is_private=self._quotas.is_private)
         async with AsyncExitStack() as cleanup:
             await cleanup.enter_async_context(in_background(self._pauses.watch()))
             await cleanup.enter_async_context(in_background(self._sweep()))
@@ -204,7 +184,7 @@ class Node:
                 async with self._pauses.abandoning():
                     await self._presence.require_reachable()  # An unreachable node should neither claim nor download layers.
                     await end_second_node(config, self._status)  # It may have outlived an earlier process.
-                    plan, layers = await self._status.retry(self._choose)
+                    plan, layers = await self._status.retry(planner.choose)
             except LoadAbandoned:
                 return
             self._current = CurrentModel(plan, layers, config)
@@ -213,13 +193,14 @@ class Node:
             cleanup.callback(self._loader.close)
             if sharing := self._presence.sharing:
                 sharing.drafter.last_served = record
+            replan = partial(planner.replan, self._current)
             self._requests = OwnerRequests(
-                self._transport.peer_id, self._current, self._presence, self._loader, self._replan, self._status
+                self._transport.peer_id, self._current, self._presence, self._loader, replan, self._status
             )
-            await self._presence.follow(self._current, self._loader, self._plan_switch, cleanup)
+            await self._presence.follow(self._current, self._loader, partial(planner.plan_switch, self._current), cleanup)
             await cleanup.enter_async_context(in_background(stay_awake_while(self._has_work)))
             with suppress(LoadAbandoned):
-                await self._serve_spans()
+                await self._serve_spans(planner)
         self._config, self._earlier, self._unloaded = self._current.config, None, None
         if self._current.has_switched:  # These were given for the first model.
             self._config = replace(self._config, draft_head=OFF if head == OFF else AUTO, recommend_drafter=None)
@@ -258,69 +239,9 @@ class Node:
             log.info("listening on all addresses of this machine, port %d; --listen restricts this", port)
         await self._presence.join(port, cleanup)
 
-    # -- plan ----------------------------------------------------------------------------------------------------------
-
-    async def _choose(self) -> tuple[ServingPlan, range]:
-        """Return the model and layers to serve: as configured, or else as the swarm needs them."""
-        config = self._config
-        model, records = await self._presence.choose_model()
-        if config.role is Role.TARGET:
-            try:
-                return await self._claim(model, records)
-            except DsdError as error:
-                if not self._presence.stays_behind(model, error):
-                    raise
-            return await self._choose()
-        plan = await asyncio.to_thread(self._drafter_plan, records)
-        if config.layers is not None and parse_layers(config.layers) != plan.all_layers:
-            raise InvalidSpan(f"a drafter holds a whole model, and {config.layers} is a part of one", "leave --layers out")
-        self._presence.claim_drafter(plan)
-        return plan, plan.all_layers
-
-    async def _claim(self, model: str | OrderedModel | None, records: list[PeerRecord]) -> tuple[ServingPlan, range]:
-        plan = await asyncio.to_thread(self._first_plan, model, records)
-        if self._presence.has_served_before:
-            await asyncio.to_thread(require_current_options, self._config, plan, has_loaded=self._status.has_loaded)
-        return await self._presence.claim_layers(plan, records)
-
-    def _first_plan(self, model: str | OrderedModel | None, records: list[PeerRecord]) -> ServingPlan:
-        """Plan the model that the node starts with, and pin its revision. Runs in a thread."""
-        config = self._config.for_planning(is_private=self._quotas.is_private)
-        plan = with_second_model(_plan(config, model, records, self._presence.sharing))
-        write_pin(config.data_dir, plan.source.name, plan.source.revision)
-        self._presence.offer_weights(plan)
-        warn_about_gpu(config.device, plan.runtime.device, is_gguf=gguf_architecture(plan.source) is not None)
-        return plan
-
-    def _drafter_plan(self, records: list[PeerRecord]) -> ServingPlan:
-        """Plan the named draft model, or else one for the swarm's model. Runs in a thread."""
-        named = self._config.model
-        target = find_target(records, self._presence.sharing, is_required=not named)
-        if not (target or named) and self._presence.has_seeds:
-            raise NoPeers("no node of the swarm serves a model to draft for", "start one", "name a draft model with --model")
-        plan = self._first_plan(named or choose_drafter(target, records), [])
-        if target and named:
-            require_same_tokens(plan.source, target)
-        self._status.drafts_for = target.shape if target else None
-        return plan
-
-    def _plan_switch(self, model: str | OrderedModel) -> ServingPlan:
-        """Plan another model for the memory that the present one will free. Runs in a thread."""
-        config = self._current.config.for_planning(is_private=self._quotas.is_private)
-        plan = _plan(config, model, (), self._presence.sharing)
-        return with_second_model(plan.with_memory_of(self._current.measured))
-
-    def _replan(self, config: NodeConfig) -> ServingPlan:
-        """Plan the current model with other settings. Runs in a thread."""
-        old = self._current.plan
-        config = replace(config.for_planning(is_private=self._quotas.is_private), dtype=compute_dtype(old.runtime).value)
-        plan = _plan(config, old.source.name, (), _SameModel(old.source), old.runtime.dtype)
-        plan = with_second_model(plan.with_memory_of(self._current.measured))
-        return replace(plan, speed=old.speed, banned=old.banned, is_public=old.is_public)
-
     # -- serve ---------------------------------------------------------------------------------------------------------
 
-    async def _serve_spans(self) -> None:
+    async def _serve_spans(self, planner: ModelPlanner) -> None:
         """Load and serve the current span, and after each move the next, until the node stops or pauses."""
         while not self._status.phase.has_left:
             await self._load_and_serve()
@@ -331,13 +252,14 @@ class Node:
             if self._unloaded:
                 await self._rest(self._unloaded)
             elif self._earlier and self._earlier.cause is Cause.MEMORY:
-                await self._plan_for_free_memory()
+                await self._plan_for_free_memory(planner)
 
-    async def _plan_for_free_memory(self) -> None:
+    async def _plan_for_free_memory(self, planner: ModelPlanner) -> None:
         """Plan again after a shortage. Only now, without the span, can the free memory be measured."""
         current = self._current
         await end_second_node(current.config, self._status)
-        current.measured = await asyncio.to_thread(plan_after_shortage, current.plan, partial(self._replan, current.config))
+        replan = partial(planner.replan, current, current.config)
+        current.measured = await asyncio.to_thread(plan_after_shortage, current.plan, replan)
         self._presence.begin(current, replace(current.as_move(Cause.MEMORY), plan=current.measured))
 
     async def _load_and_serve(self) -> None:
@@ -428,9 +350,8 @@ class Node:
             ]
             watching = [tasks.create_task(job) for job in jobs]
             stop = stop_signal()
-            idle = self._until_idle(loaded, was_woken=self._status.phase is NodePhase.WAKING)
-            faults = self._until_failed(scheduler), self._until_damaged(loaded)
-            endings = idle, *faults, self._until_memory_returns(loaded, cause)
+            watch = SpanWatch(loaded, self._current, self._presence, self._status, self._config.round_seconds)
+            endings = watch.endings(cause, was_woken=self._status.phase is NodePhase.WAKING)
             change = await first_of(self._stay(NodePhase.SERVING, scheduler.costs, stop), *endings)
             if isinstance(change, DsdError):  # Peers take over afterwards: meanwhile this node could only refuse requests.
                 self._status.phase = NodePhase.LEAVING
@@ -461,27 +382,6 @@ class Node:
             records, kv_budget = self._presence.records(), self._quotas.total_bytes
             await supply_draft_model(loaded, lambda: sharing.drafter.fetched, records, kv_budget, config.memory)
 
-    async def _until_failed(self, scheduler: Scheduler) -> DsdError:
-        """Wait until the GPU has disappeared, or has failed under PyTorch, which can use it again only in a new process."""
-        if scheduler.device == "cpu" or not hasattr(scheduler.span, "failure"):
-            await asyncio.Event().wait()
-        while not (failure := getattr(scheduler.span, "failure", None)):  # noqa: ASYNC110 - the compute thread sets it
-            await asyncio.sleep(self._config.round_seconds)
-        return DsdError(f"{failure.cause}, so this node has left the swarm", f"{failure.remedy}, then start it again")
-
-    async def _until_damaged(self, loaded: Loaded) -> Move | DsdError:
-        """Wait until a check after a failed audit finds damaged weights. Return their repair, or why the node leaves."""
-        sharing, spans = self._presence.sharing, FileClaim.of(loaded.scheduler.span).spans
-
-        def find(on_read: OnRead) -> Damage | None:
-            return find_damage(loaded.plan.source, spans, sharing.offered_ranges() if sharing else {}, on_read)
-
-        damage = await self._presence.weight_check.until_damaged(find)
-        if not damage.is_repairable:
-            return damage.error
-        log.warning("%s; this node repairs it, and loads it again", damage.error.cause)
-        return self._current.as_move(Cause.DAMAGE)
-
     def _go_on(self, phase: NodePhase, stop: asyncio.Event) -> None:
         """Enter `phase`, unless the node has been stopped or paused."""
         if stop.is_set() or self._is_stopping:
@@ -489,30 +389,6 @@ class Node:
         else:
             self._status.phase = NodePhase.PAUSED if self._status.pause else phase
             stop.set()  # A stop signal while the next span loads should end the process immediately.
-
-    async def _until_idle(self, loaded: Loaded, *, was_woken: bool) -> Move:
-        """Wait until no request has run or waited for as long as --idle-unload says.
-
-        A woken node first waits for a frame, whatever its client says meanwhile. Or stages could wake each other in turn.
-        """
-        clock, service = asyncio.get_running_loop().time, loaded.service
-        busy_at, admitted = clock(), service.sessions.admitted
-        held_until = busy_at + WAKE_HOLD_SECONDS if was_woken else busy_at
-        while True:
-            await asyncio.sleep(self._config.round_seconds)
-            is_stranded = self._status.problem == Reason.CANNOT_FOLLOW
-            limit = STRANDED_IDLE_SECONDS if is_stranded else self._current.config.idle_unload_seconds
-            if service.sessions.admitted != admitted or service.has_waiting_request or not service.sessions.is_idle():
-                busy_at, admitted = clock(), service.sessions.admitted
-            elif (
-                limit is not None and clock() - busy_at >= limit and (loaded.scheduler.frames_submitted or clock() > held_until)
-            ):
-                return self._current.as_move(Cause.IDLE)
-
-    async def _until_memory_returns(self, loaded: Loaded, cause: Cause) -> Move:
-        watch = ShortageWatch(loaded, self._status, self._config.round_seconds, may_move=self._presence.mover is not None)
-        await watch.until_memory_returns(follows_shortage=cause is Cause.MEMORY)
-        return self._current.as_move(Cause.MEMORY)
 
     async def _rest(self, unloaded: _Unloaded) -> None:
         """Keep this node's place without a span, until a request or a move needs one."""
@@ -589,46 +465,8 @@ class Node:
         await self._presence.leave()
 
 
-class _SameModel:
-    """A `PeerSource` that finds the model which is open already. Its name may mean newer weights by now."""
-
-    def __init__(self, source: Model) -> None:
-        self._source = source
-
-    def find(self, name: str | None, records: Sequence[PeerRecord], last_commit: str = "") -> Model:
-        return self._source
-
-    def find_served(self, wanted: SwarmModel, root: str = "") -> Model:
-        return self._source
-
-
 def _drain_seconds(cause: Cause) -> float:
     return {Cause.SPLIT: MOVE_DRAIN_SECONDS, Cause.DEMAND: DRAIN_SECONDS, Cause.DAMAGE: 0.0}.get(cause, SWITCH_DRAIN_SECONDS)
-
-
-def _plan(
-    config: NodeConfig,
-    model: str | OrderedModel | None,
-    records: Sequence[PeerRecord],
-    peers: PeerSource | None,
-    states: DType | None = None,
-) -> ServingPlan:
-    """Find the model at the ordered, the swarm's or the pinned revision, and plan it. Runs in a thread."""
-    pin, sizing = "", config.sizing
-    if isinstance(model, str):
-        name, settings = split_name(model)
-        model, pin = f"{announced_name(name)}{settings}", read_pin(config.data_dir, announced_name(name))
-    if config.deterministic:  # which implies --swa-full
-        sizing = replace(sizing, options=replace(sizing.options, swa_full=True))
-    if config.data_dir and config.json and config.wait:  # Only then does a gateway learn of its drafter from this node.
-        sizing = replace(sizing, options=replace(sizing.options, drafter_loan=config.data_dir.absolute() / "drafter"))
-    plan = plan_serving(model, config.device, config.dtype, config.memory, records, pin, sizing, peers, states)
-    require_loadable(plan.source, sizing.options)
-    if config.role is Role.TARGET:
-        warn_about_model(plan.source, config)
-        plan = planned_for_head(plan, config.draft_head)
-    is_deterministic = config.deterministic and config.role is Role.TARGET
-    return replace(plan, runtime=plan.runtime.deterministic()) if is_deterministic else plan
 
 
 async def _after(event: asyncio.Event, seconds: float) -> None:

@@ -9,7 +9,8 @@ from dsd_core.local_state.home_files import HomeFiles
 from dsd_core.system import data_dirs
 from dsd_node.directory_lock import DirectoryLock
 from dsd_node.second_node import directory_beside
-from dsd_node.stage.disk.store import DIRECTORY, delete_if_plain, expire_prefixes
+from dsd_node.stage.disk.directory import DIRECTORY, delete_if_plain
+from dsd_node.stage.disk.store import expire_prefixes
 
 EXPIRY_INTERVAL_SECONDS = 3600.0
 

@@ -109,7 +109,7 @@ class SwarmPresence(Presence):
         self._banned = banned
         self._metrics = metrics
         self._membership = membership = SwarmMembership(transport, seeds, config.data_dir, config.round_seconds)
-        membership.gossiper.on_exchanged = metrics.on_gossip
+        membership.gossiper.calls.on_exchanged = metrics.on_gossip
         self._choice = LayerChoice(transport.peer_id, membership.gossiper, config.round_seconds)
         status.records, status.departed = self.records, lambda: membership.gossiper.departed
         self._report = MachineReport(config, status, membership.gossiper, is_private=seeds.anchor is not None, metrics=metrics)

@@ -12,6 +12,7 @@ from dsd_core.membership.record import PeerRecord
 from dsd_core.network.access.signed_record import sign
 from dsd_core.wire.records import signed_from_wire, signed_to_wire
 from dsd_node.membership.gossip import Gossiper
+from dsd_node.membership.gossip_calls import GossipCalls
 from testbed.simulation.machine import Computer
 from testbed.simulation.world import World, simulate
 
@@ -43,7 +44,7 @@ async def _measure(world: World, members: dict[Machine, PeerRecord]) -> float:
         gossipers[0]._handle(ExchangeSucceeded(records[0].signed.record.peer, Gossip(records=records)))
 
     world.patches.setattr(Gossiper, "run", run)
-    world.patches.setattr(Gossiper, "_call", no_news)
+    world.patches.setattr(GossipCalls, "exchange", no_news)
     node = world.add("node", Computer(12 << 30, 0.002, gpu="RTX 4070"))
     node.start(MODEL, private=False)
     await world.until(lambda: node.served)

@@ -28,13 +28,14 @@ from dsd_node.listening import wait_for_addresses
 from dsd_node.membership.own_admission import while_admitted
 from dsd_node.membership.swarm_membership import find_seeds
 from dsd_node.metrics import Metrics
-from dsd_node.node import Load, Node
+from dsd_node.node import Node
 from dsd_node.node_config import NodeConfig
 from dsd_node.node_status import NodeStatus
 from dsd_node.outdated_options import OutdatedOptions
 from dsd_node.placement.serving_plan import ServingPlan
 from dsd_node.prefix_expiry import expire_hourly
 from dsd_node.saved_totals import keep_totals
+from dsd_node.span_loader import Load
 from dsd_node.switching.hosting import TERMS, follows_host, keep_consent, with_own_host
 
 log = logging.getLogger(__name__)

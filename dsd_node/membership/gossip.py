@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from dsd_core.address import Address
-from dsd_core.errors import Code, DsdError, PeerLost, Refused, TimedOut
+from dsd_core.errors import DsdError, TimedOut
 from dsd_core.membership.departures import MAX_DEPARTURES, Departure
 from dsd_core.membership.events import (
     Action,
@@ -35,45 +35,33 @@ from dsd_core.membership.events import (
     Sender,
     Tick,
 )
-from dsd_core.membership.ids import Handle, PeerId, handle_of, public_bytes_of
+from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.membership import Membership, MembershipConfig
 from dsd_core.membership.orders import SwitchInfo
 from dsd_core.membership.record import Holding, MachineInfo, PeerRecord, SharingInfo, SignedRecord, State
 from dsd_core.membership.releases import describe_member
 from dsd_core.membership.renewals import is_worth_publishing
-from dsd_core.network.access.control import AWAITS_MEMBERS
-from dsd_core.network.access.exchange import exchange_revocations
 from dsd_core.network.access.signed_record import require_signature, sign
-from dsd_core.network.links.paths import paths_of
-from dsd_core.network.rpc.shared_channels import SharedChannel, SharedChannels
 from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
 from dsd_core.network.transport import Secure
-from dsd_core.planning.routes.round_trips import RoundTrips
 from dsd_core.release import PROTOCOL_VERSION, RELEASE
 from dsd_core.system.tasks import TaskSet, cancel_all
-from dsd_core.wire.gossip import request_to_wire, response_from_wire
 from dsd_core.wire.records import MAX_ROUND_TRIPS, signed_from_wire
 from dsd_core.wire.v1 import peer_pb2
 from dsd_node.membership.endpoints import Endpoints
+from dsd_node.membership.gossip_calls import GossipCalls
 from dsd_node.membership.list_version import ListVersion
 from dsd_node.membership.own_links import OwnLinks
 from dsd_node.membership.own_record import OwnRecord
-from dsd_node.membership.reached_addresses import ReachedAddresses
 
 log = logging.getLogger(__name__)
 
 MAX_TASKS = 64
 """The maximum number of concurrent gossip calls. Only unresponsive peers fill it, and later rounds make up for skipped
 calls."""
-CALL_ROUNDS = 3.0
-"""The timeout of a gossip RPC, in gossip rounds."""
-MIN_CALL_SECONDS = 2.0
-"""The least timeout. A calm node first has to connect, and shorter rounds do not shorten a handshake."""
 REVIEW_ROUNDS = 4
 """The interval at which changed measurements are published. A larger swarm takes one round for each member."""
-QUIET_REFUSALS = 3
-"""The refusals of a restored founder that are not logged. It admits a member as soon as that has sent its revocations."""
 
 
 class Gossiper:
@@ -89,12 +77,8 @@ class Gossiper:
         self._order = b""
         self._switch: SwitchInfo | None = None
         self._sequence = 0
-        self._channels = SharedChannels(transport.for_gossip(), punches=False)
-        self._to_successor = SharedChannels(transport.for_successor(), punches=False)
         self._reviewed_at = 0.0
         self.list_version = ListVersion()
-        self._round_trips = RoundTrips[Handle]()
-        self._reached = ReachedAddresses()
         self.links = OwnLinks(transport.links)
         self.membership_proof = transport.membership_proof
         self.access = transport.access
@@ -103,15 +87,13 @@ class Gossiper:
         self._enforced_sequence = self.access.revocations.sequence
         self._tasks = TaskSet()
         self._is_closed = False
-        self._founders_refusals = 0
+        self.calls = GossipCalls(transport, self._membership, self.links, self._start, self.expel_revoked)
         self.activations: Callable[[], str | None] = lambda: None
         """Returns the activation format that every record of this node names."""
         self.sharing: Callable[[Holding], SharingInfo] = lambda _: SharingInfo()
         """Returns what this node shares of a model. The record is published again within a round of a change."""
         self.on_key_conflict: Callable[[str, Address], None] = lambda message, _: log.error("%s", message)
         """Gets a message and the address whenever another node has published a record under this node's key."""
-        self.on_exchanged: Callable[[int], None] = lambda nbytes: None
-        """Gets the bytes of each exchange that this node has started. Its server counts the others."""
         self.has_met = asyncio.Event()
         """The event that is set after the first successful gossip exchange that this node started."""
 
@@ -138,7 +120,7 @@ class Gossiper:
     @property
     def round_trips(self) -> Mapping[Handle, float]:
         """The round-trip time to each peer that this node has called, in seconds."""
-        return self._round_trips.seconds()
+        return self.calls.round_trips.seconds()
 
     @property
     def has_arrivals(self) -> bool:
@@ -152,7 +134,7 @@ class Gossiper:
 
     def addresses_of(self, record: PeerRecord) -> tuple[Address, ...]:
         """Return the addresses in a member's record, followed by the one that reaches it if the record lacks that."""
-        return self._reached.of(record.peer, record.addresses)
+        return self.calls.reached.of(record.peer, record.addresses)
 
     def announce(self, own_record: Callable[[], OwnRecord]) -> None:
         """Publish this node's record now unless it can wait, and call `own_record` again for each later record."""
@@ -204,12 +186,10 @@ class Gossiper:
             while True:
                 self.expel_revoked()
                 successor = self._membership.successor
-                self._handle(Tick(is_connected=successor is not None and self._to_successor.reaches(successor.peer)))
+                self._handle(Tick(is_connected=successor is not None and self.calls.reaches(successor.peer)))
                 if await self.links.refresh() or self._is_outdated():
                     self._republish()
-                await self._to_successor.disconnect_idle(self._call_seconds, but=successor.peer if successor else None)
-                if self.is_calm:
-                    await self._channels.disconnect_idle(self._call_seconds)
+                await self.calls.disconnect_idle(but=successor.peer if successor else None)
                 await asyncio.sleep(self._config.round_seconds)
         finally:
             await self._close()
@@ -229,7 +209,7 @@ class Gossiper:
         if member is None:
             return False
         try:
-            await self._call(peer, member.record.addresses, Gossip())
+            await self.calls.exchange(peer, member.record.addresses, Gossip())
         except DsdError:
             return False
         return True
@@ -257,18 +237,8 @@ class Gossiper:
             if record.peer != self._transport.peer_id and not self.access.admits_node(record):
                 self.expelled.add(record.peer)
                 self._handle(Expelled(record.peer))
-                self._start(self._tell_expelled(record))
+                self._start(self.calls.tell_expelled(record))
         self._handle(RevocationsChanged())
-
-    async def _tell_expelled(self, record: PeerRecord) -> None:
-        """Send the revocations to a former member. While it is calm, it makes no call whose refusal would tell it."""
-        channels = SharedChannels(self._transport.for_gossip(), punches=False)
-        paths = paths_of(self.addresses_of(record), record.relays)
-        try:
-            with suppress(DsdError):
-                await self._exchange_revocations(await channels.shortest(paths, record.peer, self._call_seconds))
-        finally:
-            await channels.close()
 
     # -- actions of the state machine ----------------------------------------------------------------------------------
 
@@ -291,7 +261,7 @@ class Gossiper:
                 self.expelled.discard(peer)
             case Lost(peer, is_dead):
                 log.info("%s %s", peer, "does not answer, and is out of the swarm" if is_dead else "is out of the swarm")
-                self._start(self._disconnect(peer))
+                self._start(self.calls.disconnect(peer))
             case KeyConflict(addresses):
                 message = f"a node at {addresses[0]} uses this node's key; give each a --data-dir of its own"
                 self.on_key_conflict(message, addresses[0])
@@ -306,14 +276,14 @@ class Gossiper:
         self._tasks.start(work)
 
     async def _exchange(self, exchange: Exchange) -> None:
-        tried = {*exchange.addresses, *self._advertised(exchange.peer)}
+        tried = {*exchange.addresses, *self.calls.advertised(exchange.peer)}
         try:
-            gossip = await self._verified(await self._call(exchange.peer, exchange.addresses, exchange.gossip))
+            gossip = await self._verified(await self.calls.exchange(exchange.peer, exchange.addresses, exchange.gossip))
         except DsdError as error:
             log.debug("no gossip with %s: %s", exchange.peer, error)
             # A call to a peer's former addresses times out seconds after its new record has arrived, and proves nothing.
-            if tried.issuperset(self._advertised(exchange.peer)):
-                is_overloaded = isinstance(error, TimedOut) and self._pool(exchange.peer).reaches(exchange.peer)
+            if tried.issuperset(self.calls.advertised(exchange.peer)):
+                is_overloaded = isinstance(error, TimedOut) and self.calls.reaches(exchange.peer)
                 self._handle(ExchangeFailed(exchange.peer, is_overloaded))
         else:
             self._handle(ExchangeSucceeded(exchange.peer, gossip))
@@ -325,29 +295,17 @@ class Gossiper:
     async def _learn_departures(self, exchange: Exchange) -> None:
         """Ask a member who has left before this node started. Its machine's gateway has to wait for them too."""
         with suppress(DsdError):
-            shared = await self._channel(exchange.peer, exchange.addresses, self._call_seconds)
+            shared = await self.calls.channel(exchange.peer, exchange.addresses, self.calls.seconds)
             with shared as channel, errors_of(f"the peer at {shared.address}"):
-                listed = await peer_stub(channel).ListPeers(peer_pb2.ListPeersRequest(limit=1), timeout=self._call_seconds)
+                listed = await peer_stub(channel).ListPeers(peer_pb2.ListPeersRequest(limit=1), timeout=self.calls.seconds)
             departed = listed.departed[:MAX_DEPARTURES]
             last = [ForwardedRecord(signed_from_wire(each), each.age_millis / 1000) for each in departed]
             await asyncio.to_thread(self._check_signatures, [each.signed for each in last])
             self._handle(DeparturesListed(tuple(each for each in last if self.access.admits_node(each.signed.record))))
 
     async def _probe_through(self, helpers: tuple[PeerId, ...], peer: PeerId) -> None:
-        answers = await asyncio.gather(*(self._probe(helper, peer) for helper in helpers))
+        answers = await asyncio.gather(*(self.calls.probe(helper, peer) for helper in helpers))
         self._handle(ProbeFinished(peer, any(answers)))
-
-    async def _probe(self, helper: PeerId, peer: PeerId) -> bool:
-        member = self._membership.table.get(handle_of(helper))
-        if member is None:
-            return False
-        address, request = member.record.addresses[0], peer_pb2.ProbeRequest(peer=public_bytes_of(peer))
-        try:
-            shared = await self._channel(helper, member.record.addresses, self._call_seconds)
-            with shared as channel, errors_of(f"the peer at {address}"):
-                return (await peer_stub(channel).Probe(request, timeout=2 * self._call_seconds)).alive
-        except DsdError:
-            return False
 
     def _republish(self) -> None:
         if self._own_record is not None:
@@ -365,7 +323,7 @@ class Gossiper:
 
     def _record(self, own: OwnRecord, ttl_seconds: int) -> PeerRecord:
         endpoints = self._endpoints or own
-        nearest = sorted(self._round_trips.seconds().items(), key=lambda measured: measured[1])
+        nearest = sorted(self.round_trips.items(), key=lambda measured: measured[1])
         return PeerRecord(
             peer=self._transport.peer_id,
             swarm=self._config.swarm,
@@ -393,78 +351,7 @@ class Gossiper:
             release=RELEASE,
         )
 
-    # -- calls ---------------------------------------------------------------------------------------------------------
-
-    @property
-    def _call_seconds(self) -> float:
-        return max(CALL_ROUNDS * self._config.round_seconds, MIN_CALL_SECONDS)
-
-    def _advertised(self, peer: PeerId) -> tuple[Address, ...]:
-        member = self._membership.table.get(handle_of(peer))
-        return member.record.addresses if member else ()
-
-    def _relays_of(self, handle: Handle) -> tuple[Address, ...]:
-        member = self._membership.table.get(handle)
-        return member.record.relays if member else ()
-
-    def _pool(self, peer: PeerId) -> SharedChannels:
-        successor = self._membership.successor
-        return self._to_successor if successor and successor.peer == peer else self._channels
-
-    async def _channel(self, peer: PeerId, addresses: tuple[Address, ...], seconds: float) -> SharedChannel:
-        paths = paths_of((*addresses, *self._reached.of(peer, self._advertised(peer))), self._relays_of(handle_of(peer)))
-        return await self._pool(peer).shortest(paths, peer, seconds)
-
-    async def _call(self, peer: PeerId, addresses: tuple[Address, ...], gossip: Gossip) -> Gossip:
-        """Exchange gossip over the shortest path, and measure its round-trip time. Raises DsdError."""
-        deadline = _now() + self._call_seconds
-        shared = await self._channel(peer, addresses, self._call_seconds)
-        if self.access.roll_call.is_waiting:
-            await self._exchange_revocations(shared, peer)
-        if self.access.roll_call.is_waiting:  # The answer's records might be those of revoked nodes.
-            raise Refused(AWAITS_MEMBERS)
-        if shared.address not in await self._transport.links.preferred(peer):
-            return await self._call_on(shared, peer, gossip, self._call_seconds)
-        # A pulled cable must not make its peer a suspect, and a second attempt must not delay the suspicion of a dead peer.
-        try:
-            return await self._call_on(shared, peer, gossip, self._call_seconds / 2)
-        except (PeerLost, TimedOut):
-            self._transport.links.doubt(peer, shared.address)
-            await self._pool(peer).hang_up(peer, (shared.address,))
-        shared = await self._channel(peer, addresses, max(0.0, deadline - _now()))
-        return await self._call_on(shared, peer, gossip, max(0.0, deadline - _now()))
-
-    async def _call_on(self, shared: SharedChannel, peer: PeerId, gossip: Gossip, seconds: float) -> Gossip:
-        request = request_to_wire(gossip)
-        try:
-            with shared as channel, errors_of(f"the peer at {shared.address}"):
-                asked_at = _now()
-                answer = await peer_stub(channel).Exchange(request, timeout=seconds)
-        except Refused as refusal:
-            if self.access.anchor and not refusal.is_impostor:  # This node may be the revoked one.
-                self._start(self._exchange_revocations(shared))
-            if refusal.code == Code.RESTORED_FOUNDER:
-                self._founders_refusals += 1
-                log.log(logging.WARNING if self._founders_refusals == QUIET_REFUSALS + 1 else logging.DEBUG, AWAITS_MEMBERS)
-            raise
-        self._round_trips.add(handle_of(peer), _now() - asked_at)
-        self.on_exchanged(request.ByteSize() + answer.ByteSize())
-        self.access.hear_of_host(peer, answer.host)
-        is_comparable = self.access.anchor is not None and answer.HasField("revocations_sequence")
-        if is_comparable and answer.revocations_sequence != self.access.revocations.sequence:
-            self._start(self._exchange_revocations(shared))
-        self.links.note_call(handle_of(peer), shared.address)
-        # A cable's address belongs into join tokens and dial-backs only if there is no other way.
-        links = self._transport.links.shared(peer)
-        if shared.address not in links or links.keys().isdisjoint(self._advertised(peer)):
-            self._reached.add(peer, shared.address, self._advertised(peer))
-        return response_from_wire(answer)
-
-    async def _exchange_revocations(self, shared: SharedChannel, peer: PeerId | None = None) -> None:
-        with suppress(DsdError), shared as channel:  # A later round tries again.
-            await exchange_revocations(channel, self.access, peer=peer)
-            self.access.is_list_confirmed = True
-        self.expel_revoked()
+    # -- checks --------------------------------------------------------------------------------------------------------
 
     async def _verified(self, gossip: Gossip) -> Gossip:
         """Return `gossip` with only its new, valid records. Raises ProtocolError for a bad signature.
@@ -492,18 +379,11 @@ class Gossiper:
             return False
         return True
 
-    async def _disconnect(self, peer: PeerId) -> None:
-        self._round_trips.forget(handle_of(peer))
-        self.links.forget(handle_of(peer))
-        await self._channels.hang_up(peer)
-        await self._to_successor.hang_up(peer)
-
     async def _close(self) -> None:
         self._is_closed = True
         self.list_version.close()
         await cancel_all(self._tasks)
-        await self._channels.close()
-        await self._to_successor.close()
+        await self.calls.close()
 
 
 def _now() -> float:

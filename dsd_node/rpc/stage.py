@@ -256,7 +256,7 @@ class StageService(stage_pb2_grpc.StageServiceServicer):
                     yield stage_pb2.StreamVerdictsResponse(waiting=True)
         finally:
             await cancel_all([opening])
-        async for batch in opening.result().verdicts():
+        async for batch in opening.result().verdicts.read():
             yield batch
 
     async def StreamPrunes(

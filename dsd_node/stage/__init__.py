@@ -1,13 +1,13 @@
 """A pipeline stage: continuous batching, chunked prefill, KV cache allocation and prefix caching.
 
 Start at `session.py`, which receives, schedules and forwards one session's frames, and then read `scheduler.py`, which batches
-all sessions' frames into passes. `groups.py` and `batch_window.py` form micro-batches. `prefill_queue.py` takes the
-shortest prompt first, in the chunks of `chunk_sizes.py`, from each `inbox.py`.
+all sessions' frames into passes. `groups.py` and `batch_window.py` form micro-batches. `chunked_prefill.py` adds prompts from
+each `inbox.py`, the shortest first (`prefill_queue.py`), in the chunks of `chunk_sizes.py`.
 
-`kv_allocator.py` allocates the KV cache, and `prefix_cache.py` and `disk/` keep it for later turns. `swaps.py` and
-`idle_prefixes.py` do the swapping to host memory, and `replay.py` rebuilds recurrent states. `outbox.py` and `downstream.py`
-send to the next stage, and `bandwidth.py` measures that link. A stage with the whole model makes its own frames in
-`decode_ahead.py`, with the drafts of `draft_sources.py`.
+`kv_allocator.py` allocates the KV cache, and `prefix_cache.py` and `disk/` keep it until `prefix_evictor.py` needs the memory.
+`swaps.py` and `idle_prefixes.py` swap to host memory, and `replay.py` rebuilds recurrent states. `outbox.py` and
+`downstream.py` send to the next stage, `verdict_outbox.py` to the client, and `bandwidth.py` measures a link. A stage with the
+whole model makes its own frames in `decode_ahead.py`, with the drafts of `draft_sources.py`.
 
 A GPU is idle while a frame travels. So each process first does what the next pass needs, and everything else while a GPU
 computes. A stage's node schedules, and its worker process runs llama.cpp:

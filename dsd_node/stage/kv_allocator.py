@@ -34,6 +34,7 @@ from dsd_node.stage.disk.cache import DiskPrefixCache
 from dsd_node.stage.idle_prefixes import IdlePrefixes
 from dsd_node.stage.kv_waits import KvWaits
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller, PrefixCache
+from dsd_node.stage.prefix_evictor import PrefixEvictor
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.session import ServedSession
 from dsd_node.stage.swaps import swap_in, swap_out
@@ -45,8 +46,6 @@ GROWTH_TOKENS = 256
 with more, it would hold capacity that others could use."""
 MAX_COPY_ATTEMPTS = 2
 """A session whose prompt is about to be copied may close first. The second attempt finds that prompt in the prefix cache."""
-MAX_UNWRITTEN_SHARE = 0.5
-"""The share of the KV cache budget beyond which evicted prefixes do not wait in host memory for the disk, but are dropped."""
 UNUSED_SECONDS = 60.0
 """How long a GPU keeps a preallocated KV cache that holds nothing."""
 
@@ -135,8 +134,7 @@ class KvAllocator:
         self._idle = IdlePrefixes(scheduler)
         self._replaced: list[CachedPrefix] = []
         """Prefixes that a loaded one has displaced, and that are still to be freed."""
-        self._leaving: dict[asyncio.Future[object], int] = {}
-        """The evictions that are under way, each with the bytes that it will free."""
+        self._evictor = PrefixEvictor(self.kept, disk, scheduler, self.admission, quotas)
         self._interrupted: list[CachedPrefix] = []
         """Prefixes whose session was cancelled as it took them over. The backend may still take them for sessions."""
         self.caching: WeakKeyDictionary[ServedSession, int] = WeakKeyDictionary()
@@ -173,8 +171,8 @@ class KvAllocator:
         assert wanted.caller is not None, "the session uses the prefix cache"
         needed = self._scheduler.span.kv_bytes(self.disk.match(wanted.caller, wanted.prefix))
         excess = self.kept.nbytes + needed - self.admission.spare_bytes
-        await self._free(self.kept.evict(excess, wanted.owner, caller=wanted.caller))
-        await self._wait_for_evictions(needed)
+        await self._evictor.free(self.kept.evict(excess, wanted.owner, caller=wanted.caller))
+        await self._evictor.wait_for_evictions(needed)
         await self.disk.load(wanted.caller, wanted.prefix, in_memory, lambda new: self._replaced.extend(self.kept.insert(new)))
 
     def claim(self, session_id: bytes, wanted: KvRequest, open_prompts: Sequence[CachedPrefix] = ()) -> KvClaim:
@@ -221,7 +219,7 @@ class KvAllocator:
 
     async def open(self, claim: KvClaim) -> SessionKvCache:
         """Allocate the claimed KV cache, starting from its cached prefix if any. After a DsdError, cancel the claim."""
-        await self._make_room(claim.wanted, spared=claim.context)
+        await self._evictor.make_room(claim.wanted.owner, claim.wanted.caller, spared=claim.context)
         await self._take_rather_than_evict(claim)
         await self._take_rather_than_move(claim)
         await self._idle.make_way(
@@ -260,7 +258,7 @@ class KvAllocator:
             await self.disk.save_now([context])
         if context in self.kept:
             self._take_after_all(claim, context)
-        await self._make_room(wanted)
+        await self._evictor.make_room(wanted.owner, wanted.caller)
 
     def _take_after_all(self, claim: KvClaim, context: CachedPrefix) -> None:
         """Turn the claim of a copy into a takeover."""
@@ -338,7 +336,7 @@ class KvAllocator:
         if claim.wanted.is_expected:
             raise _prefix_evicted()
         claim.context, claim.cached_tokens, self.admission.opening[claim.session_id] = None, 0, 0
-        await self._make_room(claim.wanted)  # The prefix was spared for the copy, and may be why that did not fit.
+        await self._evictor.make_room(claim.wanted.owner, claim.wanted.caller)  # The spared prefix may have been in the way.
         return await self._open_empty(claim)
 
     def _copy(self, claim: KvClaim) -> SessionKvCache:
@@ -374,7 +372,7 @@ class KvAllocator:
         nodes, span = min(claim.wanted.max_tokens, needed + GROWTH_TOKENS), self._scheduler.span
         allocation = self.admission.grow(claim.session_id, nbytes := span.kv_bytes(nodes))
         await self.waits.until(lambda: allocation.held >= nbytes)
-        await self._make_room(claim.wanted)
+        await self._evictor.make_room(claim.wanted.owner, claim.wanted.caller)
 
         def grow() -> SessionKvCache:
             span.grow(kv_cache, nodes)
@@ -397,7 +395,7 @@ class KvAllocator:
             await self._scheduler.release(session.kv_cache)
         with self.waits.event() as now:
             self.admission.close(session_id, now)
-        await self._evict_to_fit(session.options.owner, caller=session.caller)
+        await self._evictor.evict_to_fit(session.options.owner, caller=session.caller)
         return kept
 
     async def drop_expired(self, now: float) -> None:
@@ -406,8 +404,8 @@ class KvAllocator:
         Others are written to the disk if they are due.
         """
         replaced, self._replaced = self._replaced, []
-        await self._free([*replaced, *self.kept.pop_expired(now)])
-        await self._evict_to_fit()
+        await self._evictor.free([*replaced, *self.kept.pop_expired(now)])
+        await self._evictor.evict_to_fit()
         if self.disk is not None:
             self.disk.save_due(now)
         with suppress(DsdError):  # The next session restarts a dead backend.
@@ -432,14 +430,14 @@ class KvAllocator:
     async def drop_all(self) -> None:
         """Empty the prefix cache in memory. The disk gets all that it may have, since nothing else needs the memory now."""
         replaced, self._replaced = self._replaced, []
-        await self._free([*replaced, *self.kept.clear()], unwritten_share=math.inf)
+        await self._evictor.free([*replaced, *self.kept.clear()], unwritten_share=math.inf)
 
     async def close(self) -> None:
         """Empty the prefix cache in memory, and wait until it is on the disk."""
         await self.drop_all()
         if self.disk is not None:
             await self.disk.close()
-            await self._release(*self._replaced, *self.kept.clear())  # what a late load has brought
+            await self._evictor.release(*self._replaced, *self.kept.clear())  # what a late load has brought
 
     def _in_use(self) -> list[CachedPrefix]:
         return [*self.kept, *(prompt for session in self._sessions if (prompt := session.prompt()))]
@@ -474,46 +472,14 @@ class KvAllocator:
             CachedPrefix(caller, text, kv_cache, since, prompt_tokens=prompt_tokens, reuse=reuse, unshared_bytes=nbytes)
         )
         extended = [old for old in dropped if old.caller == caller and text.starts_with(old.text)]
-        await self._release(*extended)
-        await self._free([old for old in dropped if old not in extended])
+        await self._evictor.release(*extended)
+        await self._evictor.free([old for old in dropped if old not in extended])
         return len(line)
 
     def _ask(self, wanted: KvRequest) -> KvAllocation:
         """Describe a new session in bytes. Raises OutOfCapacity if it could never fit."""
         kv_bytes = self._scheduler.span.kv_bytes
         return self._quotas.ask(wanted.owner, kv_bytes(wanted.reserved_tokens), kv_bytes(wanted.max_tokens))
-
-    async def _make_room(self, wanted: KvRequest, spared: CachedPrefix | None = None) -> None:
-        await self._evict_to_fit(wanted.owner, spared, wanted.caller)
-        await self._wait_for_evictions()
-        await self._evict_to_fit(wanted.owner, spared, wanted.caller)  # Those may have freed less than their size.
-
-    async def _wait_for_evictions(self, needed: int = 0) -> None:
-        """Wait while prefixes that other tasks have evicted hold the memory of the sessions, or of `needed` more bytes."""
-        while self._leaving and self.kept.nbytes + sum(self._leaving.values()) + needed > self.admission.spare_bytes:
-            await asyncio.wait(self._leaving, return_when=asyncio.FIRST_COMPLETED)
-
-    async def _evict_to_fit(
-        self, peer: PeerId | None = None, spared: CachedPrefix | None = None, caller: Caller | None = None
-    ) -> None:
-        # An evicted prefix frees less than its size if an older one shares its cells.
-        while evicted := self.kept.evict(self.kept.nbytes - self.admission.spare_bytes, peer, spared, caller):
-            await self._free(evicted)
-
-    async def _free(self, contexts: Sequence[CachedPrefix], unwritten_share: float = MAX_UNWRITTEN_SHARE) -> None:
-        """Free evicted prefixes, by way of the disk if there is one."""
-        if not contexts:
-            return
-        max_unwritten = unwritten_share * max(1, self._quotas.total_bytes)
-        work = self._release(*contexts) if self.disk is None else self.disk.save_evicted(contexts, max_unwritten)
-        freeing = asyncio.ensure_future(work)
-        self._leaving[freeing] = sum(context.kv_cache.nbytes for context in contexts)
-        freeing.add_done_callback(self._leaving.pop)
-        await asyncio.shield(freeing)
-
-    async def _release(self, *contexts: CachedPrefix) -> None:
-        if contexts:  # one job for all: the entries are untracked now, so a cancellation in between would leak them
-            await self._scheduler.release(*(context.kv_cache for context in contexts))
 
 
 def _prefix_evicted() -> PeerLost:

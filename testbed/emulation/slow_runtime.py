@@ -28,7 +28,7 @@ def emulated_devices() -> Iterator[None]:
         real = plan_serving(model, "cpu", *given)
         return replace(real, runtime=cast(Runtime, SlowRuntime(real.runtime, float(name.removeprefix(EMULATED)))))
 
-    with mock.patch("dsd_node.node.plan_serving", plan):
+    with mock.patch("dsd_node.model_planner.plan_serving", plan):
         yield
 
 

@@ -59,4 +59,4 @@ async def three_stages(target: Twin) -> AsyncIterator[InProcessSwarm]:
 @pytest.fixture
 def passes_of_whole_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fix the size of prefill passes, which otherwise follows the host's speed. A hybrid's checkpoints lie between them."""
-    monkeypatch.setattr("dsd_node.stage.scheduler.prefill_budget", lambda *_: 2 * BLOCK)
+    monkeypatch.setattr("dsd_node.stage.chunked_prefill.prefill_budget", lambda *_: 2 * BLOCK)

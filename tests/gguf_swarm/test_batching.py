@@ -15,7 +15,7 @@ from dsd_engine.llama_cpp.span import LlamaSpan
 from dsd_node.limits.quotas import Limits
 from dsd_node.membership.own_record import serving_record
 from dsd_node.rpc.stage import kv_budget_bytes
-from dsd_node.stage import decoding_sessions, scheduler
+from dsd_node.stage import chunked_prefill, decoding_sessions, scheduler
 from dsd_node.stage.pass_costs import PassCosts
 from dsd_node.stage.prefill_queue import PrefillQueue
 from tests.conftest import InProcessSwarm, eventually, time_limit
@@ -101,7 +101,7 @@ async def test_a_group_shares_its_pass_and_goes_on_without_a_closed_or_stalled_s
 @pytest.mark.parametrize(("rows", "expected"), [(80, [[1], *[[16]] * 5]), (32, [[1, 15], [17]])])
 async def test_a_decode_frame_goes_before_a_long_prompt_and_with_a_short_one(one_stage, passes, monkeypatch, rows, expected):
     [node] = one_stage.nodes
-    monkeypatch.setattr(scheduler, "prefill_budget", lambda _, load, rows=6: 64 if load.decode_seconds is None else rows)
+    monkeypatch.setattr(chunked_prefill, "prefill_budget", lambda _, load, rows=6: 64 if load.decode_seconds is None else rows)
     monkeypatch.setattr(decoding_sessions, "DECODING_SECONDS", 600.0)
     async with open_raw([node], capacity=500) as long, open_raw([node]) as short:
         async with node.engine.held_up():
@@ -116,7 +116,7 @@ async def test_a_decode_frame_goes_before_a_long_prompt_and_with_a_short_one(one
 
 async def test_prompts_finish_one_after_another_with_the_same_tokens_as_alone(one_stage, target, monkeypatch) -> None:
     [node] = one_stage.nodes
-    monkeypatch.setattr(scheduler, "prefill_budget", lambda *_: 8)
+    monkeypatch.setattr(chunked_prefill, "prefill_budget", lambda *_: 8)
     monkeypatch.setattr(scheduler, "NEXT_CHUNK_SHARE", 1e6)
     prompts, order, record = [PROMPT[1:] * 18, PROMPT[:4] * 12], [], node.engine._record_pass
     monkeypatch.setattr(node.engine, "_prompts", PrefillQueue())

@@ -68,7 +68,7 @@ async def test_concurrent_requests_in_every_mode_match_the_unsplit_model(client:
 async def test_what_a_prompt_leaves_of_the_budget_is_not_spent_on_a_scrap_of_the_next(halves, monkeypatch) -> None:
     engine, batches = halves.nodes[0].engine, []
     compute = engine.span.compute
-    monkeypatch.setattr("dsd_node.stage.scheduler.prefill_budget", lambda *_: 32)
+    monkeypatch.setattr("dsd_node.stage.chunked_prefill.prefill_budget", lambda *_: 32)
     monkeypatch.setattr(engine.span, "compute", lambda rows: batches.append([len(each.ids) for each in rows]) or compute(rows))
     async with open_raw(halves.nodes) as one, open_raw(halves.nodes) as other:
         async with engine.held_up():

@@ -27,7 +27,7 @@ SOURCE = str(Path(dsd_core.__file__).parents[1] / "dsd_")
 WARM_UP_ROUNDS, ROUNDS = 6, 16
 FRAME_STEPS = {
     "frame_from_wire", "Scheduler._start_batch", "run_pass", "BatchFrames._result", "ServedSession._forward",
-    "Downstream._write", "ServedSession.verdicts",
+    "Downstream._write", "VerdictOutbox.read",
 }  # fmt: skip
 """The functions through which a frame goes within a node. It leaves in one of the last two."""
 COUNTING_WORKER = """
@@ -131,7 +131,7 @@ async def test_the_heads_steps_take_no_further_request_and_few_calls(rig, monkey
 async def holders_of_frames(rig, monkeypatch, **options):
     """Return the tasks, threads and workers that have held each frame of an answer in turn, by the step where it has left."""
     model, swarm, _ = rig
-    left, loop_thread = {"Downstream._write": [], "ServedSession.verdicts": []}, threading.current_thread()
+    left, loop_thread = {"Downstream._write": [], "VerdictOutbox.read": []}, threading.current_thread()
     steps, holders = [], []
 
     def on_event(frame, event, _):

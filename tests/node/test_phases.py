@@ -14,10 +14,11 @@ from dsd_core.wire.v1.stage_pb2 import Load
 from dsd_launcher.supervisor import STOP_HAND_OVER_SECONDS
 from dsd_node import control
 from dsd_node.limits.hours import Hours
-from dsd_node.node import WAKE_HOLD_SECONDS
 from dsd_node.node_status import NodeStatus
 from dsd_node.phase import NodePhase
-from dsd_node.stage.disk.store import DIRECTORY, MAX_AGE_SECONDS, PrefixStore
+from dsd_node.span_watch import WAKE_HOLD_SECONDS
+from dsd_node.stage.disk.directory import DIRECTORY
+from dsd_node.stage.disk.store import MAX_AGE_SECONDS, PrefixStore
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import GIB, MIB, SMALL, FakeModel
 from testbed.simulation.world import simulated

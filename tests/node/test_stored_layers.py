@@ -17,6 +17,7 @@ from dsd_engine.weights.disk.stored_models import remove_model, root, stored_mod
 from dsd_engine.weights.gguf import span_files
 from dsd_node import control, node
 from dsd_node.rpc.stage import StageService
+from dsd_node.span_watch import SpanWatch
 from dsd_node.switching.requests import Step
 from dsd_node.unloaded_stage import REFUSAL_SECONDS
 from testbed.simulation.world import simulated
@@ -136,13 +137,12 @@ async def test_a_request_that_queues_wakes_an_unloaded_node(started, caplog, mon
 
 @simulated
 async def test_a_node_stays_loaded_while_a_request_waits_for_its_kv_cache():
-    config = SimpleNamespace(round_seconds=0.001, idle_unload_seconds=0.01)
-    idle = SimpleNamespace(_config=config, _current=SimpleNamespace(config=config, as_move=lambda cause: cause))
-    idle._status = SimpleNamespace(problem=None)
+    current = SimpleNamespace(config=SimpleNamespace(idle_unload_seconds=0.01), as_move=lambda cause: cause)
     service = StageService.__new__(StageService)
     service.sessions, service._awaited_until = SimpleNamespace(admitted=0, has_arrivals=True, is_idle=lambda: True), 0.0
     loaded = SimpleNamespace(service=service, scheduler=SimpleNamespace(frames_submitted=0))
-    unloading = asyncio.create_task(node.Node._until_idle(idle, loaded, was_woken=False))
+    watch = SpanWatch(loaded, current, presence=None, status=SimpleNamespace(problem=None), round_seconds=0.001)
+    unloading = asyncio.create_task(watch._until_idle(was_woken=False))
     assert not (await asyncio.wait([unloading], timeout=0.2))[0]
     service.sessions.has_arrivals = False
     assert await unloading is node.Cause.IDLE

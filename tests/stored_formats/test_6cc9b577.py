@@ -11,7 +11,8 @@ from dsd_client.cli.commands.drafter_offer import read_answers
 from dsd_launcher.home import Home
 from dsd_node.commands.saved_options import read_options
 from dsd_node.prefix_expiry import delete_plain_prefixes
-from dsd_node.stage.disk.store import DIRECTORY, expire_prefixes
+from dsd_node.stage.disk.directory import DIRECTORY
+from dsd_node.stage.disk.store import expire_prefixes
 from tests.stored_formats.test_187da2ea import private_copy
 
 pytestmark = pytest.mark.quick

@@ -36,8 +36,9 @@ from dsd_core.system.tasks import TaskSet, cancel_all
 from dsd_engine.model.block_files import BlockFile
 from dsd_engine.model.interface import Model, SessionKvCache
 from dsd_engine.model.prefix_archive import Block, Poll, PrefixArchive, SavedPrefix, open_archive
+from dsd_node.stage.disk.directory import delete_all
 from dsd_node.stage.disk.entry import PrefixEntry, PrefixOrigin
-from dsd_node.stage.disk.store import PrefixStore, delete_all
+from dsd_node.stage.disk.store import PrefixStore
 from dsd_node.stage.prefix_cache import CachedPrefix, Caller
 from dsd_node.stage.scheduler import Scheduler
 from dsd_node.stage.swaps import swap_out

@@ -1,7 +1,4 @@
-"""The directory of the prefix cache on disk: its index, its budget and its evictions. Methods that change it block.
-
-    DATA_DIR/prefix-cache/NAME.prefix    an entry (`entry.py`), written after all its blocks
-    DATA_DIR/prefix-cache/NAME.block     a block, which any number of entries with one key share
+"""The prefix cache on disk: its index, its budget and its evictions. Methods that change it block.
 
 The budget covers the entries of all models and layers that the node has served, so a switch back finds them. A kill leaves at
 most files that no entry names, and the next start deletes those, with the files of any other format.
@@ -10,7 +7,6 @@ After a start all entries are locked: they count against the budget and expire, 
 Even then, only those are decrypted that a prompt can use.
 """
 
-import logging
 import os
 import shutil
 import sys
@@ -34,12 +30,10 @@ from dsd_core.speculation.prefix_tree import HashedPrefixTree
 from dsd_core.system import atomic_file
 from dsd_engine.model.block_files import BlockFile, write_error
 from dsd_engine.model.prefix_archive import Block, SavedPrefix
-from dsd_engine.weights.retention.deletion import Kind, delete
+from dsd_node.stage.disk import directory
+from dsd_node.stage.disk.directory import BLOCK, DIRECTORY, ENTRY, delete_files, entry_bytes, on_disk, read_entry
 from dsd_node.stage.disk.entry import (
-    MAGIC,
-    MARK_BYTES,
     NO_ORIGIN,
-    PLAIN_MAGICS,
     Header,
     Keyring,
     Owner,
@@ -54,23 +48,14 @@ from dsd_node.stage.disk.entry import (
     shared_blocks,
 )
 
-log = logging.getLogger(__name__)
-
-DIRECTORY = "prefix-cache"
-ENTRY, BLOCK = ".prefix", ".block"
 MAX_AGE_SECONDS = 7 * 24 * 3600.0
 """How long an entry stays after its last use."""
 MAX_ENTRIES = 1024
 """The index holds every entry's tokens in memory."""
 MAX_SIMILAR_ENTRIES = 8
 """The most entries that differ only in their last tokens. Further ones are taken for the requests of a batch job."""
-MAX_ENTRY_BYTES = 64 << 20
-"""The largest entry file that is read: several times that of a million tokens."""
 SPARE_DISK_BYTES, SPARE_DISK_SHARE = 2 << 30, 0.05
 """The cache leaves this much of the disk free, or this share of a small one."""
-FILE_SYSTEM_BLOCK = 4096
-ENTRY_BYTES_PER_BLOCK = 300
-"""An upper bound on the JSON of one block in an entry."""
 
 _open_stores: "WeakValueDictionary[Path, PrefixStore]" = WeakValueDictionary()
 """The latest store of each data directory, while a span uses it. Only that store knows which files are being written."""
@@ -225,10 +210,10 @@ class PrefixStore:
             entry.origin, entry.prompt_tokens, entry.used_at = origin, prompt_tokens, time.time()
             entry.reuse = max([reuse, *(older.reuse for older in self._superseded_by(entry))])
             self._users.update(set(names))
-            needed = _entry_bytes(entry) + sum(_on_disk(fitting.blocks[index].nbytes) for index in new.values())
+            needed = entry_bytes(entry) + sum(on_disk(fitting.blocks[index].nbytes) for index in new.values())
             room = self._make_room(needed, entry)
             if room is not _Room.MADE:
-                _delete(self._release_blocks(entry), "no prefix uses it")
+                delete_files(self._release_blocks(entry), "no prefix uses it")
             if room is _Room.DISK_FULL:
                 raise StorageFull(f"the disk of {self._directory} is nearly full", "make room", "set --prefix-cache-disk 0")
             if room is _Room.PROTECTED:
@@ -246,19 +231,19 @@ class PrefixStore:
         blocks = tuple(replace(block, nbytes=file.nbytes) for block, file in zip(saved.blocks, files, strict=True))
         entry = replace(pending.entry, saved=replace(saved, blocks=blocks), files=files, used_at=time.time())
         with self._lock:
-            _sync_directory(self._directory)  # The entry may replace one of the same name, so its blocks must come first.
+            directory.sync(self._directory)  # The entry may replace one of the same name, so its blocks must come first.
             self._write_entry(entry)
-            _sync_directory(self._directory)
+            directory.sync(self._directory)
             superseded = self._superseded_by(entry)
             self._add(entry)
             for older in superseded:
                 self._forget(older)
                 own = [self._path(older.name, ENTRY)] if older.name != entry.name else []
-                _delete([*own, *self._release_blocks(older)], "a longer prefix has replaced it")
+                delete_files([*own, *self._release_blocks(older)], "a longer prefix has replaced it")
 
     def abort(self, pending: PendingWrite) -> None:
         with self._lock:
-            _delete(self._release_blocks(pending.entry), "its prefix was not saved")
+            delete_files(self._release_blocks(pending.entry), "its prefix was not saved")
 
     def discard(self, entry: PrefixEntry) -> None:
         """Delete an entry that has failed to load, and the others that share its blocks, any of which may be damaged."""
@@ -299,7 +284,7 @@ class PrefixStore:
         """Only the change of the index takes the lock, so a request does not wait while a write unlocks all entries."""
         if header not in self._locked.get(header.keyring, ()):
             return
-        entry = decode(_read_entry(self._path(header.name, ENTRY)), key)
+        entry = decode(read_entry(self._path(header.name, ENTRY)), key)
         with self._lock:
             if header not in self._locked.get(header.keyring, ()):
                 return
@@ -323,7 +308,7 @@ class PrefixStore:
         found = []
         for path in self._directory.glob(f"*{ENTRY}"):
             with suppress(OSError):
-                entry = decode_header(_read_entry(path))
+                entry = decode_header(read_entry(path))
                 if entry is not None and entry.name == path.stem and all(map(self._is_present, entry.files)):
                     entry.used_at = path.stat().st_mtime
                     found.append(entry)
@@ -331,7 +316,7 @@ class PrefixStore:
             self._users.update({file.name for file in entry.files})
             self._add(entry)
         known = {entry.name + ENTRY for entry in self._entries} | {name + BLOCK for name in self._blocks}
-        _delete([path for path in self._directory.iterdir() if path.name not in known], "no intact prefix uses it")
+        delete_files([path for path in self._directory.iterdir() if path.name not in known], "no intact prefix uses it")
 
     def _is_present(self, file: StoredBlock) -> bool:
         return self._path(file.name, BLOCK).stat().st_size == file.nbytes
@@ -347,9 +332,9 @@ class PrefixStore:
 
     def _within_budget(self, saved: SavedPrefix) -> SavedPrefix | None:
         """Return the longest usable part of a prefix that the whole budget can hold."""
-        nbytes = _entry_file_bytes(saved.length, len(saved.blocks))
+        nbytes = directory.entry_file_bytes(saved.length, len(saved.blocks))
         for block in sorted(saved.blocks, key=lambda block: block.start):  # A window comes last, but lies near the start.
-            nbytes += _on_disk(block.nbytes)
+            nbytes += on_disk(block.nbytes)
             if nbytes > self._budget_bytes:
                 return saved.covering(block.start) if saved.is_divisible and block.start >= max(1, saved.min_length) else None
         return saved
@@ -363,7 +348,7 @@ class PrefixStore:
         continued = self._closest(new) if new and shared else None
         disk = shutil.disk_usage(self._directory)
         limit = min(self._budget_bytes, self.nbytes + disk.free - min(SPARE_DISK_BYTES, int(SPARE_DISK_SHARE * disk.total)))
-        if nbytes + sum(_on_disk(self._blocks[name].nbytes) for name in shared) > max(0, limit):
+        if nbytes + sum(on_disk(self._blocks[name].nbytes) for name in shared) > max(0, limit):
             return _Room.DISK_FULL
         requester, now = (new.owner if new else None), time.time()
         while self._order and (self.nbytes + nbytes > limit or len(self._order) + bool(nbytes) > MAX_ENTRIES):
@@ -387,7 +372,7 @@ class PrefixStore:
     def _add(self, entry: Header) -> None:
         new = {file.name: file for file in entry.files if file.name not in self._blocks}
         self._blocks.update(new)
-        self._held[entry.owner] += _entry_bytes(entry) + sum(_on_disk(file.nbytes) for file in new.values())
+        self._held[entry.owner] += entry_bytes(entry) + sum(on_disk(file.nbytes) for file in new.values())
         with self._index_lock:
             if isinstance(entry, PrefixEntry):
                 self._trees.setdefault(entry.keyring, HashedPrefixTree()).add_text(entry, entry.text, entry.stem)
@@ -396,7 +381,7 @@ class PrefixStore:
             self._order.add(entry.owner, entry, entry.usage)
 
     def _forget(self, entry: Header) -> None:
-        self._held[entry.owner] -= _entry_bytes(entry)
+        self._held[entry.owner] -= entry_bytes(entry)
         keyring = entry.keyring
         with self._index_lock:
             self._order.remove(entry)
@@ -411,7 +396,7 @@ class PrefixStore:
 
     def _remove(self, entry: Header, reason: str) -> None:
         self._forget(entry)
-        _delete([self._path(entry.name, ENTRY), *self._release_blocks(entry)], reason)
+        delete_files([self._path(entry.name, ENTRY), *self._release_blocks(entry)], reason)
 
     def _release_blocks(self, entry: Header) -> list[Path]:
         """Return the files of an entry's blocks that no other entry uses."""
@@ -421,7 +406,7 @@ class PrefixStore:
             if not self._users[name]:
                 del self._users[name]
                 if block := self._blocks.pop(name, None):
-                    self._held[owner] -= _on_disk(block.nbytes)
+                    self._held[owner] -= on_disk(block.nbytes)
                 unused.append(self._path(name, BLOCK))
         if not self._held[owner]:
             del self._held[owner]
@@ -458,38 +443,6 @@ def _store_of(data_dir: Path) -> PrefixStore:
     return _open_stores.get(data_dir) or PrefixStore(data_dir, sys.maxsize, span="")
 
 
-def delete_all(data_dir: Path) -> None:
-    """Delete the prefixes that an earlier run has left in a data directory."""
-    with suppress(OSError):
-        _delete(list((data_dir / DIRECTORY).iterdir()), "the prefix cache on disk is off")
-
-
-def delete_if_plain(data_dir: Path) -> None:
-    """Delete a data directory's prefixes if they are not encrypted.
-
-    This needs no lock: a node deletes every plain entry before it writes, so the files listed with one are not its own.
-    """
-    with suppress(OSError):
-        paths = sorted((data_dir / DIRECTORY).iterdir(), key=lambda path: path.suffix == ENTRY)
-        if any(map(_is_plain_entry, paths)):  # The entries go last, so that the next start finishes an interrupted deletion.
-            _delete(paths, "the prefixes are not encrypted")
-
-
-def _is_plain_entry(path: Path) -> bool:
-    if path.suffix != ENTRY or not path.is_file():
-        return False
-    with path.open("rb") as file:
-        return file.read(len(MAGIC)) in PLAIN_MAGICS
-
-
-def _read_entry(path: Path) -> bytes:
-    """Return the content of an entry's file, or nothing if it is unreadable or cannot be one."""
-    with suppress(OSError):
-        if path.is_file() and path.stat().st_size <= MAX_ENTRY_BYTES:
-            return path.read_bytes()
-    return b""
-
-
 def _most_usable(header: Header, prefix: PrefixHashes, blocks: int) -> int:
     """Return the most tokens that a session may take from a locked entry that shares so many hashed `blocks` with it."""
     tokens = blocks * HASHED_TOKENS + len(prefix.tokens_after(blocks))
@@ -501,22 +454,6 @@ def _summary(entry: Header) -> tuple[object, ...]:
     return entry.owner, entry.keyring, entry.name, entry.length, [(file.name, file.nbytes) for file in entry.files]
 
 
-def _sync_directory(directory: Path) -> None:
-    """Make the renames in a directory outlast a power cut. Windows has no such call, and some file systems refuse it."""
-    if sys.platform == "win32":
-        return
-    with suppress(OSError):
-        descriptor = os.open(directory, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-            if sys.platform == "darwin":  # Its fsync leaves the data in the drive's cache.
-                import fcntl
-
-                fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
-        finally:
-            os.close(descriptor)
-
-
 def _is_likelier_reused(stored: Header, new: PrefixEntry) -> bool:
     return stored.reuse > new.reuse and stored.usage.protected_until > new.usage.protected_until
 
@@ -524,22 +461,3 @@ def _is_likelier_reused(stored: Header, new: PrefixEntry) -> bool:
 def _serves_as(longer: SavedPrefix, shorter: SavedPrefix) -> bool:
     """Return whether a saved prefix makes it needless to save the beginning of its text. A recurrent state exists only once."""
     return longer.min_length <= shorter.min_length if longer.is_divisible else longer.length == shorter.length
-
-
-def _on_disk(nbytes: int) -> int:
-    return -(-nbytes // FILE_SYSTEM_BLOCK) * FILE_SYSTEM_BLOCK
-
-
-def _entry_bytes(entry: Header) -> int:
-    return _entry_file_bytes(entry.length, len(entry.files))
-
-
-def _entry_file_bytes(tokens: int, blocks: int) -> int:
-    return _on_disk(4 * tokens + 2 * MARK_BYTES * (tokens // HASHED_TOKENS) + ENTRY_BYTES_PER_BLOCK * (3 + blocks))
-
-
-def _delete(paths: Collection[Path], reason: str) -> None:
-    try:
-        delete(paths, Kind.PREFIX, reason)
-    except OSError as error:  # The next start deletes what is left.
-        log.warning("cannot delete %s: %s", error.filename, error.strerror)

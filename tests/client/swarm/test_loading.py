@@ -147,7 +147,7 @@ async def test_the_client_waits_for_a_node_to_choose_its_model(
         may_choose.wait()
         return plan_serving(*given)
 
-    monkeypatch.setattr("dsd_node.node.plan_serving", choose)
+    monkeypatch.setattr("dsd_node.model_planner.plan_serving", choose)
     node = loading("0:4")
     node.may_load.set()
     try:

@@ -10,7 +10,7 @@ from dsd_core.membership.departures import MAX_DEPARTURES, REMEMBER_SECONDS, Dep
 from dsd_core.membership.events import DeparturesListed, ExchangeSucceeded, ForwardedRecord, Gossip, ProbeFinished, Tick
 from dsd_core.membership.record import Role, State
 from dsd_core.network.identity import Identity
-from dsd_node.membership.gossip import CALL_ROUNDS
+from dsd_node.membership.gossip_calls import CALL_ROUNDS
 from testbed.simulation.world import simulated
 from tests.core.membership import simulation
 from tests.core.membership.conftest import signed_by

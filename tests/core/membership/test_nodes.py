@@ -164,7 +164,7 @@ async def test_records_carry_round_trip_times(start: Start) -> None:
     first = await start()
     second = await start(first.token)
     await all_know(first, second)
-    await eventually(lambda: len(second.membership.gossiper._round_trips.seconds()) == 1, SECONDS)
+    await eventually(lambda: len(second.membership.gossiper.round_trips) == 1, SECONDS)
     second.membership.gossiper.announce(second.membership.gossiper._own_record)  # type: ignore[arg-type]
     await eventually(lambda: _round_trip(first, second) is not None, SECONDS)
 

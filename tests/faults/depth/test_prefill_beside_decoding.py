@@ -51,7 +51,7 @@ async def test_a_prompt_beside_an_answer_costs_little_more_than_alone(
         node = await new_swarm.start(model, range(layers))
     assert node.engine.span.layout.uploads == (gib < 24)
     card.set_time_scale(slowdown)  # A few layers then take as long as a whole stage.
-    node.engine.uses_cpu = False
+    node.engine.uses_cpu = node.engine._prefill.uses_cpu = False
     await calibrate(node.engine)
 
     async def prefill(client, token):

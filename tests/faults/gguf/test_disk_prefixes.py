@@ -112,7 +112,7 @@ async def power_cut_in_a_prefill(machines, prompt, monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(cache, "SAVE_AFTER_SECONDS", 1.0)
             patch.setattr(cache, "MIN_PREFILL_TOKENS", 64)
-            patch.setattr("dsd_node.stage.scheduler.prefill_budget", lambda *_, **__: 50)
+            patch.setattr("dsd_node.stage.chunked_prefill.prefill_budget", lambda *_, **__: 50)
             patch.setattr(LlamaContext, "run", slow)
             answer = asyncio.create_task(client.generate(prompt, max_new_tokens=1))
             await machines.until_saved(200)

@@ -156,7 +156,9 @@ async def test_another_question_after_the_same_examples_has_them_cached(hybrid, 
 
 async def test_stages_keep_the_same_few_checkpoints_whatever_a_client_names(hybrid, tmp_path, monkeypatch):
     monkeypatch.setattr("dsd_client.swarm.arguments.MAX_BOUNDARIES", 1000)
-    monkeypatch.setattr("dsd_node.stage.scheduler.prefill_budget", lambda _, load, *__: 200 if load.route.later_stages else 320)
+    monkeypatch.setattr(
+        "dsd_node.stage.chunked_prefill.prefill_budget", lambda _, load, *__: 200 if load.route.later_stages else 320
+    )
     machines, prompt = Machines(hybrid, hybrid.halves, tmp_path), []
     async with machines.running() as client:
         for turn in range(3):

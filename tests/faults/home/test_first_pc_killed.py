@@ -12,7 +12,7 @@ from huggingface_hub import constants
 
 from dsd_engine.loader.find import find_model
 from dsd_node.stage.disk.cache import SAVE_AFTER_SECONDS
-from dsd_node.stage.disk.store import DIRECTORY
+from dsd_node.stage.disk.directory import DIRECTORY
 from tests.documents.test_documents import blocks
 from tests.engine.weights.gguf import tiny_models
 from tests.faults.home.machines import lan  # noqa: F401

@@ -83,7 +83,7 @@ def error_of(verdict, logits):
 async def test_two_stages_give_llama_cpps_logits_in_small_chunks(stages, monkeypatch, name, activations, tolerance):
     model, nodes = stages
     monkeypatch.setattr(Scheduler, "chunk_tokens_for", lambda *_: 19)
-    monkeypatch.setattr("dsd_node.stage.scheduler.prefill_budget", lambda *_: 13)
+    monkeypatch.setattr("dsd_node.stage.chunked_prefill.prefill_budget", lambda *_: 13)
     async with opened(nodes, model.prompts[name], activations=activations_to_wire(activations)) as session:
         assert error_of(await prefill(session, model.prompts[name]), model.expected[name][-1]) < tolerance
 

@@ -143,7 +143,7 @@ async def test_a_model_that_does_not_fit_or_exist_is_refused(started, monkeypatc
         assert report.exit_code == OutOfCapacity.exit_code
         assert (await swarm.use(str(swarm.directory / "missing.gguf"))).exit_code == ModelNotFound.exit_code
         with monkeypatch.context() as patch:
-            patch.setattr("dsd_node.node.plan_serving", Mock(side_effect=PermissionError("denied")))
+            patch.setattr("dsd_node.model_planner.plan_serving", Mock(side_effect=PermissionError("denied")))
             assert (await swarm.use(LARGE)).detail.startswith("PermissionError: denied; ")
         assert (await swarm.use(SMALL)).step == Step.DONE
         assert swarm.loads("desktop") == [SMALL]

@@ -115,7 +115,7 @@ async def test_two_nodes_may_be_started_at_once(world, monkeypatch):
         time.sleep(5.0 if model else 0.0)
         return plan_serving(model, *given)
 
-    monkeypatch.setattr("dsd_node.node.plan_serving", find_slowly)
+    monkeypatch.setattr("dsd_node.model_planner.plan_serving", find_slowly)
     first, second = world.add("first"), world.add("second")
     first.start(MODEL, layers="0:2", private=False)
     second.start(layers="2:4", join=[str(first.address)], wait=False)

@@ -96,7 +96,7 @@ async def test_an_allocation_evicts_again_if_the_eviction_that_it_awaited_freed_
     [staying] = allocator.kept
     monkeypatch.setattr(type(allocator.admission), "spare_bytes", allocator.kept.nbytes)
     async with node.engine.held_up():
-        evicting = asyncio.create_task(allocator._free(leaving))
+        evicting = asyncio.create_task(allocator._evictor.free(leaving))
         opening = asyncio.create_task(allocator.open(allocator.claim(bytes(16), KvRequest(staying.caller.peer, 256, 256))))
         await asyncio.sleep(0)
         assert list(allocator.kept) == [staying]

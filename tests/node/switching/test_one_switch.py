@@ -12,7 +12,9 @@ __all__ = ["started"]
 
 @pytest.mark.faults("sessions")
 async def test_two_nodes_switch_to_a_model_that_needs_both(started, monkeypatch):
-    monkeypatch.setattr("dsd_node.membership.gossip.MIN_CALL_SECONDS", 60.0)  # A busy host must not make a node seem dead.
+    monkeypatch.setattr(
+        "dsd_node.membership.gossip_calls.MIN_CALL_SECONDS", 60.0
+    )  # A busy host must not make a node seem dead.
     async with started(SMALL) as swarm:
         async with swarm_client([swarm.token], SMALL, "none") as client:
             await survey_until(client, lambda found: [peer.state for peer in found.peers] == ["serving"] * 2)

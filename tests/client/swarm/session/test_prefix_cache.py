@@ -144,7 +144,7 @@ async def test_a_cancelled_prefill_is_resumed_from_the_cache(
     async with swarm_client(keeping.addresses, str(target), "none") as client:
         with monkeypatch.context() as patched:
             patched.setattr(Scheduler, "chunk_tokens_for", lambda *_: 16)
-            patched.setattr("dsd_node.stage.scheduler.prefill_budget", lambda *_: 16)
+            patched.setattr("dsd_node.stage.chunked_prefill.prefill_budget", lambda *_: 16)
             patched.setattr(Scheduler, "compute", compute_only_the_beginning)
             asking = asyncio.create_task(ask(client, long, on_prefill=lambda done, _: reported.append(done)))
             await eventually(lambda: 64 in reported)
@@ -360,7 +360,7 @@ async def test_cached_prefixes_are_evicted_to_make_room_for_sessions(target: Tin
         async with client.conversation(positions=room):
             assert kept(swarm) == [3], "there is room beside them"
             service._quotas.grant(span.kv_bytes(3 * room))
-            await service._kv_allocator._evict_to_fit()
+            await service._kv_allocator._evictor.evict_to_fit()
             assert kept(swarm) == [2], "what a session has is not theirs"
 
 

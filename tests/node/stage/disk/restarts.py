@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager, suppress
 from dsd_client.cli.emulation.local_swarm import LocalSwarm
 from dsd_core.network.transport import Secure
 from dsd_core.system.tasks import cancel_all
+from dsd_node.stage.disk.directory import DIRECTORY
 from dsd_node.stage.disk.entry import decode_header
-from dsd_node.stage.disk.store import DIRECTORY
 from tests.conftest import InProcessSwarm, eventually
 from tests.swarm_client import swarm_client
 

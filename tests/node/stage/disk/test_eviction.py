@@ -12,12 +12,12 @@ from dsd_core.speculation.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_engine.model.block_files import BlockFile
 from dsd_engine.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_node.stage.disk import store as stores
+from dsd_node.stage.disk.directory import DIRECTORY
 from dsd_node.stage.disk.entry import decode, decode_header
-from dsd_node.stage.disk.store import DIRECTORY, MAX_AGE_SECONDS, PrefixStore
+from dsd_node.stage.disk.store import MAX_AGE_SECONDS, PrefixStore
 from tests.node.stage.disk.test_store import BLOCK_BYTES, FROZEN, TOKEN_BYTES, found, text, with_new_checksum
 
 pytestmark = pytest.mark.quick
-
 
 
 def save(store, tokens, reuse=Reuse.NONE, caller=b"a"):

@@ -17,14 +17,8 @@ from dsd_core.speculation.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_engine.model.block_files import Background, read_blocks, write_blocks
 from dsd_engine.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_node.stage.disk import entry as entries
-from dsd_node.stage.disk.store import (
-    DIRECTORY,
-    MAX_AGE_SECONDS,
-    MAX_SIMILAR_ENTRIES,
-    PrefixStore,
-    expire_prefixes,
-    forget_chats,
-)
+from dsd_node.stage.disk.directory import DIRECTORY
+from dsd_node.stage.disk.store import MAX_AGE_SECONDS, MAX_SIMILAR_ENTRIES, PrefixStore, expire_prefixes, forget_chats
 
 pytestmark = pytest.mark.quick
 

@@ -102,16 +102,16 @@ def test_a_callers_chats_have_one_share_of_the_budget(tmp_path):
     store = PrefixStore(tmp_path, 8 * BLOCK_BYTES, "span")
     save(store, text(256), b"other")
     for key in (b"1", b"2", b"3"):
-        save(store, text(256), key, origin=entries.Origin("caller", key.decode()))
+        save(store, text(256), key, origin=entries.PrefixOrigin("caller", key.decode()))
     assert [found(store, text(256), key) for key in (b"other", b"1", b"2", b"3")] == [256, 0, 256, 256]
 
 
 @pytest.mark.parametrize("is_open", [True, False], ids=["with a span", "paused"])
 def test_a_deleted_chat_loses_its_files_of_all_spans_and_other_chats_keep_theirs(tmp_path, is_open):
-    save(PrefixStore(tmp_path, 1 << 30, "span"), text(300), b"kept", origin=entries.Origin("caller", "kept"))
+    save(PrefixStore(tmp_path, 1 << 30, "span"), text(300), b"kept", origin=entries.PrefixOrigin("caller", "kept"))
     kept = set((tmp_path / DIRECTORY).iterdir())
     for span in ("earlier span", "span"):
-        save(store := PrefixStore(tmp_path, 1 << 30, span), text(300), origin=entries.Origin("caller", "deleted"))
+        save(store := PrefixStore(tmp_path, 1 << 30, span), text(300), origin=entries.PrefixOrigin("caller", "deleted"))
     if not is_open:
         del store
     forget_chats(tmp_path, {"deleted"})

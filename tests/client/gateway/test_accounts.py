@@ -57,7 +57,7 @@ def test_psutil_recognises_the_owners_process_while_its_connection_is_open(looku
 def test_the_accounts_that_a_sandbox_does_not_map_are_unknown():
     program = """if True:
         import ctypes, os, socket, sys
-        from dsd_core.network.peer_account import Connection, peer_account
+        from dsd_core.network.peer_account import SocketEnds, peer_account
         server = socket.create_server(("127.0.0.1", 0))
         own, other = (socket.create_connection(server.getsockname()) for _ in range(2))
         os.fchown(other.fileno(), 20001, -1)
@@ -65,7 +65,7 @@ def test_the_accounts_that_a_sandbox_does_not_map_are_unknown():
             sys.exit(77)
         with open("/proc/self/uid_map", "w") as file:
             file.write("0 0 1")
-        own, other = (peer_account(Connection(server.getsockname(), each.getsockname())) for each in (own, other))
+        own, other = (peer_account(SocketEnds(server.getsockname(), each.getsockname())) for each in (own, other))
         assert (own.is_own, other) == (True, None)
     """
     if (code := subprocess.run([sys.executable, "-c", program], timeout=60).returncode) == 77:

@@ -10,7 +10,7 @@ from dsd_client.swarm.config import ClientConfig
 from dsd_core.activations.formats import Activations
 from dsd_core.errors import DsdError
 from dsd_core.wire.v1 import stage_pb2
-from dsd_node.stage import session as stage_session
+from dsd_node.stage import verdict_outbox
 from tests.engine.llama_cpp.heads.tiny_heads import LAYERS, SPANS, TEXT, headed_model
 from tests.gguf_swarm.test_heads import *  # noqa: F403
 from tests.gguf_swarm.test_heads import FIXED, REQUESTS
@@ -73,7 +73,7 @@ async def test_failover_between_stages_with_and_without_a_head_keeps_the_output(
 async def test_malformed_drafts_cause_a_failover_or_a_one_line_error(client, stages, headed, new_swarm, monkeypatch):
     plain = await client.generate(PROMPT, max_new_tokens=16, speculation="off")
     oversized = stage_pb2.HeadDrafts(widths=[1] * 10_000, tokens=[5] * 10_000, confidences=[1.0] * 10_000)
-    monkeypatch.setattr(stage_session, "head_drafts_to_wire", lambda drafts: oversized)
+    monkeypatch.setattr(verdict_outbox, "head_drafts_to_wire", lambda drafts: oversized)
     spare = await new_swarm.start(headed, SPANS[-1])
     async with swarm_client([*stages.addresses, spare.address], str(headed), audit=None) as failing:
         hide(monkeypatch, failing, spare)

@@ -14,7 +14,7 @@ from dsd_core.speculation.prefix_hashes import HashedTokens, PrefixHashes
 from dsd_engine.model.block_files import BlockFile
 from dsd_engine.model.prefix_archive import Block, SavedPrefix, block_ranges
 from dsd_node.stage import prefix_cache
-from dsd_node.stage.disk import cache, store
+from dsd_node.stage.disk import cache, directory, store
 from tests.conftest import eventually, swarm_of
 from tests.node.stage.disk.restarts import Machines
 from tests.node.stage.test_prefix_cache import Memory
@@ -152,7 +152,7 @@ async def test_a_chat_that_kept_its_session_open_counts_as_a_conversation(target
 
 async def test_a_conversation_outlasts_5000_rows_at_the_real_limits_of_all_three_stores(tmp_path, monkeypatch):
     """It is no longer than a row, so only its reuse can save it."""
-    monkeypatch.setattr(store, "_sync_directory", lambda _: None)
+    monkeypatch.setattr(directory, "sync", lambda _: None)
     monkeypatch.setattr("os.fsync", lambda _: None)
     memory, caller = prefix_cache.PrefixCache(1800.0), prefix_cache.Caller(PeerId("gateway"), b"")
     disk, index = store.PrefixStore(tmp_path, 20 << 30, "span"), prefix_index.PrefixIndex(b"secret")

@@ -1,4 +1,4 @@
-"""What to run instead of a safetensors checkpoint that is refused. A format is advised only after it has been opened."""
+"""Advises another format for a safetensors checkpoint that is refused. It is opened before it is advised."""
 
 import re
 from collections.abc import Callable
@@ -53,7 +53,7 @@ def needs_llama_cpp(flag: str, checkpoint: str) -> UsageError:
 def _gguf_remedies(checkpoint: str) -> list[str]:
     """Return the ways to serve a checkpoint's model on llama.cpp, if there are any. This may ask the hub for headers."""
     quantised = f"quantise it on loading, by naming {_quoted(f'{checkpoint}:{CONVERSION}')}"
-    return [*_catalogue_remedies(checkpoint), *[quantised] * _converts(checkpoint)]
+    return [*_catalogue_remedies(checkpoint), *([quantised] if _converts(checkpoint) else [])]
 
 
 def catalogue_name(checkpoint: str) -> str:

@@ -119,7 +119,7 @@ class ShortageWatch:
                 machine = await asyncio.to_thread(shared_gpus.probe_beside, planned, own_bytes) if by_nvml is None else by_nvml
             except DsdError as error:
                 log.debug("the GPUs cannot be probed now: %s", error)
-                if error.code == Code.MEMORY_RECALLED:
+                if error.code == Code.MEMORY_RECLAIMED:
                     await self._wait_until_idle(QUIET_ROUNDS)
                 else:  # Some builds abort on a card that is too full for another process.
                     shortage.note(Reading(0, is_short=True, gains=False))

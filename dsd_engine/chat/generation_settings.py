@@ -37,7 +37,7 @@ class ReasoningFamily:
     name: str
     params: SamplingParams
     architectures: tuple[str, ...] = ()
-    """Its names in GGUF and in config.json; empty if the family is known by `tag` alone."""
+    """The family's names in GGUF and in config.json; empty if the family is known by `tag` alone."""
     tag: str = ""
     """Text in its chat template that tells it from other families, such as those that share an architecture."""
 
@@ -72,7 +72,7 @@ NVIDIA's of Kimi K2.6 and Mistral Medium 3.5. Other sources: generation_config.j
 Glimmer, the README of openai/gpt-oss, and Z.ai's API defaults from GLM 4.6 on.
 """
 OTHER_REASONING = SamplingParams(0.6, 0.95)
-"""For other reasoning models, since greedy reasoning tends to loop: the lowest published temperature and the usual top-p."""
+"""Other reasoning models get the lowest published temperature and the usual top-p, since greedy reasoning tends to loop."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from dsd_engine.model.drafter import ModelDrafter
 from dsd_engine.model.drafter_session import DrafterSession
 
 DRAFTER_ERRORS = (DsdError, MemoryError, RuntimeError)
-"""What ends one session's drafter. PyTorch reports a full GPU as a RuntimeError."""
+"""The errors that end one session's drafter. PyTorch reports a full GPU as a RuntimeError."""
 
 
 @dataclass(slots=True, eq=False)

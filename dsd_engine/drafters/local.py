@@ -42,7 +42,7 @@ class SessionDrafter(Protocol):
 
     @property
     def is_local(self) -> bool:
-        """True if the drafter computes in the client's process, where it competes with network I/O."""
+        """Whether the drafter computes in the client's process, where it competes with network I/O."""
         ...
 
     @property
@@ -142,7 +142,7 @@ class WorkerDrafter:
 
 def _fallback_name(error: Exception) -> str:
     """Log that n-gram lookup replaces a failed drafter, and return its name."""
-    if isinstance(error, DsdError) and error.code == Code.MEMORY_RECALLED:
+    if isinstance(error, DsdError) and error.code == Code.MEMORY_RECLAIMED:
         return f"ngram: {GAVE_WAY}"
     cause = cause_of(error)
     log.warning("the drafter failed (%s); drafting with n-gram lookup", cause)
@@ -245,7 +245,7 @@ def load_drafter(
     """Load `ngram`, or a draft model. One with another tokenizer than the target's is translated.
 
     `auto_name` is the hub name of a model that the user did not choose. `memory` is what a node has left for it, if any,
-    and `loan` the directory through which it recalls that. Raises VocabularyMismatch, or what loading raises.
+    and `loan` the directory through which it reclaims that. Raises VocabularyMismatch, or what loading raises.
     """
     if model == "ngram":
         return NgramSource(thread)

@@ -99,7 +99,7 @@ class _Normalizer:
         self._references = _References()
         self._indices = dict[int, int]()
         self._one_ofs = list[tuple[dict[str, Any], dict[str, Any], str]]()
-        """For each `oneOf`: the schema that has it, the union that replaces it, and its place."""
+        """The schema that has each `oneOf`, the union that replaces it, and its place."""
         # A subschema with an `$id` is the base of the references within it. Inner ones come later, and win.
         bundled = [part for part in objects_in(root) if isinstance(part.get("$id"), str) and not part["$id"].startswith("#")]
         self._bases = {id(inner): part for part in bundled for inner in objects_in(part) if "$ref" in inner}

@@ -18,7 +18,7 @@ FEW_RIVALS = 8
 Path = tuple[str | None, ...]
 """The names of nested required properties. A final None stands for the names of a closed object's properties."""
 Tags = dict[Path, set[Hashable]]
-"""What a branch allows at each path. Two branches are disjoint if they have a path at which they share nothing."""
+"""The values that a branch allows at each path. Two branches are disjoint if they have a path at which they share nothing."""
 
 
 def are_disjoint(resolver: Resolver, common: Sequence[Schema], branches: Sequence[Schema]) -> bool:

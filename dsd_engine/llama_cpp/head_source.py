@@ -126,7 +126,7 @@ def head_file_for(
         precision = quantisation(name).upper()
         return -kinds.index(_kind(name)), preference.get(precision, 0), precision not in UNQUANTISED or is_stored(name)
 
-    return max(named or heads * is_alone, key=rank, default=None)
+    return max(named or (heads if is_alone else []), key=rank, default=None)
 
 
 def _kind(name: str) -> str:

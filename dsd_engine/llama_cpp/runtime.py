@@ -76,7 +76,7 @@ class GgufRuntime:
     build: str = "llama.cpp"
     machine: MachineMemory | None = field(default=None, repr=False)
     workload: Workload | None = None
-    """What a node plans its memory for. Without one, a span goes to the selected devices whole."""
+    """The workload that a node plans its memory for. Without one, a span goes to the selected devices whole."""
     name: str = ""
     """The model's name, under which its span files are listed."""
     on_read: Progress | None = field(default=None, repr=False, compare=False)

@@ -15,7 +15,7 @@ CAPACITY = PROMPT_ROWS + 3 * STEP_ROWS
 TOLERANCE = 0.05
 """The largest RMS error of logits, relative to their spread. Compared rows have equal batch shapes, so rounding is far less."""
 RESET_TOLERANCE = 0.01
-"""The same for two identical sessions, which normally agree bit for bit."""
+"""The largest such error between two identical sessions, which normally agree bit for bit."""
 
 
 def check_rollback(span: Span, architecture: str) -> None:

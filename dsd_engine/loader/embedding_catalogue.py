@@ -21,7 +21,7 @@ from dsd_engine.weights.hub.suggestions import cached_models
 
 DEFAULT_EMBEDDER = "sentence-transformers/all-MiniLM-L6-v2"
 DEFAULT_RERANKER = "cross-encoder/ms-marco-MiniLM-L6-v2"
-"""Each is a download of 91 MB. They must never change, since vectors of different models cannot be compared."""
+"""Each model has 91 MB. They must never change, since vectors of different models cannot be compared."""
 DEFAULTS = (ModelSource(DEFAULT_EMBEDDER, may_download=True), ModelSource(DEFAULT_RERANKER, may_download=True))
 DEFAULT_SHAPE = ("bert", 384, 512)
 """The architecture, width and context length of both, which apps ask for before the download."""
@@ -38,7 +38,7 @@ class OfferedModel:
     architecture: str = ""
     width: int = 0
     context_length: int = 0
-    """In tokens. Like the width, it is 0 if the model's files could not be reached."""
+    """The context in tokens. Like the width, it is 0 if the model's files could not be reached."""
 
     @classmethod
     def of(cls, source: ModelSource, size_bytes: int, shape: EmbeddingShape) -> "OfferedModel":

@@ -191,7 +191,7 @@ def find_wanted(wanted: SwarmModel | None, *, or_embedded: bool = True, reads_pa
     unavailable: ModelUnavailable | None = None
     refusal: DsdError | None = None
     needs_torch = toy_model.TARGET_NAME in wanted.names and not has_torch()
-    names = [*filter(_may_be_tried, wanted.names[:MAX_TRIED_NAMES]), *[toy_model.TARGET_NAME] * or_embedded]
+    names = [*filter(_may_be_tried, wanted.names[:MAX_TRIED_NAMES]), *([toy_model.TARGET_NAME] if or_embedded else [])]
     names = [name for name in names if reads_paths or not may_name_local_files(name)]
     # The announced commit may have been squashed away, while the newest one still has the same weights.
     pinned = [(name, wanted.revisions[name]) for name in names if name in wanted.revisions]

@@ -39,7 +39,7 @@ class LocalModel:
     stamp: str = ""
     """Changes with its files."""
     checkpoint: Path | None = None
-    """Its directory, if PyTorch runs it."""
+    """The model's directory, if PyTorch runs it."""
 
     @property
     def is_supported(self) -> bool:

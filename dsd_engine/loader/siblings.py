@@ -30,7 +30,7 @@ MIN_SIZE_RATIO = 5
 For a mixture of experts that follows the parameters which one token reads, and so its time. gpt-oss-20b reads six times as many
 as the general drafter and counts as 6.8; OLMoE reads twice as many and counts as 2.3."""
 MIN_LARGER_SIZE_RATIO = 3
-"""The same for a larger sibling. Its prior of acceptance was measured at 3.4."""
+"""The least ratio of sizes for a larger sibling. Its prior of acceptance was measured at 3.4."""
 RESERVED_TOKENS = 8192
 """The tokens of a drafter's KV cache that a node leaves memory for at least. A longer context then gets a window."""
 BUFFER_BYTES = 256 << 20
@@ -192,7 +192,7 @@ def _sibling_in_family(name: str, vocabulary: Mapping[str, int]) -> Sibling | No
 
 
 def _is_toy(target: Model) -> bool:
-    """Its drafter comes with DSD, and its tokenizer may take seconds to import."""
+    """The toy model's drafter comes with DSD, and its tokenizer may take seconds to import."""
     return target.name.partition(":")[0] in toy_model.DIRECTORIES
 
 

@@ -29,7 +29,7 @@ Bytes = NDArray[np.uint8]
 LOWEST_PRIORITY = 19
 KEY_BYTES = 32
 NONCE = bytes(12)
-"""It can be constant, since a key encrypts one block once."""
+"""The nonce can be constant, since a key encrypts one block once."""
 CHUNK_BYTES = 256 << 10
 """The cipher takes this much at a time. That fits in the CPU's cache, and holds the GIL for about 0.1 ms."""
 

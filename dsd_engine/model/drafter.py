@@ -201,7 +201,7 @@ class ModelDrafter:
             for (drafter, rows), output in zip(batch, outputs, strict=True):
                 with suppress(DsdError):
                     if not isinstance(output, Exception):
-                        drafter._remember(rows, output)
+                        drafter._record_logits(rows, output)
                         failed.remove(drafter)
         finally:
             for drafter in failed:
@@ -216,7 +216,7 @@ class ModelDrafter:
         try:
             for frame, placement in self._tree.frames():
                 rows = self._rows(frame, placement)
-                self._remember(rows, compute_alone(self._span, rows))
+                self._record_logits(rows, compute_alone(self._span, rows))
         except BaseException:
             self.evict()  # The tree takes the rows to be cached.
             raise
@@ -242,7 +242,7 @@ class ModelDrafter:
         self._latest_path, self._latest_history = path, self._latest_history.continued(kept + skipped, path[kept:])
         return self._latest_history
 
-    def _remember(self, rows: TreeRows, output: Output) -> None:
+    def _record_logits(self, rows: TreeRows, output: Output) -> None:
         for index, best in zip(rows.asked, samples_of(rows, output), strict=True):
             if not best.tokens.size:
                 raise UnsupportedModel("the drafter's logits are not finite", "choose another drafter or number format")

@@ -45,7 +45,7 @@ class Holder(Protocol):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class DraftPrefix:
-    """What an ended session has left: `kv_cache` holds `tokens`, with which the visible part of `window` begins."""
+    """An ended session's prefix: `kv_cache` holds `tokens`, with which the visible part of `window` begins."""
 
     caller: str
     window: ContextWindow

@@ -21,7 +21,7 @@ OWN_GROUPS = Path("/proc/self/cgroup")
 
 
 HEADROOM = 0.15
-"""The fraction of free memory set aside for errors of the estimate and for other processes, up to the limits below."""
+"""The fraction of free memory reserved for errors of the estimate and for other processes, up to the limits below."""
 MAX_HEADROOM_BYTES = 1 << 30
 """The limit for each memory under llama.cpp, which keeps the same margin when it fits a model by itself."""
 MAX_TORCH_HEADROOM_BYTES = 2 << 30

@@ -88,9 +88,9 @@ class TreeRows:
     sampling: SampleRequest | None = None
     """Lets the last span return samples instead of logits. Read its output with `samples_of`."""
     images: PlacedImages | None = None
-    """Set in a session with images, which only a span with `image_support` is given (`images.py`)."""
+    """The frame's images, which only a span with `image_support` is given (`images.py`)."""
     late: LateInputs | None = None
-    """Set until the tokens and hidden states have come over a link. Only a span with links is given such rows."""
+    """The inputs that have yet to come over a link. Only a span with links is given such rows."""
     feeds: LinkedSession | None = None
     """The link for the hidden states of late rows, or for the last span's next tokens. The span may ignore it."""
 

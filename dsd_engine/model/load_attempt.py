@@ -47,7 +47,7 @@ class LoadAttempt:
 
 _running = ContextVar[LoadAttempt | None]("running load attempt", default=None)
 _ending_workers = ContextVar[LoadAttempt | None]("load attempt that owns new workers", default=None)
-"""Set only within `abandonable`. Other workers that a load starts, such as a tokenizer's, may outlive it."""
+"""The attempt is set only within `abandonable`. Other workers that a load starts, such as a tokenizer's, may outlive it."""
 
 
 def end_if_abandoned(end_worker: Callable[[], None]) -> None:

@@ -27,7 +27,7 @@ class Block:
     """A piece of a saved prefix that belongs to positions [start, stop), and depends on no later token."""
 
     kind: str
-    """What it holds. Blocks of one kind, range and text are interchangeable."""
+    """The block's content. Blocks of one kind, range and text are interchangeable."""
     start: int
     stop: int
     nbytes: int
@@ -45,7 +45,7 @@ class SavedPrefix:
     is_divisible: bool = True
     """Whether its leading blocks alone make a shorter prefix."""
     fields: Mapping[str, Any] = field(default_factory=dict)
-    """What else the backend needs to restore it, as JSON values."""
+    """The further JSON values that the backend needs to restore the prefix."""
 
     def usable_length(self, length: int) -> int:
         """Return the most of its first `length` tokens that a session can start from."""

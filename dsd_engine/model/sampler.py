@@ -62,7 +62,7 @@ class SampleRequest:
 
     sampler: Sampler
     histories: Sequence[HistoryLike]
-    """For each asked row, the token ids up to and including it. They may be empty unless the rule needs them."""
+    """The token ids up to and including each asked row. They may be empty unless the rule needs them."""
     grammar_mask: Callable[[History], TokenMask | None] | None = None
     """Returns the mask after a completion's tokens, or None on a branch that cannot be committed. May raise UsageError."""
     skips_refuted: bool = False

@@ -21,7 +21,7 @@ class Allocation:
     """The KV cache whose first `kept` tokens it starts with."""
     kept: int = 0
     replaces_source: bool = False
-    """True for `Span.resume` and `Span.grow`, and False for `Span.copy`."""
+    """Whether the source ends, as in `Span.resume` and `Span.grow`, but not in `Span.copy`."""
 
 
 class SwappingSpan(ABC):

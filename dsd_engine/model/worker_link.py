@@ -15,7 +15,7 @@ LISTEN_SECONDS = 5.0
 
 @dataclass(frozen=True, slots=True)
 class LinkKeys:
-    """What one end needs for the mutual TLS of one link. All is PEM."""
+    """The keys and certificates, as PEM, that one end needs for the mutual TLS of one link."""
 
     own: str = field(repr=False)
     """This end's certificate and its encrypted private key."""

@@ -80,7 +80,7 @@ def asked_rows(sessions: Sequence[SpanInput]) -> list[int]:
 
 
 class AttentionCall(NamedTuple):
-    """What one layer passes to attention, for all rows of a pass."""
+    """The arguments that one layer passes to attention, for all rows of a pass."""
 
     layer: int
     query: torch.Tensor

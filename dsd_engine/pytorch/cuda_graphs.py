@@ -110,7 +110,7 @@ class DecodeGraphs:
         self._config = config
         self._kv_layout = kv_layout
         self._graphs: list[PiecewiseGraph] = []
-        """Also those that differ from the eager pass, and never serve."""
+        """All captured graphs, also those that differ from the eager pass, and never serve."""
         self._stream: torch.cuda.Stream | None = None
         self.problem = ""
         """Why a planned graph does not serve."""

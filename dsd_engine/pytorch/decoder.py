@@ -48,7 +48,7 @@ class Decoder:
     """The final layer's MLP, which can skip rows that need no logits; None except in the last span."""
     weight_bytes: int
     kv_layers: dict[int, int]
-    """For each layer of the span, the place of its keys and values in a session's KV cache."""
+    """The place of each layer's keys and values in a session's KV cache."""
     dtype: torch.dtype
     device: torch.device
 

@@ -15,7 +15,7 @@ from dsd_engine.weights.hub.decoder_config import TEXT_DECODERS
 
 @dataclass(frozen=True, slots=True)
 class Family:
-    """What a span must know about one architecture, beyond transformers' class for it."""
+    """The facts that a span needs about one architecture, beyond transformers' class for it."""
 
     embedding: str = "embed_tokens"
     norm: str = "norm"

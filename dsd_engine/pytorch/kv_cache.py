@@ -25,7 +25,7 @@ class KvLayout:
     """The dimensions and dtype of one KV cache slot, which holds one token."""
 
     shapes: tuple[tuple[int, int, int], ...]
-    """For each layer, the number of heads, and the width of a head's key and of its value."""
+    """Each layer's number of heads, and the width of a head's key and of its value."""
     dtype: torch.dtype
 
     def elements(self, slots: int) -> list[int]:

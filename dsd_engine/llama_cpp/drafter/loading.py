@@ -36,14 +36,14 @@ def start_worker(
 
 
 def has_given_way(device: str, loan: Path | None) -> bool:
-    """Return whether the memory of a drafter on `device` is recalled, by the node of its `loan` or by a projector."""
+    """Return whether the memory of a drafter on `device` is reclaimed, by the node of its `loan` or by a projector."""
     return is_reclaimed(loan) or (device != "cpu" and is_reclaimed(drafter_loan()))
 
 
 def _start(
     path: Path, stamp: str, device: str, cache_bytes: int, loan: Path | None, translator: Translator | None
 ) -> WorkerProcess:
-    """Return a worker with the model loaded, or one that has ended if its memory is recalled."""
+    """Return a worker with the model loaded, or one that has ended if its memory is reclaimed."""
     require_unchanged(path, stamp)
     with ExitStack() as on_failure:
         process = WorkerProcess.start()
@@ -57,7 +57,7 @@ def _start(
         try:
             process.ask("drafter load", *vocabularies, path=str(path), device=device, cache_bytes=cache_bytes)
         except PeerLost as error:  # llama.cpp aborted: the file is not what it expects
-            if error.code == Code.MEMORY_RECALLED:
+            if error.code == Code.MEMORY_RECLAIMED:
                 return process
             raise UnsupportedModel(f"the drafter cannot be loaded: {error.cause}", "choose another") from error
         on_failure.pop_all()

@@ -46,7 +46,7 @@ class ModelSource:
     """A hub name, a path, or a name of Ollama's or LM Studio's. Responses and errors show it."""
     may_download: bool = False
     path: Path | None = None
-    """Its GGUF file, if that has been found in another program's folder."""
+    """The model's GGUF file, if that has been found in another program's folder."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,7 +53,7 @@ class LlamaHead:
         self._ids = itertools.count()
         self._ranges: Sequence[TokenRange] = ()
         self.step_fault: str | None = None
-        """What is wrong with its batched or trimmed steps on this device, or "". It is None until they are checked."""
+        """The fault of the head's batched or trimmed steps on this device, or "". It is None until they are checked."""
 
     def start(self) -> None:
         """Describe the head to a new worker, and draft once. The first time, also check its batched and trimmed steps.

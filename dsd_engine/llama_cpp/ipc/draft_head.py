@@ -1,4 +1,4 @@
-"""What a draft head in the worker shares with the parent: its limit of sessions, its inputs and its logits."""
+"""The limit of sessions, the inputs and the logits that a draft head in the worker shares with the parent."""
 
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -108,7 +108,7 @@ class Resize(Request[replies.Resized]):
     sequences: int
     empty: bool
     windows: int | None = None
-    """If sliding layers evict tokens, their size in windows, or 0 for all cells (`kv_manager/sliding_window.py`)."""
+    """The size in windows of sliding layers that evict tokens, or 0 for all cells (`sizing/sliding_window.py`)."""
     rows: int = PASS_ROWS
     """The rows of the largest pass. They are halved, down to `min_rows`, until its buffers fit."""
     min_rows: int = TILE_ROWS
@@ -251,7 +251,7 @@ class SaveBlocks(Request[replies.SavedBlocks]):
     KIND = "save blocks"
     number: int
     parts: Sequence[tuple[str, int, int, int]]
-    """What each block holds (CELLS, STATE or WHOLE), its sequence, and its first position and the one after its last.
+    """The content of each block (CELLS, STATE or WHOLE), its sequence, and its first position and the one after its last.
 
     For HELD, the numbers are the id under which the blocks lie, the index of the first, and the one after the last.
     """

@@ -14,7 +14,7 @@ ROUTINE = re.compile(
     r"|Flash Attention over K/V rows|running DENSE attention|not compatible with Grok|Phi SWA"
     r"|correctly on grounding tasks|llama\.cpp/issues/16842|MoE cache budget"
 )
-"""What DSD causes on purpose, what nearly every published file causes, and what a backend or an architecture always lacks."""
+"""The warnings that DSD causes on purpose, that nearly every published file causes, or that a backend or architecture has."""
 ADVISES_FLAG = re.compile(r"\s--[a-z]")
 """The flags that llama.cpp advises are those of its own programs."""
 

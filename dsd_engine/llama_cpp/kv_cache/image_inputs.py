@@ -15,7 +15,7 @@ class ImageInputs:
 
     images: tuple[Image, ...] = ()
     embeddings: dict[int, Embedding] = field(default_factory=dict)
-    """By the row's arrival index, in increasing order."""
+    """The embeddings by their row's arrival index, in increasing order."""
 
     @property
     def is_empty(self) -> bool:

@@ -131,15 +131,15 @@ class Planner(ABC):
 class SequenceAllocator(Planner):
     """An allocator of llama.cpp sequence ids. A session needs at least one, or two with sliding-window attention."""
 
-    def __init__(self, count: int, *, remembered: int, window: int = 0) -> None:
+    def __init__(self, count: int, *, saved_inputs: int, window: int = 0) -> None:
         """Manage `count` sequences.
 
-        The caller must save the inputs of each session's last `remembered` tokens for recomputation. `window` is the sliding
+        The caller must save the inputs of each session's last `saved_inputs` tokens for recomputation. `window` is the sliding
         window in tokens, or 0 if the model has none.
         """
         self.count = 0
         self.window = window
-        self._remembered = remembered
+        self._saved_inputs = saved_inputs
         self._free: list[int] = []
         self._free_guards: list[int] = []
         self._sessions: list[SessionTree] = []
@@ -161,7 +161,7 @@ class SequenceAllocator(Planner):
         the next pass.
         """
         branches = self.open(capacity)
-        branches.begin(length, length + self._remembered)
+        branches.begin(length, length + self._saved_inputs)
         if length:
             planner = _PassBuilder(self, [branches], 0, 0)
             branches.end(planner.take_for(branches), branches.tokens[length])
@@ -177,7 +177,7 @@ class SequenceAllocator(Planner):
 
     def keep(self, branches: SessionTree, line: Sequence[int]) -> None:
         super().keep(branches, line)
-        branches.number += self._remembered  # invalidates the saved inputs
+        branches.number += self._saved_inputs  # invalidates the saved inputs
 
     def settle(self) -> Pass:
         """Return an empty pass that applies pending operations and updates all guards, so llama.cpp may allocate cells."""
@@ -235,7 +235,7 @@ class SequenceAllocator(Planner):
         return sorted(self._sessions, key=lambda branches: len(branches.tips), reverse=True)
 
     def is_forgotten(self, branches: SessionTree, token: BranchToken) -> bool:
-        return branches.number - token.number > self._remembered
+        return branches.number - token.number > self._saved_inputs
 
     def _release(self, sequence: int) -> None:
         self._due.append(Remove(sequence, 0))

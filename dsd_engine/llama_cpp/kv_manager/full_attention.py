@@ -41,7 +41,7 @@ class FullAttentionManager:
     def __init__(self, context: LlamaContext) -> None:
         self._context = context
         self._file = context.file
-        self.sequences: Planner = SequenceAllocator(INITIAL_SEQUENCES, remembered=MAX_SAVED_INPUTS, window=0)
+        self.sequences: Planner = SequenceAllocator(INITIAL_SEQUENCES, saved_inputs=MAX_SAVED_INPUTS, window=0)
         self.block_tokens = 0
         """The tokens per block of a swapped-out prefix, which the first load sets."""
 
@@ -127,7 +127,7 @@ class FullAttentionManager:
 
     def allocate_empty(self, common: Sizing, cells: int, pool: Pool) -> None:
         self._context.resize(common, CacheSize(cells, INITIAL_SEQUENCES), empty=True)
-        self.sequences = SequenceAllocator(INITIAL_SEQUENCES, remembered=MAX_SAVED_INPUTS, window=self._context.window)
+        self.sequences = SequenceAllocator(INITIAL_SEQUENCES, saved_inputs=MAX_SAVED_INPUTS, window=self._context.window)
 
     def resize(self, common: Sizing, size: CacheSize, pool: Pool) -> None:
         """Reallocate the KV cache, and move its contents through host memory."""

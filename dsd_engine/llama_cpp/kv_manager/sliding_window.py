@@ -54,7 +54,7 @@ class WindowAllocator(SequenceAllocator):
     """An allocator whose branches take the sequences 1 to `usable` - 1. `count` is the number that the span would like."""
 
     def __init__(self, window: int) -> None:
-        super().__init__(INITIAL_SEQUENCES, remembered=MAX_SAVED_INPUTS, window=window)
+        super().__init__(INITIAL_SEQUENCES, saved_inputs=MAX_SAVED_INPUTS, window=window)
         self.usable = 0
         self._free_guards = list(range(FIRST_GUARD, MAX_WINDOWS))
 

@@ -152,10 +152,10 @@ def borrow(directory: Path, process: WorkerProcess, reason: str = GAVE_WAY) -> N
         with closing(lease):
             while not process.ended:
                 if is_reclaimed(directory):
-                    process.end(reason, Code.MEMORY_RECALLED)
+                    process.end(reason, Code.MEMORY_RECLAIMED)
                 else:
                     time.sleep(POLL_SECONDS)
 
     if is_reclaimed(directory):
-        process.end(reason, Code.MEMORY_RECALLED)
+        process.end(reason, Code.MEMORY_RECLAIMED)
     threading.Thread(target=watch, name="drafter loan", daemon=True).start()

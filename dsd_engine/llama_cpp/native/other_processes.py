@@ -18,7 +18,7 @@ FULL_CARD_BYTES = 608 << 20
 """With less free memory, a card on Windows counts as full. An RTX 3080 was reported to page to system memory while NVML showed
 500 to 580 MiB free."""
 KEPT_FREE_BYTES = FULL_CARD_BYTES + (160 << 20)
-"""What plans and optional buffers leave free on such a card, so that the desktop's next window does not fill it."""
+"""The bytes that plans and optional buffers leave free on such a card, so that the desktop's next window does not fill it."""
 METAL_RESIDENCY = {"GGML_METAL_RESIDENCY_KEEP_ALIVE_S": str(30 * 86_400)}
 """A worker's environment. By default its buffers leave Metal's memory in use after three idle minutes, and then look free to
 other processes. llama.cpp counts 200 steps a second in 32 bits, which allows 124 days."""

@@ -11,7 +11,7 @@ PATH = Path(__file__).with_suffix(".json")
 
 class Archive(TypedDict):
     size: int
-    """In bytes."""
+    """The archive's size in bytes."""
     sha256: str
 
 

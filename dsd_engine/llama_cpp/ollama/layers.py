@@ -139,7 +139,8 @@ def _apply_parameters(manifest: Manifest, weights: Weights, overrides: dict[str,
     """Apply the sampling parameters, and the stop strings that are single tokens."""
     stated = manifest.json("params")
     if not isinstance(stated, dict):
-        yield from ["its parameters, which are damaged"] * ("params" in manifest.layers)
+        if "params" in manifest.layers:
+            yield "its parameters, which are damaged"
         return
     sampling = {name: value for name, value in stated.items() if name in SAMPLING and _is_float32(value)}
     defaults = {name: value for name, value in OLLAMA_SAMPLING.items() if SAMPLING[name] not in weights.header.places}

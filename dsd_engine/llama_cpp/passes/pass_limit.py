@@ -16,7 +16,7 @@ def halved_rows(rows: int) -> int:
 
 
 class PassLimit:
-    """What each new context is asked for. It outlasts a worker that a pass has killed."""
+    """The rows that each new context is asked for. The limit outlasts a worker that a pass has killed."""
 
     def __init__(self, planned_rows: int) -> None:
         self._wanted_rows = planned_rows

@@ -30,11 +30,11 @@ PATTERNED = ("gemma4", "mimo2", "step35", "flint", "kolibri1")
 REPACKED = ("Q4_0", "Q4_K", "IQ4_NL", "MXFP4")
 """Tensor types that llama.cpp rearranges for the CPU. A tied LM head is then a second copy of the embedding."""
 REPACKED_ON_ARM = (*REPACKED, "Q5_K", "Q6_K", "Q8_0", "Q1_0")
-"""Those of Arm processors with dot-product instructions."""
+"""The types that are repacked on Arm processors with dot-product instructions."""
 KV_BLOCK = 32
 """Elements per block of a quantised KV cache. A block cannot span attention heads."""
 FLASH_ATTENTION_HEAD_SIZES = frozenset({64, 96, 128, 256, 512, 576})
-"""Those with a kernel in CUDA. A quantised KV cache forces flash attention, which for other sizes would run on the CPU."""
+"""The head sizes with a CUDA kernel. A quantised KV cache forces flash attention, which for others would run on the CPU."""
 TYPICAL_TOKENS = 8192
 """The session length by which the KV cache is apportioned to several devices, unless it has been planned."""
 LAZY_ARCHITECTURES = ("gemma4", "qwen4exp", "deepseek41")

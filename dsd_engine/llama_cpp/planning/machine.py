@@ -20,7 +20,7 @@ DRM = Path("/sys/class/drm")
 MIN_INTEGRATED_GAIN = 1.05
 """The factor by which an integrated GPU must measure faster than the CPU. Less is within the noise of the test."""
 MIN_PREFILL_GAIN, MIN_DECODE_SHARE = 1.5, 0.8
-"""It reads the same memory as the CPU, so it is also used if it prefills this much faster, and decodes nearly as fast."""
+"""An integrated GPU reads the CPU's memory, so it is also used if it prefills this much faster, and decodes nearly as fast."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,11 +32,11 @@ class MachineMemory:
     devices: tuple[Device, ...]
     host_free: int | None
     dedicated: Mapping[str, int] = field(default_factory=dict)
-    """The free bytes that the firmware has set aside for each integrated GPU."""
+    """The free bytes that the firmware has reserved for each integrated GPU."""
     speeds: Mapping[str, float] = field(default_factory=dict)
     """The measured bytes of weights per second, by device name."""
     prefill_speeds: Mapping[str, float] = field(default_factory=dict)
-    """The same for prefill passes. They are timed only where an integrated GPU decodes no faster than the CPU."""
+    """The speeds of prefill passes, which are timed only where an integrated GPU decodes no faster than the CPU."""
 
     @classmethod
     def of(cls, wanted: str, devices: Sequence[Device]) -> "MachineMemory":
@@ -134,7 +134,7 @@ def pages_out(gpus: Sequence[Device]) -> bool:
 
 
 def dedicated_bytes(device: Device) -> int:
-    """Return the free part of the memory that the firmware has set aside for an integrated GPU, unseen by the system.
+    """Return the free part of the memory that the firmware has reserved for an integrated GPU, unseen by the system.
 
     llama.cpp reports only its sum with the host memory that the driver may borrow, so at least what exceeds all host memory is
     dedicated. Linux states the exact figure for AMD.

@@ -19,7 +19,7 @@ GAVE_WAY = "the projector has given its memory to a KV cache"
 class Place:
     gpu: Device
     holds_weights: bool
-    """If not, they stay in host memory, and are uploaded for each image."""
+    """Whether the GPU holds the weights. Otherwise they stay in host memory, and are uploaded for each image."""
 
 
 class GpuPlace:
@@ -27,8 +27,8 @@ class GpuPlace:
 
     def __init__(self) -> None:
         self.missing_bytes = 0
-        """What the emptiest GPU lacked when `find` last found no place; 0 if a node was allocating, and none was asked."""
-        self._drafter_recall = ExitStack()
+        """The bytes that the emptiest GPU lacked when `find` last found no place; 0 if a node was allocating."""
+        self._drafter_reclaim = ExitStack()
         self._may_displace_drafter = True
         """False once the draft model's memory has proved too small. Unloading it again would only cost it its KV cache."""
 
@@ -41,7 +41,7 @@ class GpuPlace:
             borrow(projector_loan(), worker, GAVE_WAY)
         place = self._on_emptiest_gpu(worker, weight_bytes)
         if place is None and self._may_displace_drafter and is_borrowed(drafter_loan()):
-            self._drafter_recall.enter_context(reclaimed(drafter_loan(), partial(_free_bytes, worker)))
+            self._drafter_reclaim.enter_context(reclaimed(drafter_loan(), partial(_free_bytes, worker)))
             place = self._on_emptiest_gpu(worker, weight_bytes)
             self._may_displace_drafter = place is not None
         return place
@@ -53,7 +53,7 @@ class GpuPlace:
 
     def release(self) -> None:
         """Let the draft model load again. Call it once the worker has ended."""
-        self._drafter_recall.close()
+        self._drafter_reclaim.close()
 
     def _on_emptiest_gpu(self, worker: WorkerProcess, weight_bytes: int) -> Place | None:
         gpu = choose(worker.devices("auto"), "auto")

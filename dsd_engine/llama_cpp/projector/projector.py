@@ -35,7 +35,7 @@ MAX_DEFAULT_IMAGE_BYTES = 16 << 20
 """The most bytes of an image's 16-bit rows by default, which take 13 seconds on an uplink of 10 Mbit/s."""
 ENCODE_SECONDS = 3600.0
 """The time limit for one tile. A large encoder takes minutes on a laptop's CPU."""
-MAX_RECALLS = 3
+MAX_RECLAIMS = 3
 """How often a KV cache may take the GPU from one call before the CPU does it."""
 ROW_BREAK = "v.token_embd.img_break"
 """The embedding that Pixtral puts between an image's rows of patches."""
@@ -150,19 +150,19 @@ class GgufProjector:
 
     def _with_worker(self, work: Callable[[WorkerProcess, bool], Any]) -> Any:
         """Call `work` with a worker and whether that is new. After a crash or a failure of the GPU, try once more."""
-        may_retry, recalls = True, 0
+        may_retry, reclaims = True, 0
         while True:
             try:
                 if (worker := self._worker) is not None:
                     return work(worker, False)
-                return work(self._start(may_use_gpu=not self._gpu_failure and recalls < MAX_RECALLS), True)
+                return work(self._start(may_use_gpu=not self._gpu_failure and reclaims < MAX_RECLAIMS), True)
             except (UsageError, UnsoundLibrary):
                 raise
             except DsdError as error:
                 self._stop()
                 self._require_open()
-                if error.code == Code.MEMORY_RECALLED:
-                    recalls += 1
+                if error.code == Code.MEMORY_RECLAIMED:
+                    reclaims += 1
                     continue
                 cause = error.cause
                 if may_retry and self._is_on_gpu:
@@ -217,7 +217,8 @@ class GgufProjector:
             cause = "a growing KV cache keeps taking the GPU"
         else:
             cause = self._place.describe_shortage()
-            remedy += ", or leave it that much with a lower --memory" * bool(self._place.missing_bytes)
+            if self._place.missing_bytes:
+                remedy += ", or leave it that much with a lower --memory"
         return f"{cause}, so the CPU encodes images, which can take minutes; {remedy}"
 
     def _spawn(self, path: Path) -> WorkerProcess:

@@ -79,7 +79,7 @@ class Checkpoints:
         self.prompt_tokens = 0
         """The announced length of the latest prompt, or 0."""
         self.boundaries: Sequence[int] = ()
-        """As in `CheckpointingCache`."""
+        """The session's `CheckpointingCache.boundaries`."""
         self._of_prompt: list[Planned] = []
         """All checkpoints of the prompt that is being prefilled. They were planned for a length of `_prompt_end` tokens."""
         self._pool = pool
@@ -143,7 +143,7 @@ class Checkpoints:
         """Return the checkpoints of a prompt of `end` tokens that is new from position `start` on, the nearest first."""
         boundaries = self._new_boundaries(anchor_length, end)
         planned = [(boundary, Checkpoint.BOUNDARY) for boundary in boundaries]
-        message_ends = [boundary for boundary in boundaries if boundary > start] + [end] * (end != UNKNOWN_END)
+        message_ends = [boundary for boundary in boundaries if boundary > start] + ([] if end == UNKNOWN_END else [end])
         for first, last in pairwise([start, *message_ends]):
             is_question = last == end and self.prompt_kind is Checkpoint.PROMPT
             if last - first > (MIN_SPACED_QUESTION if is_question else MIN_SPACED_TEXT):

@@ -22,7 +22,7 @@ from dsd_engine.llama_cpp.recurrent.saved_inputs import SavedInputs
 MAX_LAG = 4
 """The most committed tokens that are replayed along with new drafts. Beyond it, the anchor catches up in a pass of its own."""
 MAX_LAG_IN_FLIGHT = 32
-"""The same limit while there are draft states, which catching up discards."""
+"""The limit on the lag while there are draft states, which catching up discards."""
 MAX_DRAFT_STATES = 12
 """More than the frames that a session has in flight between homes."""
 

@@ -23,7 +23,7 @@ BUFFERED_LAYER_STATES = 2
 SPARE_SEQUENCES = 3
 """The sequences for frames in flight and further conversations on a CPU, which can resize its KV cache quickly."""
 MIN_SNAPSHOTS = 2
-"""Fewer would only suit frames that are too short to pay."""
+"""Fewer snapshots would only suit frames that are too short to pay."""
 
 
 def is_in_host(gpus: Sequence[Device]) -> bool:

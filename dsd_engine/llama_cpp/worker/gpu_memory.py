@@ -7,7 +7,7 @@ from dsd_engine.llama_cpp.worker.error_log import log_error
 from dsd_engine.model.host_memory import MAX_HEADROOM_BYTES
 
 MIN_FREE_BYTES = MAX_HEADROOM_BYTES // 2
-"""What stays free on each GPU beside the buffers that only add speed, which the memory plan leaves to its headroom."""
+"""The bytes that stay free on each GPU beside the buffers that only add speed, which the memory plan leaves to its headroom."""
 
 
 class GpuMemory:

@@ -64,7 +64,7 @@ _SIGNATURES: dict[str, tuple[Any, ...]] = {
 
 class FoundTensor(NamedTuple):
     place: int
-    """Its index among the nodes of its split. An input is no node, and counts as the first."""
+    """The tensor's index among the nodes of its split. An input is no node, and counts as the first."""
     name: bytes
     address: int
     elements: int
@@ -77,7 +77,7 @@ class Replacement(NamedTuple):
 
     nodes: list[int]
     memory: object
-    """What holds their descriptions."""
+    """The buffers that hold the nodes' descriptions."""
 
 
 class GraphSplit:
@@ -86,7 +86,7 @@ class GraphSplit:
     def __init__(
         self, calls: Any, backend: int, graph: int, compute: Callable[[int, int], int], keys: GraphKeys | None
     ) -> None:
-        """With `keys`, each piece of it begins with the no-op of its shape."""
+        """With `keys`, each piece of the split begins with the no-op of its shape."""
         self._calls = calls
         self._backend = backend
         self.address = graph
@@ -96,12 +96,12 @@ class GraphSplit:
         self._length: int = self._graph.n_nodes
         self._names: tuple[bytes, ...] = ()
         self._found: list[FoundTensor] = []
-        """Those of `_names` that it has."""
+        """The tensors of `_names` that the split has."""
         self._keys = keys.of(self._shape()) if keys and self._length else None
         self._pieces: dict[Hashable, Graph] = {} if self._keys else {(0, self._length): self._graph}
         """The graph of each range of nodes that has been launched, and of each key of `finish_replacing`."""
         self._memory: list[object] = []
-        """What those graphs point to."""
+        """The buffers that those graphs point to."""
         self._done = 0
         self._status = SUCCESS
         self._is_vulkan: bool = calls.ggml_backend_name(backend).startswith(b"Vulkan")

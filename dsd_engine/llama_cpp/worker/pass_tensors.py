@@ -56,7 +56,7 @@ def streams_of(request: LoadWeights, width: int, embedding_length: int) -> list[
 
 @dataclass(slots=True)
 class _Access:
-    """What a pass does with one tensor, whose rows are `columns` of the hidden states."""
+    """A pass's access to one tensor, whose rows are `columns` of the hidden states."""
 
     columns: slice
     writes: list[Step] = field(default_factory=list)

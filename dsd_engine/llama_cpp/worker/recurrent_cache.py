@@ -67,7 +67,7 @@ class RecurrentKvCache(KvCache):
 
 
 class AppendOnlyRecurrentCache(RecurrentKvCache, AppendOnlyCache):
-    """The same for batch-invariant passes."""
+    """A recurrent KV cache for batch-invariant passes."""
 
 
 class SeparateCaches(RecurrentKvCache):

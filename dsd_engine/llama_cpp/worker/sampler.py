@@ -60,7 +60,7 @@ class _Session:
     tapped: dict[int, TappedRow] = field(default_factory=dict)
     """The rows of a frame for the head, by id, until its last part has been computed."""
     sampled: "dict[int, _Row]" = field(default_factory=dict)
-    """Those of them that were sampled."""
+    """The rows of `tapped` that were sampled."""
 
 
 @dataclass(slots=True)

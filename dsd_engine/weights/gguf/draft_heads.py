@@ -26,7 +26,7 @@ MTP_ARCHITECTURES = (
 )  # fmt: skip
 """The architectures whose MTP layer llama.cpp can run behind a span. Each is tested with a tiny model."""
 MTP_AFTER_MERGE = ("glm5-next",)
-"""Those among them whose MTP layer reads the residual streams after they are merged into one."""
+"""The architectures whose MTP layer reads the residual streams after they are merged into one."""
 MTP_SHAPE_KEYS = ("embedding_length", "attention.key_length", "expert_count", "expert_feed_forward_length")
 """Hyperparameters in which an MTP file must equal its model."""
 MAX_HEAD_LAYERS = 16
@@ -42,7 +42,7 @@ MTP_PASS_ROWS = 256
 """The most rows of an MTP layer's pass. A mixture reads most of its experts in each pass of a prefill, so passes of 64 take
 2.6 times as long on a virtual GPU. More rows save little more, and enlarge the attention mask, which grows with the context."""
 OWN_MODEL_PASS_ROWS = 64
-"""The same for the other heads. They have an encoder, so llama.cpp reserves logits for every row."""
+"""The most rows of a pass of the other heads. They have an encoder, so llama.cpp reserves logits for every row."""
 EMBEDDING, TOKENS = "token_embd.weight", "tokenizer.ggml.tokens"
 MASK_TOKEN = "tokenizer.ggml.mask_token_id"
 TOKEN_TYPES, CONTROL_TYPES = "tokenizer.ggml.token_type", (3, 4)
@@ -59,15 +59,15 @@ class HeadFile:
     tap_width: int
     """The values per row in each tap."""
     position_bytes: int
-    """Its KV cache bytes per token."""
+    """The head's KV cache bytes per token."""
     path: Path | None = None
-    """Its own file, or None if it is part of the span's."""
+    """The head's own file, or None if it is part of the span's."""
     inner_layers: tuple[int, ...] = ()
     """The increasing `layers` that a stage before the last may have to tap."""
     streams: int = 1
     """The number of residual streams in a tap, of which the head reads the mean."""
     block: Block | None = None
-    """Set for a head that drafts several tokens in one pass."""
+    """The block of a head that drafts several tokens in one pass."""
     unread_width: int = 0
     """The values that follow the residual streams in a tap."""
     cells: int = 0

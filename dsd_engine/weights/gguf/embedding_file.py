@@ -1,4 +1,4 @@
-"""What the header of a GGUF file says about an embedding or reranking model."""
+"""Reads the description of an embedding or reranking model from the header of its GGUF file."""
 
 from dataclasses import dataclass
 from enum import IntEnum

@@ -91,7 +91,7 @@ class Family:
     is_listed: bool = True
     """Whether the architecture has been tested. Any other is served unchanged and unsplit, after a self-test."""
     vision: Vision | None = None
-    """Set by `family_of` for the architectures in VISION."""
+    """The handling of images, which `family_of` sets for the architectures in VISION."""
 
 
 def _has_linked_layers(model: Hyperparameters) -> bool:

@@ -150,7 +150,7 @@ class Header:
     """Byte range of every metadata value in the file, including the tokenizer's arrays."""
     tensors: Mapping[str, StoredTensor]
     nbytes: int
-    """Its size in the file, without the padding that follows."""
+    """The tensor's size in the file, without the padding that follows."""
 
     def value(self, key: str) -> Value | None:
         return decode(self.metadata[key]) if key in self.metadata else None

@@ -30,12 +30,12 @@ class Reference(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class LinkedFile:
-    """Whatever neither the header nor a reference covers reads as zeros."""
+    """A file made of a header and references to other files. Bytes that neither covers read as zeros."""
 
     header: bytes
     size: int
     references: Sequence[Reference]
-    """In the order of their starts."""
+    """The references, in the order of their starts."""
     stamps: Mapping[str, str]
     """The `file_stamp` with which each referenced file was verified."""
 

@@ -8,7 +8,7 @@ from dsd_engine.weights.gguf.hyperparameters import Hyperparameters
 from dsd_engine.weights.gguf.recurrent import COMPRESS_RATIOS
 
 SOURCE_MAP = "attention.kv_source_map"
-"""For each layer, the layer whose KV cache it reads."""
+"""The layer whose KV cache each layer reads."""
 KV_SOURCES, INDEX_SOURCES = "attention.kv_source_layers", "attention.indexer.source_layers"
 """The layers that store compressed keys, and that choose among them. A layer that compresses uses the latest of each."""
 CANDIDATE_SOURCE = "attention.indexer.candidate_source_layer"

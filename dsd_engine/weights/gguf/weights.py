@@ -76,7 +76,7 @@ class Weights:
     base_hash: str = ""
     """The `source_hash` of a model to which these weights only add the MTP layer of another file, or ""."""
     head_prefix: str = ""
-    """With `base_hash`, the beginning of the names of that layer's tensors."""
+    """The beginning of the names of that layer's tensors, if `base_hash` is set."""
 
     @classmethod
     def of(cls, files: Sequence[StoredFile]) -> "Weights":

@@ -39,7 +39,7 @@ LAYER_TYPE_SPELLINGS: dict[str, dict[str, dict[str, str]]] = {
     "gemma4_unified_text": {FULL: {}, SLIDING: {}},
     "olmo3": {FULL: {THETA: THETA}, SLIDING: {THETA: THETA}},
 }
-"""The same for the families with a RoPE for each type of layer. Their `rope_scaling` is that of the full attention layers."""
+"""The spellings of families with a RoPE for each type of layer. Their `rope_scaling` is that of the full attention layers."""
 
 Statement = tuple[str, str, Any]
 """A key of `rope_parameters`, where the file states it, and its value there."""

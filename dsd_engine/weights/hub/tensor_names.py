@@ -13,13 +13,13 @@ PREFIXES = (BASE, "", "gpt_neox.", "language_model.model.", "model.language_mode
 HEAD_NAMES = (HEAD, "embed_out.weight")
 
 _WRAPPERS = re.compile(r"^(module\.)+|(?<![^.])(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.")
-"""What DistributedDataParallel, torch.compile, activation checkpointing and FSDP add to the names of a model in training."""
+"""The parts that DistributedDataParallel, torch.compile, activation checkpointing and FSDP add to names during training."""
 _LAYER = re.compile(r"model\.layers\.(\d{1,6})\.")
 _HARMLESS = re.compile(
     r"(^|\.)rotary_emb\.(original_)?inv_freq$|\.attention\.(masked_)?bias$"
     r"|^(model\.)?((vision|audio)_\w+|visual|embed_(vision|audio)|multi_modal_projector|connector|mtp)\."
 )
-"""What does not change a decoder's logits for text: buffers that follow from the config, such as GPT-NeoX's causal mask, the
+"""The tensors without effect on the logits for text: buffers derived from the config, such as GPT-NeoX's causal mask, the
 encoders of images and sound, and a draft head."""
 _DRAFT_LAYER_MARK = "eh_proj.weight"
 """The tensor by which a layer after the last is known as a draft head for multi-token prediction."""
@@ -90,9 +90,9 @@ def unused_tensor(place: str, name: str) -> UnsupportedModel:
 
 def _prefix_of(names: Iterable[str], embedding: str) -> str:
     """Return the prefix of the token embedding, or else that of the first layer."""
-    for landmark in (f"{embedding}.weight", "layers.0."):
+    for known in (f"{embedding}.weight", "layers.0."):
         for prefix in PREFIXES:
-            if any(name.startswith(prefix + landmark) for name in names):
+            if any(name.startswith(prefix + known) for name in names):
                 return prefix
     return BASE
 

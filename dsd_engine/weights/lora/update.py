@@ -25,7 +25,7 @@ class AdapterFile:
 
     path: Path
     stamp: str
-    """Its `file_stamp` when it was hashed."""
+    """The file's `file_stamp` when it was hashed."""
 
     def require_unchanged(self) -> None:
         require_unchanged(self.path, self.stamp)

@@ -62,7 +62,7 @@ def delete(paths: Iterable[Path], kind: Kind, reason: str, *, level: int = loggi
     finally:
         if deleted:
             largest, count = max(deleted, key=deleted.__getitem__), len(deleted) - 1
-            others = f" and {count} more file{'s' * (count != 1)}" if count else ""
+            others = f" and {count} more file{'' if count == 1 else 's'}" if count else ""
             log.log(level, "deleted %s%s (%s): %s", largest, others, format_bytes(sum(deleted.values())), reason)
 
 

@@ -33,7 +33,7 @@ SLOW_SECONDS = 2.0
 
 
 class Fetcher:
-    """Its coroutines run on the event loop that was `attach`ed. Threads use them through `submit`."""
+    """The fetcher's coroutines run on the event loop that was `attach`ed. Threads use them through `submit`."""
 
     def __init__(self, transport: Transport, records: Records, banned: BannedPeers, is_busy: Callable[[], bool]) -> None:
         self._own_id = transport.peer_id

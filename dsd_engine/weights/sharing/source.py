@@ -30,7 +30,7 @@ CALL_SECONDS = 15.0
 ASSUMED_RATE = 1e6
 """Bytes per second of a source that has not been measured."""
 FAILED_RATE = 1e3
-"""The same after a failure, so that the source is asked again only when no other will do."""
+"""The rate of a source that has failed, so that it is asked again only when no other will do."""
 RETRY_SECONDS = 1.0
 LAN_RETRY_SECONDS = 300.0
 """How long the hub stands in for a source that failed. Another network's private address fails only by a timeout."""

@@ -71,8 +71,8 @@ class Torch(TreeSlots):
 
 
 BACKENDS = {
-    "attention": partial(Llama, lambda: SequenceAllocator(8, remembered=1024)),
-    "sliding": partial(Llama, lambda: SequenceAllocator(8, remembered=1024, window=128)),
+    "attention": partial(Llama, lambda: SequenceAllocator(8, saved_inputs=1024)),
+    "sliding": partial(Llama, lambda: SequenceAllocator(8, saved_inputs=1024, window=128)),
     "hybrid": partial(Llama, lambda: StatePlanner(32)),
     "pytorch": Torch,
 }

@@ -150,7 +150,7 @@ def run(
 def test_every_row_sees_its_ancestors(count: int, seed: int, window: int) -> None:
     chance = random.Random(f"{count} {seed}")
     count *= 2 if window else 1
-    sequences, cache = SequenceAllocator(count, remembered=10_000, window=window), Cache(count, window)
+    sequences, cache = SequenceAllocator(count, saved_inputs=10_000, window=window), Cache(count, window)
     sessions: list[Session] = []
     most = max(1, count // 4)
     for step in range(25):
@@ -172,7 +172,7 @@ def test_every_row_sees_its_ancestors(count: int, seed: int, window: int) -> Non
 
 
 def test_one_branch_takes_one_pass_and_one_sequence() -> None:
-    sequences = SequenceAllocator(4, remembered=100)
+    sequences = SequenceAllocator(4, saved_inputs=100)
     branches = sequences.open(100)
     for first in (1, 4, 7):
         nodes = list(range(first, first + 3))
@@ -182,7 +182,7 @@ def test_one_branch_takes_one_pass_and_one_sequence() -> None:
 
 
 def test_branches_of_one_frame_share_its_trunk() -> None:
-    sequences = SequenceAllocator(4, remembered=100)
+    sequences = SequenceAllocator(4, saved_inputs=100)
     branches = sequences.open(100)
     list(sequences.plan([NewTokens(branches, [1, 2], [0, 1], [])], rows=512, asked=64))
     [planned] = sequences.plan([NewTokens(branches, [3, 4, 5], [2, 3, 3], [])], rows=512, asked=64)
@@ -191,7 +191,7 @@ def test_branches_of_one_frame_share_its_trunk() -> None:
 
 
 def test_new_branches_reuse_the_prefix_of_rejected_ones() -> None:
-    sequences = SequenceAllocator(16, remembered=100)
+    sequences = SequenceAllocator(16, saved_inputs=100)
     branches = sequences.open(200)
     list(sequences.plan([NewTokens(branches, range(1, 109), [*range(100), *[100] * 8], [])], rows=512, asked=64))
     sequences.free(branches, range(102, 109))
@@ -201,7 +201,7 @@ def test_new_branches_reuse_the_prefix_of_rejected_ones() -> None:
 
 
 def test_a_session_with_many_branches_does_not_delay_another() -> None:
-    sequences, cache = SequenceAllocator(8, remembered=100), Cache(8)
+    sequences, cache = SequenceAllocator(8, saved_inputs=100), Cache(8)
     greedy, modest = (Session(number, sequences.open(100), random.Random(number)) for number in (1, 2))
     wide = NewTokens(greedy.branches, list(range(1, 13)), [0] * 12, [])
     greedy.parents |= dict.fromkeys(wide.ids, 0)
@@ -216,7 +216,7 @@ def test_a_session_with_many_branches_does_not_delay_another() -> None:
 
 
 def test_a_session_is_lost_if_an_evicted_branch_cannot_be_recomputed() -> None:
-    sequences = SequenceAllocator(1, remembered=4)
+    sequences = SequenceAllocator(1, saved_inputs=4)
     branches = sequences.open(100)
     chain = list(range(1, 11))
     list(sequences.plan([NewTokens(branches, chain, [node - 1 for node in chain], [])], rows=512, asked=64))
@@ -227,7 +227,7 @@ def test_a_session_is_lost_if_an_evicted_branch_cannot_be_recomputed() -> None:
 
 
 def test_rows_over_capacity_out_of_order_or_with_unknown_parents_are_refused() -> None:
-    branches = SequenceAllocator(2, remembered=100).open(3)
+    branches = SequenceAllocator(2, saved_inputs=100).open(3)
     branches.check([1, 2, 3], [0, 1, 1])
     with pytest.raises(OutOfCapacity, match="reserved 3 tokens"):
         branches.check([1, 2, 3, 4], [0, 1, 2, 3])

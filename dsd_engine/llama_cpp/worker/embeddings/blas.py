@@ -44,7 +44,7 @@ class Blas:
         self._mul_mat, self._custom = operation_number(calls, b"MUL_MAT"), operation_number(calls, b"CUSTOM")
         self._params = CustomParams(CustomOperation(self._multiply), ALL_THREADS, None)
         self._operands: dict[int, tuple[int, NDArray[np.float32], NDArray[np.float32]]] = {}
-        """For each product's node: the address of its weights [out, in], its input [rows, in] and its output [rows, out]."""
+        """The addresses of each product's weights [out, in], input [rows, in] and output [rows, out], by its node."""
         self._backends: list[int] = []
         self._error: Exception | None = None
 

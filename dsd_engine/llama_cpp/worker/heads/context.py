@@ -52,7 +52,7 @@ class HeadRows(NamedTuple):
 
 class HeadOutput(NamedTuple):
     logits: list[HeadLogits]
-    """Those after the last row, or for each position of a block. There are none unless the pass has drafted."""
+    """The logits after the last row, or for each position of a block. There are none unless the pass has drafted."""
     state: Array | None = None
     """The head's own state [1, width], from which its next step continues."""
 

@@ -53,7 +53,7 @@ class Chain:
     after: TappedRow
     depth: int
     history: History
-    """It ends with that row, if the rule needs it."""
+    """The history, which ends with the row `after`, if the rule needs it."""
     ask_mask: AskMask | None = None
     is_announced: bool = False
     """Whether the next frame is planned for all `depth` steps. A shorter chain would cost it its late inputs."""

@@ -33,7 +33,7 @@ class HeadSession:
         """The head's state after the latest step."""
         self.range_choice = RangeChoice(ranges)
         self._block_logits: list[HeadLogits] = []
-        """What a head that drafts blocks has computed for the latest step and those after it."""
+        """The logits that a head that drafts blocks has computed for the latest step and those after it."""
 
     def truncate(self, position: int) -> None:
         """Discard the inputs from `position` on."""

@@ -65,11 +65,11 @@ class Architecture:
     rope_base: float = 10_000.0
     """The RoPE base frequency used when the config has no `rope_theta`."""
     norm_epsilon: float = 1e-6
-    """The same for `rms_norm_eps`."""
+    """The epsilon used when the config has no `rms_norm_eps`."""
     counts: Mapping[str, str] = field(default_factory=dict)
     """The config's keys of further integer hyperparameters, by their GGUF names."""
     scales: Mapping[str, str] = field(default_factory=dict)
-    """The same for multipliers, which default to 1."""
+    """The config's keys of multipliers, which default to 1."""
     name: str = ""
     """GGUF's name for the architecture, if that is not its `model_type`."""
     global_tensors: Mapping[str, str] = field(default_factory=dict)

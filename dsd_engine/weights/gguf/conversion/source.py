@@ -73,7 +73,7 @@ class Source:
 
     runs: Sequence[Run]
     shape: tuple[int, ...]
-    """In PyTorch's order, with the width of a row last."""
+    """The shape in PyTorch's order, with the width of a row last."""
     head_rows: int = 1
     """Rows per attention head if the rows are permuted for RoPE, otherwise 1."""
     transform: Callable[[Floats], Floats] | None = None

@@ -29,7 +29,7 @@ BY_WORD = "words, bytes"
 BY_DIGIT = "digits, words, bytes"
 _WORDS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|%s| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+, bytes"
 _WORDS_WITH_MARKS = _WORDS.replace(r"?\p{L}+", r"?[\p{L}\p{M}]+").replace(r"[^\s\p{L}", r"[^\s\p{L}\p{M}")
-"""The same, where combining marks belong to the word."""
+"""The pattern of words in which combining marks belong to the word."""
 PRE_TOKENIZERS: Mapping[tuple[str, bool, str], str] = {
     ("", False, BY_WORD): "gpt-2",
     ("", False, BY_DIGIT): "smollm",

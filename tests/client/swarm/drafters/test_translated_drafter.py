@@ -86,8 +86,8 @@ async def test_a_text_beyond_the_drafters_context_length_gets_a_tree_of_drafts(t
 
 
 async def test_the_next_turn_computes_only_its_new_tokens(tokenizer, foreign, monkeypatch):
-    rows, remember, text = [], ModelDrafter._remember, (len(tokenizer) - 1, 5, 6, 7) * 25
-    monkeypatch.setattr(ModelDrafter, "_remember", lambda *given: (rows.append(len(given[1].ids)), remember(*given)))
+    rows, remember, text = [], ModelDrafter._record_logits, (len(tokenizer) - 1, 5, 6, 7) * 25
+    monkeypatch.setattr(ModelDrafter, "_record_logits", lambda *given: (rows.append(len(given[1].ids)), remember(*given)))
     with closing(ComputeThread("drafter")) as thread:
         source = load_drafter(str(foreign), tokenizer, len(tokenizer), thread)
         for length, most in (96, 200), (100, 12):

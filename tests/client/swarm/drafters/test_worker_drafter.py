@@ -170,7 +170,7 @@ def test_a_batch_takes_one_pass_per_level_and_one_sessions_failure_spares_the_ot
         raise OutOfCapacity("no memory")
 
     assert serve(server, {}, {}, {}, {}) == ([3] * 4, 3)
-    server._sessions[1].model._remember = fail
+    server._sessions[1].model._record_logits = fail
     assert serve(server, *[{"added": (*TRUNK, 1, 2)}] * 4) == ([3, None, 3, 3], 3)
     assert serve(server, {"session": 1}) == (["no memory"], 1)
 

@@ -80,7 +80,7 @@ class Code(StrEnum):
     """The request needs a suspect of an audit that is not settled."""
     DOWNSTREAM = auto()
     """A stage reports the failure of a later one, which the message names."""
-    MEMORY_RECLAIMED = auto()
+    MEMORY_RECLAIMED = "memory_recalled"
     """The draft model was ended because its node needs the memory."""
 
 

@@ -20,12 +20,12 @@ from huggingface_hub import constants
 from rich.console import Console
 from rich.table import Table
 
+from dsd_core.planning.memory.layout import PASS_ROWS
 from dsd_core.wire.hidden import DType, HiddenStates
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.sizing.full_attention import INITIAL_CELLS
 from dsd_engine.llama_cpp.source import find
 from dsd_engine.llama_cpp.span import LlamaSpan
-from dsd_engine.llama_cpp.worker.context import MAX_PASS_ROWS
 from dsd_engine.model.interface import SessionKvCache, TreeRows, compute_alone
 from dsd_engine.model.memory_options import MemoryOptions
 from dsd_engine.weights.gguf.format import Value
@@ -73,7 +73,7 @@ def spans(folder: Path, scale: int) -> Table:
         planned = runtime.size(INITIAL_CELLS).span_bytes(layers)
         with closing(runtime.load(layers)) as span, closing(span.reserve(INITIAL_CELLS)) as memory:
             loaded = worker_bytes(span)
-            prefill(span, memory, MAX_PASS_ROWS)
+            prefill(span, memory, PASS_ROWS)
             sizes = planned, loaded, worker_bytes(span), worker_bytes(span, "VmHWM"), 0.1 * planned + 150e6
         table.add_row(name, *(f"{nbytes / MIB:.0f}" for nbytes in sizes))
     return table

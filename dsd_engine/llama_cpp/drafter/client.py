@@ -17,6 +17,7 @@ from dsd_core.speculation.prefix import Trunk, as_array, common_prefix
 from dsd_core.system.tasks import TaskSet
 from dsd_engine.llama_cpp.drafter.request_queue import ALONE, MAX_BATCH_TOKENS, PROPOSE, Fields, RequestQueue
 from dsd_engine.llama_cpp.ipc.messages import Message
+from dsd_engine.llama_cpp.ipc.replies import DraftOpened, Drafts
 from dsd_engine.llama_cpp.passes.sampling import sampler_fields
 from dsd_engine.model.compute_thread import ComputeThread
 from dsd_engine.model.drafter_memory import MAX_PREFIXES
@@ -106,7 +107,7 @@ class DraftSession:
             self._queue.sessions.add(self._id)
             previous, committed = self._worker.take_previous_turn(self._settings["caller"], contexts.trunk)
             opened = await self._ask("drafter open", continues=previous, **self._settings)
-            self._committed = committed if opened["held"] else ()
+            self._committed = committed if DraftOpened(**opened).held_tokens else ()
         trunk, kept = contexts.trunk, common_prefix(self._committed, contexts.trunk)
         if kept < len(self._committed):  # The worker holds at least these tokens, even after a cancellation.
             self._committed = Trunk(as_array(trunk, 0, kept))
@@ -117,10 +118,11 @@ class DraftSession:
         reply = await self._ask(PROPOSE, max(1, contexts.group_size), kept=kept, added=trunk[kept:], **wanted)
         while not reply:
             reply = await self._ask(PROPOSE, ALONE, kept=len(trunk), added=(), **wanted)
-        if "error" in reply:
-            raise DsdError(reply["error"])
+        drafts = Drafts(**reply)
+        if drafts.error is not None:
+            raise DsdError(drafts.error)
         self._committed = trunk
-        return TimedProposals((tuple(map(_decode, proposal)) for proposal in reply["proposals"]), reply["seconds"])
+        return TimedProposals((tuple(map(_decode, proposal)) for proposal in drafts.proposals), drafts.seconds)
 
     async def close(self) -> None:
         if self._queue is not None:

@@ -8,6 +8,7 @@ from typing import Any
 
 from dsd_core.errors import DsdError
 from dsd_engine.llama_cpp.ipc.messages import Message
+from dsd_engine.llama_cpp.ipc.replies import Proposed
 
 Fields = dict[str, Any]
 
@@ -86,8 +87,9 @@ class RequestQueue:
             elif error:
                 request.reply.set_exception(error)
             elif request.kind == PROPOSE:
-                self._pass_seconds = sent.result().fields["level_seconds"] or self._pass_seconds
-                request.reply.set_result(sent.result().fields["replies"][index])
+                proposed = Proposed(**sent.result().fields)
+                self._pass_seconds = proposed.level_seconds or self._pass_seconds
+                request.reply.set_result(proposed.replies[index])
             else:
                 request.reply.set_result(dict(sent.result().fields))
         if len(batch) > 1 or self._waiting:  # The sessions that ask again at once join the next batch.

@@ -118,3 +118,28 @@ class Drafted(NamedTuple):
     """Each session's id, the tree token that its drafts follow, and the candidates of each step."""
     seconds: float
     range_size: int
+
+
+class Sampled(NamedTuple):
+    errors: Mapping[str, Mapping[str, Any]] = {}
+    """The `error_fields` of each row that could not be sampled, by its number."""
+
+
+class DraftOpened(NamedTuple):
+    held_tokens: int
+    """The committed tokens that the session has of the one that it continues, or 0 if they are gone."""
+
+
+class Proposed(NamedTuple):
+    replies: Sequence[dict[str, Any]]
+    """The fields of each request's `Drafts`, or none if it needs a prefill, of which a lone request computes one chunk."""
+    level_seconds: float
+    """The time of the last level."""
+
+
+class Drafts(NamedTuple):
+    proposals: Sequence[Sequence[Any]] = ()
+    """Each tail's branches of [token, confidence, kind, siblings]."""
+    seconds: float = 0.0
+    """The time of the request's levels, without the waits for a turn on the cores."""
+    error: str | None = None

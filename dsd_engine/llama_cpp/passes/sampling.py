@@ -15,6 +15,7 @@ from dsd_core.speculation.ids import ROOT, TokenId, TreeTokenId
 from dsd_core.speculation.sampling.history import History, HistoryLike
 from dsd_engine.llama_cpp.heads.drafting import BatchDrafting
 from dsd_engine.llama_cpp.ipc.messages import PARTIAL, Message, error_of
+from dsd_engine.llama_cpp.ipc.replies import Sampled
 from dsd_engine.llama_cpp.kv_cache.branches import Row, SessionTree
 from dsd_engine.model.interface import Output, SessionKvCache, TreeRows
 from dsd_engine.model.sampler import Sampler, SampleRequest
@@ -91,7 +92,7 @@ class BatchSampling:
     def take(self, reply: Message) -> None:
         """Distribute the reply to the latest request to the frames."""
         self.is_drafting = reply.kind == PARTIAL
-        values, errors, at = reply.arrays[0], reply.fields.get("errors", {}), 0
+        values, errors, at = reply.arrays[0], Sampled(**reply.fields).errors, 0
         for number, (frame, index) in enumerate(self._asked):
             if errors and str(number) in errors:
                 frame.error = error_of(errors[str(number)])

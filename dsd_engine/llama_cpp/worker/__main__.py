@@ -111,7 +111,7 @@ class _Handlers:
         def own_handler(sequels: Iterator[Message]) -> RequestHandler:
             return _Handlers(self._library, sequels, self._reply).handle
 
-        self._answers |= DraftServer(own_handler, **request.fields, vocabularies=request.arrays).answers()
+        self._answers |= DraftServer(**request.fields, arrays=request.arrays, handler=own_handler).answers()
         gc.freeze()
         return Message("done")
 

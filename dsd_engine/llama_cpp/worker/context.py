@@ -23,7 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_core.errors import OutOfCapacity, UnsupportedModel
-from dsd_core.planning.memory.layout import PASS_ROWS, TILE_ROWS
+from dsd_core.planning.memory.layout import TILE_ROWS
 from dsd_engine.llama_cpp.ipc.messages import PARTIAL, Message, RequestHandler
 from dsd_engine.llama_cpp.ipc.pass_plan import REMOVE
 from dsd_engine.llama_cpp.ipc.replies import (
@@ -88,9 +88,6 @@ Mapped weights would count as free memory, which would then be given to sessions
 """
 
 GGML_TYPES = {"f16": 1, "q8_0": 8}
-
-MAX_PASS_ROWS = PASS_ROWS
-"""The rows of the largest pass, unless the memory plan says otherwise."""
 
 MIN_LOGIT_ROWS = 64
 """The rows with logits that a pass may have even if the context has fewer sequences."""

@@ -6,14 +6,9 @@ neither a pipe nor the client's GIL.
     drafter load     path, device, cache_bytes: loads the whole model, which may be a linked file, into this process. If its
                      tokenizer is not the target's, the arrays are those of a `Translator`. All requests have the target's ids
     drafter open     session, sampler, capacity, caller; continues: a closed session, whose committed tokens it starts with
-                     -> held: their number, or 0 if they are gone
     drafter append   session; kept, added: the committed tokens, as a change of those of the session's previous request
     drafter propose  requests, which share each level's pass. Each has the same, and tails, steps, candidates, least: as for
-                     `BranchDrafter.propose` -> level_seconds: the time of the last level; and replies, of which each has
-                         proposals: for each tail, its branches of [token, confidence, kind, siblings]
-                         and seconds: the time of its levels, without the waits for a turn on the cores
-                         or error: why the session cannot draft
-                         or no fields, if it needs a prefill and must be repeated alone. A lone request computes one chunk of it
+                     `BranchDrafter.propose`. The replies are in `ipc/replies.py`
     drafter close    session; keeps: whether a later session may continue it
 
 A request has as many levels as fit before the next frame or verdict, since nothing can use or refute them sooner. llama.cpp's
@@ -40,6 +35,7 @@ from dsd_core.speculation.events import DraftedToken
 from dsd_core.speculation.prefix import Trunk
 from dsd_engine.llama_cpp.ipc.messages import Message, RequestHandler
 from dsd_engine.llama_cpp.ipc.process import OwnHandler
+from dsd_engine.llama_cpp.ipc.replies import DraftOpened, Proposed, reply_with
 from dsd_engine.llama_cpp.source import GgufModel, find
 from dsd_engine.llama_cpp.worker.cpu_turns import CpuTurns
 from dsd_engine.llama_cpp.worker.sampler import sampler_of
@@ -68,19 +64,19 @@ class DraftServer:
     """A loaded draft model and its sessions."""
 
     def __init__(
-        self, own_handler: OwnHandler, path: str, device: str, cache_bytes: int, vocabularies: Sequence[NDArray[Any]] = ()
+        self, path: str, device: str, cache_bytes: int, arrays: Sequence[NDArray[Any]] = (), handler: OwnHandler | None = None
     ) -> None:
         """Load the model, whose KV cache never exceeds `cache_bytes`. Raises what `Runtime.load` raises."""
         is_linked = path.endswith(SUFFIX)
         model = GgufModel.of(path, Weights.of([LinkedModel.open(Path(path))])) if is_linked else find(path)
         assert model is not None, "the path is that of a GGUF file"
-        runtime = model.runtime(device, own_handler=own_handler).with_memory(MemoryOptions(cache_limit=cache_bytes))
+        runtime = model.runtime(device, own_handler=handler).with_memory(MemoryOptions(cache_limit=cache_bytes))
         self._span = runtime.load(range(model.shape.num_layers))
         self._memory = DrafterMemory(self._span, cache_bytes)
         self._span.use_few_cores()
         positions = model.shape.max_positions
         self._new_model = partial(ModelDrafter, self._span, positions=positions, sharpness=Sharpness(), memory=self._memory)
-        self._translation = Translation(Translator.from_arrays(vocabularies)) if vocabularies else None
+        self._translation = Translation(Translator.from_arrays(arrays)) if arrays else None
         self._sessions: dict[int, _Session] = {}
         self._indexes = IndexCache()
         self._closed: dict[int, Trunk] = {}
@@ -107,7 +103,7 @@ class DraftServer:
         indexes = None if caller is None else self._indexes.of(caller)
         committed = self._closed.pop(request.fields["continues"], Trunk())
         self._sessions[request.fields["session"]] = _Session(model, WithNgrams(guesser, indexes), translate, committed)
-        return Message("opened", {"held": len(committed)})
+        return reply_with(DraftOpened(len(committed)))
 
     def _append(self, request: Message) -> Message:
         self._sessions[request.fields["session"]].follow(request.fields)
@@ -148,7 +144,7 @@ class DraftServer:
             if "error" not in reply:
                 reply["proposals"] = [list(map(_encode, proposal)) for proposal in growth.proposals]
                 reply["seconds"] = seconds[growth]
-        return Message("proposed", {"replies": replies, "level_seconds": level_seconds})
+        return reply_with(Proposed(replies, level_seconds))
 
     def _close(self, request: Message) -> Message:
         if (session := self._sessions.pop(request.fields["session"], None)) is not None:

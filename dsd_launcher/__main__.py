@@ -131,7 +131,7 @@ def rebalance(data_dir: Path | None) -> None:
     The machines download their new layers first, and requests wait while they load them. In a public swarm, only the host may
     order it. Ctrl-C ends only this command.
     """
-    from dsd_launcher.rebalance import rebalance
+    from dsd_launcher.switching import rebalance
 
     rebalance(_instance(data_dir))
 

@@ -34,10 +34,7 @@ def node_program(home: Home, setup: Setup, ports: Ports, new_options: Sequence[s
 
 
 def second_program(home: Home, setup: Setup, ports: Ports, reserve: Reserve) -> ChildProgram:
-    """Return the second node's program.
-
-    It joins as this machine's clients do, so on the founder it is still admitted once the shared code is retired.
-    """
+    """The second node joins as this machine's clients do, so the founder's is admitted even with the shared code retired."""
     values = {
         **{flag: value for flag, value in setup.options.items() if flag in LIMIT_FLAGS},
         "listen": str(second_listen(ports)),

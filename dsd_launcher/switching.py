@@ -1,4 +1,4 @@
-"""`dsd use`: asks the founder's node to switch the swarm's model, and shows how that goes."""
+"""`dsd use` and `dsd rebalance`: asks a node to switch the swarm's model or its split, and shows how that goes."""
 
 import time
 from pathlib import Path
@@ -18,6 +18,7 @@ from dsd_launcher.output import printable, show
 from dsd_launcher.plain_node import PlainNode
 from dsd_launcher.progress import PERCENT_STEP
 from dsd_launcher.transfer import Transfer, percent
+from dsd_node import control
 from dsd_node.switching.hosting import hosts_key
 from dsd_node.switching.requests import Step, SwitchReport, allow_auto_switch, read_report, submit
 
@@ -122,3 +123,24 @@ def _why_not_running(instance: Instance) -> str | None:
     if instance.has_wish(Wish.PAUSE) or instance.read_state().phase == Phase.PAUSED:
         return "this machine is paused; run `dsd resume` first"
     return None
+
+
+def rebalance(instance: Instance) -> None:
+    """Return once the better split serves. The move goes on if this is interrupted. Raises DsdError."""
+    if not instance.is_running():
+        raise UsageError(f"{instance.name} is not running", f"start it with {instance.start_command}")
+    if instance.read_state().phase != Phase.SERVING:
+        raise UsageError("this machine serves no layers now", "run `dsd rebalance` on one that does")
+    directory = instance.node_dir if isinstance(instance, Home) else instance.directory
+    request = control.ask(directory, control.Rebalance())
+    lines = StepLines()
+    while (report := control.read_report(directory) or request).id == request.id and not report.has_ended:
+        if not instance.is_running() or instance.read_state().phase == Phase.PAUSED:
+            break
+        lines.show(report)
+        time.sleep(POLL_SECONDS)
+    if report.id != request.id or not report.has_ended:
+        raise UsageError("this machine was paused, stopped or changed meanwhile", "`dsd status` shows the split")
+    if report.step == control.Step.FAILED:
+        raise ProcessFailed(printable(report.detail), report.exit_code)
+    show(printable(report.detail))

@@ -4,7 +4,7 @@ import math
 from collections.abc import Sequence
 from statistics import fmean
 
-from dsd_client.cli.bench.intervals import Z_95, PairedLoss, Ratio, mean_interval, ratio_of_sums
+from dsd_client.cli.bench.intervals import Z_95, PairedLoss, Ratio, margin_of_mean, ratio_of_sums
 
 UNDEFINED = Ratio(math.nan)
 
@@ -41,3 +41,10 @@ def ratio_of_rates(above: Sequence[tuple[float, float]], below: Sequence[tuple[f
     """Return the ratio of two overall rates from paired (amount, time) values, and its interval."""
     runs = [(*upper, *lower) for upper, lower in zip(above, below, strict=True)]
     return ratio_of_sums(runs, lambda amount, time, other, other_time: amount / time / (other / other_time)) or UNDEFINED
+
+
+def mean_interval(values: Sequence[float]) -> tuple[float, float, float]:
+    """Return the mean and its interval by Student's t."""
+    mean = fmean(values)
+    margin = margin_of_mean(values) if len(values) > 1 else math.inf
+    return mean, mean - margin, mean + margin

@@ -21,14 +21,14 @@ from typing import Literal, cast
 
 from benchmarks.option_types import names_from, positive
 from benchmarks.real_models.humaneval import passes_tests, require_sandbox
-from benchmarks.real_models.intervals import accuracy_change, mean_ratio
+from benchmarks.real_models.intervals import accuracy_change, mean_interval, mean_ratio
 from benchmarks.real_models.options import add_options, pair_files, pair_names
 from benchmarks.real_models.prompts import load_prompts, read_records
 from benchmarks.real_models.quality_answers import SAMPLED_TEMPERATURE, Answer
 from benchmarks.real_models.recording import Recording, finish_all
 from benchmarks.real_models.replay import replayed_seconds
 from dsd_client.cli.bench.grading import final_number
-from dsd_client.cli.bench.intervals import PairedLoss, mean_interval
+from dsd_client.cli.bench.intervals import PairedLoss
 from dsd_client.processing.target_model import TargetModel
 from dsd_client.swarm.session.relaxation import AcceptanceOptions
 from dsd_client.swarm.session.token_classes import key_tokens, token_texts

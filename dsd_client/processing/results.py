@@ -192,10 +192,7 @@ class Stats:
     """An estimate of how much longer the completion would have taken, had its `relaxed` drafts been rejected."""
 
     relaxed_note: str = field(default="", kw_only=True)
-    """A note that says what relaxing did ("12 tokens relaxed, about 1.1 s saved") or why it did nothing.
-
-    It is "" without relaxing.
-    """
+    """The effect of relaxing ("12 tokens relaxed, about 1.1 s saved") or why it had none; "" without relaxing."""
 
     reasoning_closed: bool = field(default=False, kw_only=True)
     """Whether DSD closed the reasoning, to leave room for the answer before the token limit or the context's end."""

@@ -43,9 +43,9 @@ from dsd_client.swarm.drafters.draft_cache import DraftCacheSource
 from dsd_client.swarm.drafters.sizing import DrafterSizing
 from dsd_client.swarm.forks import closed, opened, require_own
 from dsd_client.swarm.open_request import OpenRequest
-from dsd_client.swarm.peers.draft_head import usable_head
 from dsd_client.swarm.peers.forgetting import forget_chats
 from dsd_client.swarm.peers.peer_view import PeerView, Survey, survey
+from dsd_client.swarm.peers.pipeline_costs import usable_head
 from dsd_client.swarm.peers.pipeline_health import require_healthy_pipeline
 from dsd_client.swarm.peers.swarm import Swarm
 from dsd_client.swarm.peers.swarm_choice import SwarmChoice

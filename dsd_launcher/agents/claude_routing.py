@@ -9,10 +9,7 @@ from dsd_launcher.agents.claude_files import managed_settings, section, users_se
 
 SWITCH_PREFIX = "CLAUDE_CODE_USE_"
 PROVIDERS = ("BEDROCK", "VERTEX", "FOUNDRY", "MANTLE", "ANTHROPIC_AWS", "ANTHROPIC_GOOGLE_CLOUD", "GATEWAY")
-"""The providers of Claude Code 2.1.358.
-
-Any other switch with SWITCH_PREFIX counts as a later provider, unless it is in LOCAL_SWITCHES.
-"""
+"""The providers of version 2.1.358. Any other switch with SWITCH_PREFIX counts as a later one, unless in LOCAL_SWITCHES."""
 LOCAL_SWITCHES = ("CLAUDE_CODE_USE_POWERSHELL_TOOL", "CLAUDE_CODE_USE_NATIVE_FILE_SEARCH")
 SOCKET_VARIABLE = "ANTHROPIC_UNIX_SOCKET"
 """This variable sends all requests to a socket, whatever their URL."""

@@ -68,10 +68,7 @@ def of_home(home: Home, setup: Setup, state: LauncherState | None) -> Subject:
 
 
 def of_plain_node(config: NodeConfig, options: Options, running: NodeState | None) -> Subject:
-    """Describe a plain node.
-
-    Without the state of a `running` one, this is a trial of a start with these settings. Raises UsageError.
-    """
+    """Describe a `running` plain node, or else a trial of its start with these settings. Raises UsageError."""
     setup = Setup((), config.model, options={flag: as_text(value) for flag, value in options.items() if flag != "model"})
     subject = Subject(config, setup, config.data_dir, "`dsd-node start`", checks_model=True, checks_port=True)
     if config.data_dir is None:

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from dsd_engine.weights.gguf.conversion.numbers import F32, Q8_0, to_type
 from dsd_engine.weights.gguf.format import TensorShape, Value, encode, lay_out
 
-LLAMA_VOCAB_SIZE, QWEN_VOCAB_SIZE, GEMMA_VOCAB_SIZE = 128_256, 151_936, 262_144
+QWEN_VOCAB_SIZE = 151_936
 LAYERS = 6
 INNER_WIDTH = 32
 """The width of the one attention head and of the feed-forward layer: one Q8_0 block."""

@@ -12,7 +12,7 @@ import pytest
 from benchmarks.real_models import main
 from benchmarks.real_models.answers import translator_of
 from benchmarks.real_models.divergence import quantised_divergence, relaxed_divergence
-from benchmarks.real_models.intervals import accuracy_change, ratio_of_means, ratio_of_rates
+from benchmarks.real_models.intervals import accuracy_change, mean_interval, ratio_of_means, ratio_of_rates
 from benchmarks.real_models.model_files import Pair
 from benchmarks.real_models.prompts import Prompt, read_texts
 from benchmarks.real_models.quality import load_batched, load_whole
@@ -22,7 +22,7 @@ from benchmarks.real_models.recorded_drafters import TranslatedDrafter
 from benchmarks.real_models.recording import Position, Recording, finish_all
 from benchmarks.real_models.replay import replayed_seconds
 from dsd_client.cli.bench.grading import final_number
-from dsd_client.cli.bench.intervals import PairedLoss, mean_interval
+from dsd_client.cli.bench.intervals import PairedLoss
 from dsd_client.processing.target_model import TargetModel
 from dsd_client.swarm.session.token_classes import token_texts
 from dsd_core.speculation.acceptance.acceptance import Exact

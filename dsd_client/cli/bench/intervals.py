@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from statistics import NormalDist, fmean, stdev
+from statistics import NormalDist, stdev
 from typing import NamedTuple
 
 import numpy as np
@@ -48,7 +48,7 @@ def ratio_of_sums(runs: Sequence[Sequence[float]], statistic: Callable[..., floa
     without_one = [each for rest in (sums - rows).tolist() if (each := _log_of(statistic, rest)) is not None]
     if len(rows) < MIN_RUNS or len(without_one) < len(rows):
         return Ratio(value)
-    margin = (len(rows) - 1) * _margin_of_mean(without_one)
+    margin = (len(rows) - 1) * margin_of_mean(without_one)
     return Ratio(value, math.exp(whole - margin), math.exp(whole + margin))
 
 
@@ -59,14 +59,7 @@ def _log_of(statistic: Callable[..., float], sums: Sequence[float]) -> float | N
         return None
 
 
-def mean_interval(values: Sequence[float]) -> tuple[float, float, float]:
-    """Return the mean and its interval by Student's t."""
-    mean = fmean(values)
-    margin = _margin_of_mean(values) if len(values) > 1 else math.inf
-    return mean, mean - margin, mean + margin
-
-
-def _margin_of_mean(values: Sequence[float]) -> float:
+def margin_of_mean(values: Sequence[float]) -> float:
     freedom = len(values) - 1
     quantile = T_95[freedom - 1] if freedom <= len(T_95) else Z_95 + T_95_EXCESS / freedom
     return quantile * stdev(values) / math.sqrt(len(values))

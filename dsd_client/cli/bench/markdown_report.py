@@ -7,7 +7,7 @@ from statistics import median
 from dsd_client.cli.bench import expert_cache
 from dsd_client.cli.bench.comparison import Comparison
 from dsd_client.cli.bench.modes import OFF, STREAMING
-from dsd_client.cli.bench.report import acceptance_rate, schedule_line, times
+from dsd_client.cli.bench.report import acceptance_rate, format_ms, schedule_line, times
 from dsd_client.cli.bench.swarm_facts import CLIENT, LinkFacts, MachineFacts, SwarmFacts, public_drafter_name
 from dsd_client.cli.bench.timed_run import Prefill, RunEnding, TimedRun
 from dsd_client.processing.results import Stats
@@ -127,7 +127,7 @@ def _speed_rows(run: TimedRun, comparison: Comparison) -> list[Sequence[str]]:
         (
             f"{name} ({MODES[name]})",
             f"{figure.first_token_ms:.0f}",
-            _tpot(figure.ms_per_token),
+            format_ms(figure.ms_per_token),
             f"{1e3 / figure.ms_per_token:.1f}" if figure.ms_per_token else "-",
             times(comparison.speedup(name, OFF.name)),
             acceptance_rate(figure),
@@ -145,7 +145,7 @@ def _speed(run: TimedRun, comparison: Comparison) -> list[str]:
             topic,
             str(next(iter(turn.values())).result.stats.prompt_tokens),
             str(min(timing.tokens for timing in turn.values())),
-            *(_tpot(figure.ms_per_token) for figure in run.compare([topic]).figures.values()),
+            *(format_ms(figure.ms_per_token) for figure in run.compare([topic]).figures.values()),
         )
         for topic, turn in run.paired.items()
     ]
@@ -164,9 +164,9 @@ def _speed(run: TimedRun, comparison: Comparison) -> list[str]:
 
 def _schedules(comparison: Comparison) -> list[str]:
     rows = [
-        (name, figure.schedule, figure.schedule_reason, _tpot(figure.predicted_ms_per_token), _tpot(figure.ms_per_token))
-        for name, figure in comparison.figures.items()
-        if figure.predicted_ms_per_token
+        (name, each.schedule, each.schedule_reason, format_ms(each.predicted_ms_per_token), format_ms(each.ms_per_token))
+        for name, each in comparison.figures.items()
+        if each.predicted_ms_per_token
     ]
     if not rows:
         return []
@@ -212,7 +212,7 @@ def _deep_turns(turns: Sequence[Stats]) -> list[str]:
             str(turn.cached_tokens),
             str(turn.new_tokens),
             f"{1e3 * turn.seconds_to_first_token:.0f}",
-            _tpot(1e3 * (turn.seconds - turn.seconds_to_first_token) / (turn.new_tokens - 1) if turn.new_tokens > 1 else 0),
+            format_ms(1e3 * (turn.seconds - turn.seconds_to_first_token) / (turn.new_tokens - 1) if turn.new_tokens > 1 else 0),
         )
         for turn in turns
     ]
@@ -233,7 +233,7 @@ def _plot(comparison: Comparison) -> str:
         'title "Time per output token (lower is better)"',
         f"x-axis [{labels}]",
         f'y-axis "ms" 0 --> {int(1.1 * max(bars.values())) + 1}',
-        f"bar [{', '.join(map(_tpot, bars.values()))}]",
+        f"bar [{', '.join(map(format_ms, bars.values()))}]",
     ]
     return "```mermaid\n" + "\n    ".join(lines) + "\n```"
 
@@ -316,11 +316,6 @@ def _literal(text: str) -> str:
     """Put foreign text in a code span, where GitHub obeys no markup, link or mention. What could end the span is dropped."""
     visible = "".join(each if each.isprintable() and each not in "`|\\" else " " for each in text[:MAX_TEXT_CHARACTERS])
     return f"`{' '.join(visible.split())}`" if visible.strip() else UNKNOWN
-
-
-def _tpot(milliseconds: float) -> str:
-    """Format a TPOT. Completions that came in a single commit have none."""
-    return f"{milliseconds:.1f}" if milliseconds else "-"
 
 
 def _count(number: int, noun: str) -> str:

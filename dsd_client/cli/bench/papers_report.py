@@ -11,7 +11,7 @@ from dsd_client.cli.bench.comparison import Comparison
 from dsd_client.cli.bench.figures import AnswerTotals
 from dsd_client.cli.bench.intervals import Ratio
 from dsd_client.cli.bench.modes import BLOCKING, DSI, OFF
-from dsd_client.cli.bench.report import Rows, acceptance_rate, milliseconds, table_of_modes, times
+from dsd_client.cli.bench.report import Rows, acceptance_rate, format_ms, table_of_modes, times
 
 DSI_CAPTION = (
     "SI is blocking, and the bound is the paper's Proposition 1. As charged, SI pays a further pass for each rejection, "
@@ -104,9 +104,9 @@ def _dsi_rows(comparison: Comparison) -> Rows:
     target_ms = comparison.figures[OFF.name].ms_per_token
     bound_ms = dsi_bound_ms(target_ms, dsi.draft_step_ms, dsi.acceptance) if dsi.draft_step_ms else 0.0
     speedups = DsiSpeedups.of(comparison)
-    inputs = milliseconds(target_ms), milliseconds(dsi.draft_step_ms), acceptance_rate(dsi)
+    inputs = format_ms(target_ms), format_ms(dsi.draft_step_ms), acceptance_rate(dsi)
     ratios = times(speedups.plain), times(speedups.clean), times(speedups.charged)
-    yield dsi, (*inputs, milliseconds(dsi.ms_per_token), milliseconds(bound_ms), *ratios)
+    yield dsi, (*inputs, format_ms(dsi.ms_per_token), format_ms(bound_ms), *ratios)
 
 
 def _dsd_rows(comparison: Comparison) -> Rows:

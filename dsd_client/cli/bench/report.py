@@ -146,7 +146,7 @@ def _speed_rows(comparison: Comparison) -> Rows:
     for name, figure in comparison.figures.items():
         same = "yes" if figure.same_text else "no" if figure.exact else "NO"
         values = (
-            milliseconds(figure.ms_per_token),
+            format_ms(figure.ms_per_token),
             times(comparison.speedup(name, OFF.name)),
             times(comparison.speedup(name, BLOCKING.name)),
             acceptance_rate(figure),
@@ -180,7 +180,8 @@ def times(ratio: Ratio | None) -> str:
     return "-" if ratio is None else str(ratio)
 
 
-def milliseconds(value: float) -> str:
+def format_ms(value: float) -> str:
+    """Format a time. A TPOT is 0 if all tokens came in a single commit."""
     return f"{value:.1f}" if value else "-"
 
 

@@ -15,7 +15,7 @@ from dsd_client.cli.bench.stage_profile import plain_times
 from dsd_client.processing.target_model import TargetModel
 from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.drafters.draft_cache import DraftCacheSource
-from dsd_client.swarm.peers.draft_head import usable_head
+from dsd_client.swarm.peers.pipeline_costs import usable_head
 from dsd_client.swarm.peers.stage import CPU_SALT, Stage, coarsest_dtype
 from dsd_client.swarm.peers.transfer import activations_of, hop_formats
 from dsd_core.membership.ids import public_bytes_of

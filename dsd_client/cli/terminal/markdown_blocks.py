@@ -5,10 +5,12 @@ from itertools import pairwise
 
 from markdown_it import MarkdownIt
 from markdown_it.token import Token
-from rich.markdown import Markdown
+from rich.console import Console, ConsoleOptions, RenderResult
+from rich.markdown import ListElement, ListItem, Markdown, TableElement
+from rich.segment import Segment
+from rich.table import Table
 
 from dsd_client.chat_store.literal_text import FORMULA, literal_text
-from dsd_client.cli.terminal.markdown_elements import ELEMENTS
 
 _FENCE = re.compile(r" {0,3}(```+|~~~+)")
 _PARSER = MarkdownIt("commonmark", {"html": False}).enable(["strikethrough", "table"]).use(literal_text)
@@ -17,10 +19,50 @@ BAR = re.compile(r"(?<!\\)\|")
 FORMULA_OR_CODE = re.compile(rf"`[^`]+`|{FORMULA.pattern}")
 
 
+class MarkedItem(ListItem):
+    """An item with the number or the operator that it was written with."""
+
+    marker: str
+
+    @classmethod
+    def create(cls, markdown: Markdown, token: Token) -> "MarkedItem":
+        item = cls()
+        item.marker = token.info or "•"
+        return item
+
+
+class MarkedList(ListElement):
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        items = [item for item in self.items if isinstance(item, MarkedItem)]
+        width = max(len(item.marker) for item in items) + 2
+        kind = "bullet" if self.list_type == "bullet_list_open" else "number"
+        style = console.get_style(f"markdown.item.{kind}", default="none")
+        for item in items:
+            lines = console.render_lines(item.elements, options.update(width=options.max_width - width), style=item.style)
+            for index, line in enumerate(lines or [[]]):
+                yield Segment(f"{'' if index else item.marker} ".rjust(width), style)
+                yield from line
+                yield Segment.line()
+
+
+class FoldingTable(TableElement):
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        for table in super().__rich_console__(console, options):
+            for column in table.columns if isinstance(table, Table) else ():
+                column.overflow = "fold"
+            yield table
+
+
 class AnswerMarkdown(Markdown):
     """Markdown with HTML disabled, because models write text such as `vector<int>` and `<think>`."""
 
-    elements = ELEMENTS
+    # Rich's own elements renumber lists, and abridge a table's long words.
+    elements = Markdown.elements | {
+        "bullet_list_open": MarkedList,
+        "ordered_list_open": MarkedList,
+        "list_item_open": MarkedItem,
+        "table_open": FoldingTable,
+    }
 
     def __init__(self, text: str) -> None:
         super().__init__("")

@@ -112,10 +112,7 @@ class ImageEncoder:
         return self._projector
 
     def has_projector(self) -> bool:
-        """Whether the model has a projector.
-
-        A failed search counts as none: the hub may be unreachable, which an image would report.
-        """
+        """Whether a projector is found. A failed search counts as none: an image would report an unreachable hub."""
         with suppress(DsdError):
             return self.projector() is not None
         return False

@@ -14,10 +14,7 @@ from dsd_engine.chat.tool_formats import NAMESPACE, CallFormat
 TAG = re.compile(rf"{re.escape(NAMESPACE)}|｜DSML｜|<(?!/?｜DSML｜)[^<>\s]+>|\[/?[A-Z_]+\]")
 """Matches a tag that may be a single token. In DeepSeek's DSML tags, only the namespace is a token."""
 CHARACTERS_PER_TOKEN = 4
-"""The characters that a budget counts as a token if the closing tag has several tokens.
-
-A grammar can then count only characters.
-"""
+"""The characters per token of a budget if the closing tag has several tokens, since a grammar then counts only characters."""
 
 
 @dataclass(frozen=True, slots=True)

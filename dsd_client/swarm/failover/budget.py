@@ -8,10 +8,7 @@ from dsd_core.errors import DsdError, NoPeers
 from dsd_core.planning.absence import patience_seconds
 
 MAX_CRASHES = 2
-"""The number of lanes that may end without progress.
-
-After that the prompt is the likely cause, and a hang only a backend's reload.
-"""
+"""The lanes that may end without progress. After that the prompt is the likely cause, and a hang only a backend's reload."""
 
 
 class WaitBudget:

@@ -26,8 +26,8 @@ A warm pipeline has the conversation cached. The transitions are:
 
 A silent stage is awaited only if the sweep has tried every pipeline without it.
 
-`sweep.py` says which pipelines are still to be tried, `wakes.py` which are loading for the request, and `waits.py` how long
-it waits after a sweep.
+`sweep.py` says which pipelines are still to be tried, and `waits.py` which are loading for the request, and how long it
+waits after a sweep.
 """
 
 import math
@@ -68,8 +68,7 @@ from dsd_client.swarm.failover.health import (
 )
 from dsd_client.swarm.failover.sweep import Sweep, is_full
 from dsd_client.swarm.failover.timers import BLIP_SECONDS, POLL_SECONDS, RESELECT_SECONDS, SETTLE_SECONDS
-from dsd_client.swarm.failover.waits import Waits, describe_absences, is_waking
-from dsd_client.swarm.failover.wakes import Wakes
+from dsd_client.swarm.failover.waits import Waits, Wakes, describe_absences, is_waking
 from dsd_core.errors import DsdError, ErrorText, NoPeers, OutOfCapacity, Refused, TimedOut
 from dsd_core.planning.routes.routing import contains
 

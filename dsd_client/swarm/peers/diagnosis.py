@@ -2,21 +2,23 @@
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from dsd_client.swarm.peers.contact import Contact
 from dsd_client.swarm.peers.dialler import Dialler
 from dsd_client.swarm.peers.peer_list import PeerList
 from dsd_core.errors import Code, DsdError, ErrorText, NoPeers, NotCovered, Refused
-from dsd_core.membership.record import NOT_DIALLABLE, PeerRecord
+from dsd_core.membership.record import NOT_DIALLABLE, PeerRecord, State, is_same_model
 from dsd_core.network.joining.seed_records import seed_records, stale_token_message
 from dsd_core.network.seeds import Seeds
-from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS
+from dsd_core.planning.model_mismatch import MAX_NAME_CHARACTERS, covers, has_same_dimensions
 from dsd_core.planning.needs import SwarmModel
 from dsd_core.reporting.missing_machines import describe_vacancy
 from dsd_engine.model.shape import ModelShape
 
 log = logging.getLogger(__name__)
+MAX_LISTED = 16
+"""The most such nodes that are listed. A public swarm may have very many."""
 
 
 def name_outage(error: DsdError, model: ModelShape, listed: PeerList, silence: str | None, *, has_code: bool) -> None:
@@ -92,3 +94,29 @@ async def _error_at(dialler: Dialler, contact: Contact, swarm: bytes) -> DsdErro
         log.debug("%s", error)
         return NoPeers(f"no node of the swarm answers at {contact.address}", "start it, or check the network")
     return None
+
+
+def refusals_of_other_models(records: Iterable[PeerRecord], model: ModelShape) -> dict[Contact, Refused]:
+    """Return an error for each node that was probably meant to serve `model`, but holds another.
+
+    These are the nodes with a variant of the model and, while it lacks layers, those with any other.
+    """
+    active = [record for record in records if record.state is not State.DRAINING and not record.is_second]
+    is_covered = covers([record.holding.span for record in active if is_same_model(record.holding, model)], model.num_layers)
+    others = [record for record in active if not is_same_model(record.holding, model)]
+    variants = [record for record in others if has_same_dimensions(record.holding, model)]
+    strangers = [] if is_covered else [record for record in others if not has_same_dimensions(record.holding, model)]
+    return {Contact.of(record): _refusal(record, model) for record in [*variants, *strangers][:MAX_LISTED]}
+
+
+def _refusal(record: PeerRecord, model: ModelShape) -> Refused:
+    holding = record.holding
+    what = "another quantisation or fine-tune" if has_same_dimensions(holding, model) else "another model"
+    if holding.settings != str(model.settings):
+        what += ", or one with another --yarn or --chat-template"
+    return Refused(
+        f"the peer at {record.addresses[0]} holds layers {holding.span.start}:{holding.span.stop} of "
+        f"{holding.model[:MAX_NAME_CHARACTERS] + holding.settings!r}, {what}",
+        "to add it to this pipeline, restart it with the same --model",
+        code=Code.OTHER_MODEL,
+    )

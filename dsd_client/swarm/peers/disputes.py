@@ -21,10 +21,7 @@ log = logging.getLogger(__name__)
 
 FILE = "disputes.json"
 MAX_FILE_BYTES = 1 << 20
-"""The largest file that is read.
-
-It holds a thousand disputes, which takes a thousand liars in swarms too small to outvote one.
-"""
+"""The limit fits a thousand disputes, which takes a thousand liars in swarms too small to outvote one."""
 
 
 @dataclass(eq=False)

@@ -3,7 +3,7 @@
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from typing import Any
@@ -11,7 +11,6 @@ from typing import Any
 from dsd_client.swarm.peers.contact import Contact
 from dsd_client.swarm.peers.late_inputs_view import describe_late_inputs
 from dsd_client.swarm.peers.pipeline_choice import select_pipeline
-from dsd_client.swarm.peers.relay_view import nat_paths, saturated_relays
 from dsd_client.swarm.peers.stage import Stage
 from dsd_client.swarm.peers.swarm import Swarm
 from dsd_client.swarm.peers.transfer import follows_links, hop_formats
@@ -35,6 +34,7 @@ from dsd_core.wire.heads import HEAD_KINDS
 from dsd_engine.model.shape import ModelShape
 
 UNREACHABLE, SUSPECTED, REFUSED, BANNED = "unreachable", "suspected", "refused", "banned"
+DIRECT, RELAYED = "direct", "relayed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -317,7 +317,7 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
             state = BANNED if isinstance(bans[contact], Refused) else peer.state  # An untrusted node serves others.
             peer = replace(peer, state=state, problem=str(bans[contact]))
         if contact.peer and (record := records.get(contact.peer)):
-            peer = replace(peer, links=_links(record, records.values()), nat_paths=nat_paths(record, records.values()))
+            peer = replace(peer, links=_links(record, records.values()), nat_paths=_nat_paths(record, records.values()))
         peers.append(replace(peer, upstream_round_trips=upstream.get(peer.peer_id or "", {})))
     peers = await asyncio.to_thread(_with_weak_points, peers, records, model.num_layers)
     # The record of a machine that has just gone outlives it by some seconds.
@@ -336,7 +336,7 @@ async def survey(swarm: Swarm, model: ModelShape) -> Survey:
     stages = {stage.contact: stage for stage in answers.values() if isinstance(stage, Stage)}
     names = {PeerId(peer.peer_id): peer.label for peer in peers if peer.peer_id}
     late_inputs = describe_late_inputs([stages[contact] for contact in route], names)
-    saturated = saturated_relays(relays, swarm.dialler.records)
+    saturated = _saturated_relays(relays, swarm.dialler.records)
     better = describe_better_split(helping)
     return Survey(peers, problem, relays, missing, departed, context, saturated, late_inputs, swarm.roster.incompatible, better)
 
@@ -392,3 +392,20 @@ def _route(answers: Sequence[Stage | DsdError]) -> tuple[Mapping[Contact, Activa
         return {}, error
     formats = hop_formats(stages) if follows_links(stages) else ()
     return dict(zip_longest((stage.contact for stage in stages), formats)), None
+
+
+def _nat_paths(record: PeerRecord, others: Iterable[PeerRecord]) -> dict[str, str]:
+    """Return how a peer last reached each of the `others` that are behind NAT, by peer id."""
+    paths = dict.fromkeys(record.nat.direct, DIRECT) | dict.fromkeys(record.nat.relayed, RELAYED)
+    return {other.peer: paths[other.handle] for other in others if other.relays and other.handle in paths}
+
+
+def _saturated_relays(relays: Collection[str], records: Iterable[PeerRecord]) -> dict[str, float]:
+    """Return the limit in Mbit/s of each of `relays` that reports having reached it, by address."""
+    limits = {
+        str(Address(address.host, saturation.port)): saturation.megabits
+        for record in records
+        if (saturation := record.nat.saturation)
+        for address in record.addresses
+    }
+    return {relay: limits[relay] for relay in relays if relay in limits}

@@ -1,17 +1,21 @@
-"""Combines the costs that a pipeline's stages advertise into the prior for planning speculation."""
+"""Combines the advertised costs of a pipeline's stages and draft head into the prior for planning speculation."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import chain, pairwise, repeat
 
 from dsd_client.swarm.peers.pipeline_choice import links_of
 from dsd_client.swarm.peers.stage import CPU_SALT, Decoding, Stage
 from dsd_client.swarm.peers.transfer import hop_formats, row_seconds
+from dsd_core.errors import ProtocolError
 from dsd_core.network.cpu_tag import TAG_BYTES, cpu_tag, gpu_tags
 from dsd_core.planning.drafter_choice import LOCAL_ROUND, Round
 from dsd_core.planning.routes.ways import stage_seconds
 from dsd_core.planning.token_rate import STAGE_SECONDS
 from dsd_core.speculation.costs import PipelineCosts
+from dsd_core.speculation.frames import HeadInfo
 from dsd_core.wire.costs import draft_seconds_from_wire
+from dsd_core.wire.heads import BLOCK_KINDS, head_info_from_wire, tap_bytes
 
 WITH_DRAFT_MODEL = Decoding(has_draft_model=True)
 
@@ -78,3 +82,26 @@ def _network_seconds(stages: Sequence[Stage]) -> float:
         shortest, longest = abs(one.round_trip - other.round_trip), one.round_trip + other.round_trip
         round_trips += min(max(min(measured, default=longest / 2), shortest), longest)
     return round_trips / 2
+
+
+def usable_head(stages: Sequence[Stage]) -> HeadInfo | None:
+    """Return the last stage's head, unless it is invalid or needs taps that an earlier stage cannot pass on."""
+    try:
+        head = head_info_from_wire(stages[-1].description)
+    except ProtocolError:
+        return None  # A head affects only speed, so the stage can still serve.
+    passes_taps = all(stage.description.passes_taps for stage in stages[:-1])
+    return head if head and (passes_taps or not head.taps) else None
+
+
+def with_head_costs(costs: PipelineCosts, stages: Sequence[Stage], head: HeadInfo | None) -> PipelineCosts:
+    """Add the head that a session uses, if any, to the costs of its pipeline."""
+    if head is None:
+        return costs
+    extra = [
+        tap_bytes(head.taps, end_layer=stage.span.stop, hidden_size=stage.model.hidden_size, activations=activations)
+        for stage, activations in zip(stages, hop_formats(stages), strict=False)
+    ]
+    tapped = pipeline_costs(stages, drafts_locally=False, extra_row_bytes=extra)
+    costs = replace(costs, has_head=True, head_drafts_blocks=head.kind in BLOCK_KINDS)
+    return replace(costs, tapped_link_row_seconds=tapped.link_row_seconds)

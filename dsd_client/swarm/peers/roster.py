@@ -10,14 +10,13 @@ from dataclasses import replace
 
 from dsd_client.swarm.failover.timers import POLL_SECONDS, RESELECT_SECONDS
 from dsd_client.swarm.peers.contact import Contact
-from dsd_client.swarm.peers.diagnosis import why_unlisted
+from dsd_client.swarm.peers.diagnosis import refusals_of_other_models, why_unlisted
 from dsd_client.swarm.peers.dialler import Dialler
 from dsd_client.swarm.peers.directory import PeerDirectory
 from dsd_client.swarm.peers.discovery import PeerDiscovery
 from dsd_client.swarm.peers.drafter_peer import DrafterPeer
 from dsd_client.swarm.peers.exclusions import Exclusions
 from dsd_client.swarm.peers.list_watch import ListWatch
-from dsd_client.swarm.peers.other_models import refusals_of_other_models
 from dsd_client.swarm.peers.peer_list import MAX_PROBED_PEERS, MODEL_LIMIT, NO_LIMIT, ROUTING_LIMIT, PeerList
 from dsd_client.swarm.peers.revocation_watch import RevocationWatch
 from dsd_client.swarm.peers.swarm_listing import SwarmListing

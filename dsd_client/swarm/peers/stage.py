@@ -5,7 +5,7 @@ import secrets
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
-from dsd_client.swarm.failover.wakes import WAKE_WAIT_SECONDS
+from dsd_client.swarm.failover.waits import WAKE_WAIT_SECONDS
 from dsd_client.swarm.peers.contact import Contact, PeerName, name_of
 from dsd_core.activations.choice import LAN_ROUND_TRIP
 from dsd_core.address import Address

@@ -7,26 +7,21 @@ The contradicted nodes get a report without any text. A mismatch that no third p
 import asyncio
 import logging
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
+from dsd_client.swarm.failover.timers import SIDE_CALL_SECONDS
 from dsd_client.swarm.peers.disputes import Dispute, Disputes
+from dsd_client.swarm.peers.stage import Stage
 from dsd_client.swarm.session.audit_checker import ClaimChecker
-from dsd_client.swarm.session.audit_claim import (
-    Claim,
-    Pipeline,
-    describe_route,
-    peers_of,
-    shared_stages,
-    stages_outside,
-)
-from dsd_client.swarm.session.audit_reports import report_audit
+from dsd_client.swarm.session.audit_claim import Claim, Pipeline, describe_route, peers_of, shared_stages, stages_outside
 from dsd_core.errors import DsdError, UsageError
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
-from dsd_core.speculation.audit import (
-    AuditBook,
-    Severity,
-)
+from dsd_core.network.rpc.stubs import peer_stub
+from dsd_core.network.status import errors_of
+from dsd_core.speculation.audit import AuditBook, Severity
+from dsd_core.wire.v1 import peer_pb2
 
 log = logging.getLogger(__name__)
 
@@ -146,3 +141,16 @@ class Arbiter:
         for peer in banned:
             log.warning("%s sent false verdicts and is banned; %s both contradict it", peer, believed)
             self._banned.ban(peer, f"false answers ({found.name.lower()}); {believed} agree otherwise")
+
+
+async def report_audit(suspects: Sequence[Stage], *, is_outvoted: bool, seconds: float = SIDE_CALL_SECONDS) -> None:
+    """Report to the suspects of one pipeline, without any text. Log each that admits damage within `seconds`."""
+    request = peer_pb2.ReportAuditRequest(is_outvoted=is_outvoted, suspects=len(suspects))
+
+    async def tell(stage: Stage) -> None:
+        with suppress(DsdError), stage.channel as channel, errors_of(f"the peer at {stage.address}"):
+            response = await peer_stub(channel).ReportAudit(request, timeout=seconds)
+            if response.is_damaged:
+                log.warning("the node at %s has found its weights damaged, and repairs them or leaves", stage.address)
+
+    await asyncio.gather(*map(tell, suspects))

@@ -14,14 +14,7 @@ from dsd_client.swarm.session.audit_claim import Claim, Pipeline, shared_stages,
 from dsd_client.swarm.session.audit_lane import AuditLane
 from dsd_client.swarm.session.lane_link import LaneLink, PrefixCaching
 from dsd_core.errors import DsdError
-from dsd_core.speculation.audit import (
-    Severity,
-    edge_arithmetic,
-    near_cuts,
-    severity,
-    severity_at_edge,
-    tolerance_nats,
-)
+from dsd_core.speculation.audit import Severity, edge_arithmetic, near_cuts, severity, severity_at_edge, tolerance_nats
 from dsd_core.speculation.frames import Verdict
 from dsd_core.speculation.ids import LaneId, TokenId
 from dsd_core.speculation.sampling.sampling import SamplingParams

@@ -1,4 +1,4 @@
-"""Spot-check one pipeline's output on another, in the background. The policy is in speculation/sampling/audit*.py.
+"""Spot-check one pipeline's output on another, in the background. The policy is in speculation/audit*.py.
 
 The client prefers auditors that are as precise as the audited pipeline. After a mismatch, it checks every answer of the peers
 involved until they have passed their probation, or it exits.
@@ -23,26 +23,13 @@ from dsd_client.swarm.peers.disputes import Disputes
 from dsd_client.swarm.peers.stage import Stage
 from dsd_client.swarm.session.audit_arbiter import Arbiter
 from dsd_client.swarm.session.audit_checker import ClaimChecker, FindPipeline
-from dsd_client.swarm.session.audit_claim import (
-    AuditedChat,
-    Claim,
-    Pipeline,
-    caches_prefixes,
-    stages_outside,
-)
+from dsd_client.swarm.session.audit_claim import AuditedChat, Claim, Pipeline, caches_prefixes, stages_outside
 from dsd_client.swarm.session.audited_stages import AuditedStages
 from dsd_client.swarm.session.prefix_index import PREFIX_TTL_SECONDS
 from dsd_core.errors import DsdError, OutOfCapacity
 from dsd_core.membership.ids import PeerId
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
-from dsd_core.speculation.audit import (
-    FLOOR,
-    AuditBook,
-    Severity,
-    blocks_of,
-    near_cuts,
-    positions_of,
-)
+from dsd_core.speculation.audit import FLOOR, AuditBook, Severity, blocks_of, near_cuts, positions_of
 from dsd_core.speculation.audit_budget import Backlog, Backlogs
 from dsd_core.speculation.prefix import as_array
 from dsd_core.system.tasks import first_of
@@ -63,10 +50,7 @@ MAX_POSTPONED_SECONDS = 6 * 3600.0
 GRACE_SECONDS = 2.0
 """Seconds that a closing client waits for pending audits. It is short so that commands exit promptly."""
 FIRST_GRACE_SECONDS = 15.0
-"""Seconds that a closing client waits for the audit of a new stage.
-
-If that were cut short too, each command of a script would begin it again, in vain.
-"""
+"""Seconds that it waits for a new stage's audit, which each command of a script would otherwise begin again in vain."""
 
 _RANDOM = random.SystemRandom()
 """The random source that selects what to audit. Peers must not be able to predict it."""

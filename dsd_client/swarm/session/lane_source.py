@@ -30,9 +30,9 @@ from dsd_client.swarm.failover.search import PipelineSearch
 from dsd_client.swarm.failover.sweep import is_full
 from dsd_client.swarm.failover.timers import BLIP_SECONDS
 from dsd_client.swarm.peers.contact import PeerName
-from dsd_client.swarm.peers.draft_head import usable_head
 from dsd_client.swarm.peers.drafter_peer import DrafterPeer
 from dsd_client.swarm.peers.pipeline_choice import ANY, RouteConstraints
+from dsd_client.swarm.peers.pipeline_costs import usable_head
 from dsd_client.swarm.peers.stage import Decoding, Names, Stage, are_near, is_pipeline, names_of
 from dsd_client.swarm.peers.swarm import Swarm
 from dsd_client.swarm.peers.transfer import prefill_seconds
@@ -138,10 +138,7 @@ class LaneSource:
         self._opening = asyncio.Lock()
         """Serializes the attempts, so that each choice of stages takes the other lanes into account."""
         self._lane_lost = asyncio.Event()
-        """The event is set when the next lane is lost.
-
-        Searches then retry at once, since its stages may have become eligible.
-        """
+        """The next loss of a lane sets this event. Searches then retry at once, since its stages may be eligible again."""
         self._used: dict[PeerName, Stage] = {}
         """The stages of every lane that was begun."""
         self._next = LaneId(1)

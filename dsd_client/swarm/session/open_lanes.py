@@ -6,8 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from dsd_client.swarm.failover.timers import RECHECK_SECONDS
-from dsd_client.swarm.peers.draft_head import with_head_costs
-from dsd_client.swarm.peers.pipeline_costs import pipeline_costs
+from dsd_client.swarm.peers.pipeline_costs import pipeline_costs, with_head_costs
 from dsd_client.swarm.peers.stage import Stage
 from dsd_client.swarm.session.audit_arbiter import Arbiter
 from dsd_client.swarm.session.lane_link import LaneLink
@@ -15,14 +14,7 @@ from dsd_client.swarm.session.lane_source import LaneRequest, LaneSource
 from dsd_client.swarm.session.tracing import RequestTrace
 from dsd_core.errors import DsdError, Fault
 from dsd_core.speculation.costs import PipelineCosts
-from dsd_core.speculation.events import (
-    Event,
-    LaneDescribed,
-    LaneDraining,
-    LaneLost,
-    LaneOpened,
-    Send,
-)
+from dsd_core.speculation.events import Event, LaneDescribed, LaneDraining, LaneLost, LaneOpened, Send
 from dsd_core.speculation.frames import HeadInfo
 from dsd_core.speculation.ids import LaneId, TokenId, TreeTokenId
 from dsd_core.speculation.session import Session

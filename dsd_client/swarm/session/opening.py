@@ -28,6 +28,7 @@ from dsd_client.swarm.session.relaxation import AcceptanceOptions, Relaxer
 from dsd_client.swarm.session.setup import (
     branch_slack,
     choice_rule,
+    cold_state,
     decoding_of,
     draft_share,
     may_decode_ahead,
@@ -36,7 +37,6 @@ from dsd_client.swarm.session.setup import (
     rule_beside_head,
     warm_start_key,
 )
-from dsd_client.swarm.session.speculation import cold_state
 from dsd_client.swarm.session.tracing import Traced
 from dsd_client.swarm.session.waiting import RequestWait
 from dsd_core.errors import DsdError, PromptTooLong, UsageError

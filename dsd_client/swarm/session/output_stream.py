@@ -17,16 +17,15 @@ from dsd_client.processing.target_model import TargetModel
 from dsd_client.swarm.conversation_options import ChatKey
 from dsd_client.swarm.session.audit_claim import Claim
 from dsd_client.swarm.session.auditing import Auditor
-from dsd_client.swarm.session.draft_records import draft_records
 from dsd_client.swarm.session.driver import Conversation
 from dsd_client.swarm.session.output_zones import OutputZones
 from dsd_client.swarm.session.prefix_index import PrefixIndex
-from dsd_client.swarm.session.relaxation import Relaxation
-from dsd_client.swarm.session.relaxed_note import relaxed_note
+from dsd_client.swarm.session.relaxation import Relaxation, relaxed_note
 from dsd_client.swarm.session.tracing import Traced, begin
 from dsd_client.swarm.session.unclosed_reasoning import ReasoningCloser
 from dsd_core.errors import DsdError, ProtocolError, UsageError
 from dsd_core.speculation.acceptance.acceptance import CUSTOM_MODE
+from dsd_core.speculation.acceptance.fates import DecidedDraft
 from dsd_core.speculation.acceptance.protocols import ImportanceSignal
 from dsd_core.speculation.acceptance.saving import seconds_saved
 from dsd_core.speculation.counts import Counts
@@ -257,7 +256,7 @@ class AnswerStream:
         return "".join(token.text for token in self._tokens)
 
     async def _records(self, committed: Sequence[CommittedToken], signal: ImportanceSignal) -> list[tuple[DraftRecord, ...]]:
-        return await self._conversation.plugins.call("acceptance", partial(draft_records, committed, len(self._tokens), signal))
+        return await self._conversation.plugins.call("acceptance", partial(_records, committed, len(self._tokens), signal))
 
     def _chunk(
         self, committed: Sequence[CommittedToken], text: Detokenizer, records: Sequence[tuple[DraftRecord, ...]]
@@ -392,3 +391,21 @@ class _RequestMeter:
     def _has_draft_model(self) -> bool:
         """A drafter that has fallen back to n-gram lookup gives the reason in its name."""
         return not self._conversation.drafter_name.startswith("ngram")
+
+
+def _records(committed: Sequence[CommittedToken], first: int, signal: ImportanceSignal) -> list[tuple[DraftRecord, ...]]:
+    """Return the records of each token, of which the first has the index `first` in the completion.
+
+    `signal` gives the importance of the drafts that no rule has judged, so call this off the event loop.
+    """
+    return [
+        tuple(_record(decided, position, signal) for decided in token.drafts) for position, token in enumerate(committed, first)
+    ]
+
+
+def _record(decided: DecidedDraft, position: int, signal: ImportanceSignal) -> DraftRecord:
+    draft, importance = decided.draft, decided.importance
+    if importance is None and draft.top:
+        importance = signal(draft)
+    confidence = draft.confidences[draft.token]
+    return DraftRecord(position, draft.token, draft.choice, decided.rank, confidence, importance, draft.gap, decided.fate)

@@ -17,10 +17,7 @@ _DELIMITER = re.compile(r"[`~<\[{\n]")
 
 
 class OutputZones(Zones):
-    """The exact zones of an answer.
-
-    They have a parser of their own, because the session commits tokens before the caller reads them.
-    """
+    """The zones have a parser of their own, because the session commits tokens before the caller reads them."""
 
     def __init__(
         self,

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dsd_client.processing.output.output_structure import OutputStructure
+from dsd_client.processing.results import Stats
 from dsd_client.processing.target_model import TargetModel
 from dsd_client.swarm.conversation_options import ConversationOptions
 from dsd_client.swarm.drafters.draft_cache import DraftCacheSource
@@ -60,6 +61,8 @@ NO_DRAFTER = f"no drafter was ready within {PROBE_WAIT_SECONDS:g} s, so the late
 NO_CLASSES = "the tokenizer's tokens cannot be told apart"
 SLOW_DRAFTER = "the drafter is too slow: a draft takes {:.0f} ms, and the network only {:.0f} ms per round trip"
 NO_LATENCY, NO_TOLERANCE, NO_BUDGET = "there is no latency to hide", "the tolerance is 0", "the drift budget is 0"
+MIN_SHOWN_SECONDS = 0.05
+"""A smaller saving would be rounded to 0.0 s."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,3 +292,32 @@ async def _draft_seconds(drafter: SessionDrafter) -> float:
         await drafter.propose(Contexts((TokenId(0),), ((TokenId(draft),),)), steps=1, candidates=1)
         taken.append(now() - asked_at)
     return min(taken)
+
+
+def relaxed_note(stats: Stats, *, exact_because: str, is_suspended: bool) -> str:
+    """Return `Stats.relaxed_note`.
+
+    `exact_because` says why the requested mode was not in effect, if it was not. Relaxing `is_suspended` while it has cost the
+    session more round trips than it saved.
+    """
+    if stats.relaxed:
+        seconds = stats.relaxed_seconds_saved
+        saved = f"about {seconds:.1f} s" if seconds >= MIN_SHOWN_SECONDS else "under 0.1 s"
+        return f"{stats.relaxed} token{'' if stats.relaxed == 1 else 's'} relaxed, {saved} saved"
+    reason = exact_because if stats.acceptance_mode == "exact" else _why_none(stats, is_suspended=is_suspended)
+    return reason and f"none relaxed: {reason}"
+
+
+def _why_none(stats: Stats, *, is_suspended: bool) -> str:
+    if not stats.verified:
+        return "no drafts were sent"
+    if not stats.rejections:
+        return "every draft was right"
+    if stats.acceptance_mode == CUSTOM_MODE:
+        return "the rule accepted no wrong draft" if stats.wasted else "no wrong draft was sent, so the rule was not asked"
+    if is_suspended:
+        return "relaxing has cost this conversation more round trips than it saved"
+    reason = "no wrong draft was a near miss in English prose"
+    if stats.latency_factor < 1:
+        reason += f", and short round trips cut the tolerance to {stats.latency_factor:.0%}"
+    return reason

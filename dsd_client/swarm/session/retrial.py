@@ -17,9 +17,8 @@ from dsd_client.swarm.peers.disputes import Dispute
 from dsd_client.swarm.peers.pipeline_choice import select_pipeline
 from dsd_client.swarm.peers.stage import Stage, names_of
 from dsd_client.swarm.peers.swarm import Swarm
-from dsd_client.swarm.session.audit_arbiter import Arbiter
+from dsd_client.swarm.session.audit_arbiter import Arbiter, report_audit
 from dsd_client.swarm.session.audit_claim import Claim, Pipeline
-from dsd_client.swarm.session.audit_reports import report_audit
 from dsd_core.errors import DsdError
 from dsd_core.membership.ids import PeerId
 from dsd_core.speculation.audit import Severity

@@ -7,17 +7,21 @@ from dataclasses import replace
 from dsd_client.processing.target_model import TargetModel
 from dsd_client.swarm.conversation_options import ConversationOptions
 from dsd_client.swarm.drafters.draft_cache import DraftCacheDrafter, DraftCacheSource
-from dsd_client.swarm.peers.stage import Decoding, Stage, coarsest_dtype, names_of
+from dsd_client.swarm.peers.stage import Decoding, Stage, are_near, coarsest_dtype, names_of
 from dsd_client.swarm.plugins.drafter import PluginSource
 from dsd_client.swarm.session.relaxation import AcceptanceOptions
-from dsd_client.swarm.session.speculation import fixed_length, new_policy
 from dsd_core.errors import UsageError
 from dsd_core.speculation.acceptance.acceptance import Acceptance
 from dsd_core.speculation.drafting.guide import Guide
 from dsd_core.speculation.sampling.target import ChoiceRule, Grammar
-from dsd_core.speculation.schedules.estimates import DRAFT_SHARE
-from dsd_core.speculation.schedules.streaming import WarmState
+from dsd_core.speculation.schedules.blocking import BlockingPolicy
+from dsd_core.speculation.schedules.estimates import DRAFT_SHARE, Estimates
+from dsd_core.speculation.schedules.guard import SlowdownGuard
+from dsd_core.speculation.schedules.policy import Lookahead, Plain
+from dsd_core.speculation.schedules.schedule import Schedule
+from dsd_core.speculation.schedules.streaming import Streaming, WarmState
 from dsd_core.speculation.schedules.warm_start import PipelineKey
+from dsd_core.speculation.schedules.with_head import WithHead
 from dsd_core.speculation.session import Session, SessionConfig
 from dsd_core.wire.codec import JUDGED_TOP_COUNT, MAX_FRAME_ROWS
 from dsd_engine.drafters.local import DrafterSource, DraftModelSource, SessionDrafter
@@ -166,3 +170,28 @@ def prefill_chunk_size(hidden_size: int, stages: int) -> int:
     """Return the rows of a prompt's frames. They do not limit passes, since stages merge frames as they see fit."""
     most = MAX_FRAME_ROWS if stages == 1 else PIPELINED_PREFILL_CHUNK
     return max(MIN_PREFILL_CHUNK, min(most, FRAME_BYTES // (4 * hidden_size)))
+
+
+def fixed_length(given: ConversationOptions) -> int | None:
+    """Return the draft length of `blocking`, if the caller has fixed it."""
+    return given["lookahead"] if given["speculation"] == "blocking" else None
+
+
+def cold_state(given: ConversationOptions, stages: Sequence[Stage], draft_share: float) -> WarmState:
+    """Return a cold client's state. Nearby stages without cost curves start with one frame at a time: they may share cores,
+    and there is little latency to hide."""
+    in_doubt = are_near(stages) and all(stage.costs is None for stage in stages) and (given["lanes"] or 1) == 1
+    return WarmState(Estimates(draft_share), SlowdownGuard(engaged=in_doubt, engagements=int(in_doubt)))
+
+
+def new_policy(given: ConversationOptions, state: WarmState, *, has_drafts: bool, uses_head: bool) -> Lookahead:
+    """Return a session's policy. `has_drafts` says whether it has a drafter or a draft cache."""
+    if not has_drafts and not uses_head:
+        return Plain()
+    policy: Lookahead
+    if given["speculation"] == "streaming":
+        forced = None if given["schedule"] == "auto" else Schedule(given["schedule"])
+        policy = Streaming(given["candidates"], given["lookahead"], state, forced)
+    else:
+        policy = BlockingPolicy(given["lookahead"], state.estimates)
+    return WithHead(policy, state, given["candidates"], fixed_length(given)) if uses_head else policy

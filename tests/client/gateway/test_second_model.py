@@ -18,7 +18,7 @@ from dsd_client.gateway.openai.routes import model_entry
 from dsd_client.gateway.protocol.errors import NotReady
 from dsd_client.gateway.protocol.inference import InferenceRequest, Infill, RawPrompts
 from dsd_client.swarm.config import ClientConfig
-from dsd_client.swarm.peers.other_models import refusals_of_other_models
+from dsd_client.swarm.peers.diagnosis import refusals_of_other_models
 from dsd_client.swarm.peers.swarm_listing import SwarmListing
 from dsd_client.swarm.peers.switch_calls import Inventory
 from dsd_core.errors import ModelNotFound

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.swarm.peers.other_models import MAX_LISTED, refusals_of_other_models
+from dsd_client.swarm.peers.diagnosis import MAX_LISTED, refusals_of_other_models
 from dsd_core.membership.record import State
 from dsd_core.network.identity import Identity
 from dsd_core.planning.model_mismatch import find_mismatch

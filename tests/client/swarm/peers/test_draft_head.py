@@ -3,8 +3,7 @@
 import pytest
 
 from dsd_client.swarm.peers import transfer
-from dsd_client.swarm.peers.draft_head import usable_head, with_head_costs
-from dsd_client.swarm.peers.pipeline_costs import pipeline_costs
+from dsd_client.swarm.peers.pipeline_costs import pipeline_costs, usable_head, with_head_costs
 from dsd_client.swarm.peers.stage import Stage
 from dsd_core.address import Address
 from dsd_core.network.identity import Identity

@@ -12,7 +12,7 @@ from dsd_client.cli.terminal.screen import TerminalScreen
 from dsd_client.gateway.protocol.events import Finished
 from dsd_client.gateway.protocol.telemetry import telemetry
 from dsd_client.processing.results import FinishReason, Result, Stats
-from dsd_client.swarm.session.relaxed_note import relaxed_note
+from dsd_client.swarm.session.relaxation import relaxed_note
 from dsd_core.speculation.acceptance.saving import seconds_saved
 from dsd_core.speculation.events import Origin
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from dsd_client.swarm.failover.wakes import WAKE_WAIT_SECONDS
+from dsd_client.swarm.failover.waits import WAKE_WAIT_SECONDS
 from dsd_client.swarm.session.lane_source import LaneSource
 from dsd_core.address import Address
 from dsd_core.errors import Code, DsdError, NoPeers, OutOfCapacity, PeerLost, Refused

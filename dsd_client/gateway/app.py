@@ -25,7 +25,7 @@ from dsd_client.gateway.controls.access import NotOwner, controls_access
 from dsd_client.gateway.embeddings.routes import embedding_routes
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.gateway.http.backlog import RequestBacklog
-from dsd_client.gateway.http.edge import Edge, respond
+from dsd_client.gateway.http.edge import Edge, Refusal
 from dsd_client.gateway.http.embedding_memory import EmbeddingAdmission, MemoryBudget
 from dsd_client.gateway.http.endpoint import error_responses
 from dsd_client.gateway.http.large_bodies import LargeBodies
@@ -41,7 +41,7 @@ from dsd_client.gateway.openai_responses.store import ResponseStore
 from dsd_client.gateway.protocol.errors import ErrorBody, Failure, Unauthorised, failure, failure_of, invalid_body
 from dsd_client.gateway.web import page
 from dsd_client.gateway.web.documents import document_routes
-from dsd_client.gateway.web.expulsion import require_admitted
+from dsd_client.gateway.web.expulsion import expulsion_check
 from dsd_core.errors import DsdError
 from dsd_core.system.written_text import describe_fault
 
@@ -74,13 +74,15 @@ def create_app(state: AppState, paired_key: str | None = None) -> FastAPI:
     # The server's URL is relative to the schema's, so that it holds under a proxy's sub-path.
     app = FastAPI(title="DSD gateway", servers=[{"url": "."}], docs_url=None, redoc_url=None, responses=ERRORS)
     gateway = state.gateway
+    config = gateway.config
     app.include_router(_open_routes(Readiness(gateway)))
     app.include_router(page.routes())
-    keys, large_bodies = Keys([paired_key]) if paired_key else gateway.config.keys, Depends(LargeBodies(gateway))
-    authentication = _key_required(keys) if keys else _account_identified(gateway.config.owner_key)
-    authentication.append(_admitted(gateway))
+    keys = Keys([paired_key]) if paired_key else config.keys
+    large_bodies = Depends(LargeBodies(gateway))
+    authentication = _key_required(keys) if keys else _account_identified(config.owner_key)
+    authentication.append(Depends(expulsion_check(gateway)))
     if not paired_key:
-        authentication.append(Depends(OwnersApps(gateway.config.owner_key, gateway.config.api_key)))
+        authentication.append(Depends(OwnersApps(config.owner_key, config.api_key)))
     backlog = RequestBacklog(gateway.admission)
     responses = partial(responses_routes, store=state.responses)
     apis = (openai_routes, responses, anthropic_routes, ollama_routes, llama_cpp_routes, tokenization_routes)
@@ -89,11 +91,12 @@ def create_app(state: AppState, paired_key: str | None = None) -> FastAPI:
     app.state.guests = WeakSet()
     app.include_router(chat_routes(gateway, state.chats, backlog, app.state.guests), dependencies=authentication)
     app.add_middleware(EmbeddingAdmission, budget=state.embedding_memory, keys=keys)
-    if not paired_key:
-        app.include_router(control_routes(gateway))
-    origins = Origins(gateway.config.cors_origins)
+    if config.controls is not None and not paired_key:
+        access = controls_access(config.owner_key, config.api_key, config.keys)
+        app.include_router(machine.routes(config.controls, access, config.owner_key, lambda: gateway.router.records))
+    origins = Origins(config.cors_origins)
     app.add_middleware(Cors, origins=origins, closed_prefix=machine.PREFIX)
-    app.add_middleware(Edge, metrics=gateway.metrics, only_loopback_names=not keys, keys=keys, origins=origins)
+    app.add_middleware(Edge, metrics=gateway.metrics, keys=keys, origins=origins)
     _add_error_handlers(app)
     return app
 
@@ -139,15 +142,6 @@ def _monitoring_routes(gateway: Gateway, *, is_owner: bool) -> APIRouter:
     return routes
 
 
-def control_routes(gateway: Gateway) -> APIRouter:
-    """Return the routes of this machine's controls, or no routes if `dsd up` did not start the gateway."""
-    config = gateway.config
-    if config.controls is None:
-        return APIRouter()
-    access = controls_access(config.owner_key, config.api_key, config.keys)
-    return machine.routes(config.controls, access, config.owner_key, lambda: gateway.router.records)
-
-
 # -- authentication --------------------------------------------------------------------------------------------------------
 
 
@@ -156,15 +150,6 @@ def _account_identified(owner_key: OwnerKey) -> list[Any]:
         request.state.caller = await account_caller(request, owner_key)
 
     return [Depends(identify)]
-
-
-def _admitted(gateway: Gateway) -> Any:
-    """Return the dependency that refuses all requests once the swarm has excluded this machine."""
-
-    async def check() -> None:
-        require_admitted(gateway)
-
-    return Depends(check)
 
 
 def _key_required(keys: Keys) -> list[Any]:
@@ -186,23 +171,23 @@ def _add_error_handlers(app: FastAPI) -> None:
 
     @app.exception_handler(DsdError)
     async def on_dsd_error(_: Request, error: DsdError) -> Response:
-        return respond(failure_of(error))
+        return Refusal(failure_of(error))
 
     @app.exception_handler(RequestValidationError)
     async def on_invalid_body(_: Request, error: RequestValidationError) -> Response:
-        return respond(_unreadable_body(error.__cause__) or invalid_body(list(error.errors())))
+        return Refusal(_unreadable_body(error.__cause__) or invalid_body(list(error.errors())))
 
     @app.exception_handler(HTTPException)
     async def on_http_error(request: Request, error: HTTPException) -> Response:
         if unreadable := _unreadable_body(error.__cause__):
-            return respond(unreadable)
+            return Refusal(unreadable)
         message = _not_offered(request) if error.status_code == 404 else str(error.detail)
         code = "invalid_api_key" if error.status_code == 401 else None
-        return respond(failure(error.status_code, message, code=code, headers=error.headers))
+        return Refusal(failure(error.status_code, message, code=code, headers=error.headers))
 
     @app.exception_handler(NotOwner)
     async def on_not_owner(_: Request, error: NotOwner) -> Response:
-        return respond(failure(error.status_code, error.detail, code="not_owner"))
+        return Refusal(failure(error.status_code, error.detail, code="not_owner"))
 
     @app.exception_handler(ClientDisconnect)
     async def on_disconnect(_: Request, error: ClientDisconnect) -> Response:
@@ -210,7 +195,7 @@ def _add_error_handlers(app: FastAPI) -> None:
 
     @app.exception_handler(Exception)
     async def on_unexpected_error(_: Request, error: Exception) -> Response:
-        return respond(failure(500, "the gateway failed; its log says why"))
+        return Refusal(failure(500, "the gateway failed; its log says why"))
 
 
 def _unreadable_body(cause: BaseException | None) -> Failure | None:

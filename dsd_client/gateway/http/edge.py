@@ -59,23 +59,15 @@ Value = TypeVar("Value")
 class Edge:
     """ASGI middleware that normalises paths, limits body sizes and counts responses.
 
-    `only_loopback_names` rejects a public Host, which protects a gateway without an API key from DNS rebinding, and on
-    Ollama's routes any Origin but `origins`. A chat beyond MAX_BODY_BYTES is read only with one of the `keys`, if any exist.
+    Without `keys` it rejects a public Host, which prevents DNS rebinding, and on Ollama's routes any Origin but `origins`.
+    With `keys`, a chat beyond MAX_BODY_BYTES is read only if the request has one of them.
     """
 
-    def __init__(
-        self,
-        app: ASGIApp,
-        metrics: Metrics,
-        only_loopback_names: bool,
-        keys: Keys | None = None,
-        origins: Origins | None = None,
-    ) -> None:
+    def __init__(self, app: ASGIApp, metrics: Metrics, keys: Keys, origins: Origins) -> None:
         self._app = app
         self._metrics = metrics
-        self._only_loopback_names = only_loopback_names
         self._keys = keys
-        self._origins = origins or Origins()
+        self._origins = origins
         self._extractors = set[MediaExtractor]()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -91,7 +83,7 @@ class Edge:
         body = _Body(receive, max_bytes, is_coming=headers.get("expect", "").lower() != "100-continue")
         sender = _Sender(scope, send, self._metrics, body)
         if (refusal := self._caller_refusal(scope, headers) or self._refusal(headers, max_bytes)) is not None:
-            await respond(refusal)(scope, body, sender)
+            await Refusal(refusal)(scope, body, sender)
         elif is_chat and ("transfer-encoding" in headers or _length(headers) > MAX_BODY_BYTES):
             await self._with_media(scope, body, sender)
         else:
@@ -131,7 +123,7 @@ class Edge:
         return "origin" in headers and headers["origin"] not in self._origins
 
     def _caller_refusal(self, scope: Scope, headers: Headers) -> Failure | None:
-        if not self._only_loopback_names:
+        if self._keys:
             return None
         if not has_local_host(headers):
             return failure(403, "this gateway has no key, so call it by 127.0.0.1 or localhost, or start it with --api-key")
@@ -209,18 +201,14 @@ class _Sender:
     async def __call__(self, message: Message) -> None:
         if message["type"] == "http.response.start":
             await self._body.drop_rest()
-            self._metrics.requests.labels(_path(self._scope), message["status"]).inc()
+            route = getattr(self._scope.get("route"), "path", "other")  # Paths themselves would make too many labels.
+            self._metrics.requests.labels(route, message["status"]).inc()
             headers = MutableHeaders(scope=message)
             request_id = headers.setdefault("X-Request-Id", uuid.uuid4().hex)
             headers.setdefault("Request-Id", request_id)  # the name in Anthropic's API
             for name, value in SECURITY_HEADERS.items():
                 headers.setdefault(name, value)
         await self._send(message)
-
-
-def _path(scope: MutableMapping[str, Any]) -> str:
-    """Return the matched route's path template, which keeps the cardinality of metric labels low."""
-    return getattr(scope.get("route"), "path", "other")
 
 
 class Refusal(JSONResponse):
@@ -242,10 +230,6 @@ class Refusal(JSONResponse):
             self.body = self.render(error_body(self._failure))
         self.headers["Content-Length"] = str(len(self.body))
         await super().__call__(scope, receive, send)
-
-
-def respond(refusal: Failure) -> JSONResponse:
-    return Refusal(refusal)
 
 
 async def while_connected(receive: Receive, work: Coroutine[Any, Any, Value]) -> Value:

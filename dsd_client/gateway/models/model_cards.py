@@ -73,8 +73,8 @@ class ModelCards:
         """Describe the default model, its aliases, the other served models and the stored ones. Raises NotReady for none."""
         stored = await self._picker.stored()
         others = {name: model for name, model in self._router.others.items() if name not in stored}
-        names = () if self._router.waiting and stored else self._router.names
         may_load = len(others) < MAX_LOADED_MODELS
+        names = () if self._router.waiting and stored else self._router.names
         listed = [self._describe_other(name, model, may_load=may_load) for name, model in others.items()]
         if self._router.waiting:
             served = await asyncio.gather(*listed)
@@ -118,7 +118,8 @@ class ModelCards:
             model.client.context_length(), model.takes_images(), asyncio.to_thread(detect_reasoning_format, target.tokenizer)
         )
         fim = await asyncio.to_thread(detect_fim_tokens, target.tokenizer)
-        self._abilities[_digest(shape)] = abilities = takes_images, output.thoughts is not None, fim is not None
+        reasons = output.thoughts is not None
+        self._abilities[_digest(shape)] = takes_images, reasons, fim is not None
         return ModelCard(
             name=model.name,
             digest=_digest(shape),
@@ -127,10 +128,10 @@ class ModelCards:
             size_bytes=self._size_of(shape),
             architecture=target.architecture,
             quantisation=shape.quantisation,
-            takes_images=abilities[0],
-            reasons=abilities[1],
+            takes_images=takes_images,
+            reasons=reasons,
             loaded_at=model.loaded_at,
-            infills=abilities[2],
+            infills=fim is not None,
             hidden_size=shape.hidden_size,
             num_layers=shape.num_layers,
             sampling=replace(target.sampling, **self._sampling),

@@ -1,6 +1,7 @@
 """Tells the open pages that the gateway ends because the founder has excluded its machine. They would only see it go."""
 
 import asyncio
+from collections.abc import Awaitable, Callable
 
 from dsd_client.gateway.chats.person_chats import PageChats
 from dsd_client.gateway.gateway import Gateway
@@ -16,9 +17,14 @@ class Expelled(DsdError):
     fault = Fault.PEER
 
 
-def require_admitted(gateway: Gateway) -> None:
-    if gateway.expulsion:
-        raise Expelled(gateway.expulsion)
+def expulsion_check(gateway: Gateway) -> Callable[[], Awaitable[None]]:
+    """Return the dependency that refuses all requests once the swarm has excluded this machine."""
+
+    async def check() -> None:
+        if gateway.expulsion:
+            raise Expelled(gateway.expulsion)
+
+    return check
 
 
 async def announce_expulsion(gateway: Gateway, chats: PageChats) -> None:

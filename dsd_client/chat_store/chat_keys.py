@@ -58,7 +58,7 @@ class ChatKeys:
         self._destroy(self._path(chat_id))
 
     def destroy_all(self) -> None:
-        """Do the same for all of the person's chats that nodes may still have cached."""
+        """Destroy the keys of all of the person's chats that nodes may still have cached."""
         for path in list(self._folder.glob(f"{self._person}-*")):
             self._destroy(path)
 

@@ -22,12 +22,12 @@ from dsd_core.errors import UsageError
 Record = TypeVar("Record")
 
 ROW_BYTES = 128
-"""What a row counts towards a quota beyond its body: about its other columns and its entry in the index."""
+"""The bytes that a row counts towards a quota beyond its body: about its other columns and its entry in the index."""
 _ADAPTERS: dict[type, TypeAdapter[Any]] = {each: TypeAdapter(each) for each in (ChatHeader, Cut, Turn, Answer, TokenState)}
 
 
-class Kind(StrEnum):
-    """What a row holds. Turns and their answers are named by the turn's id, and attachments by their key."""
+class RowKind(StrEnum):
+    """The kind of a row's content. Turns and their answers are named by the turn's id, and attachments by their key."""
 
     HEADER = auto()
     TURN = auto()
@@ -51,7 +51,7 @@ class ChatRows:
         """The chat's key in the tables."""
         self._list = ChatListRows(connection, seal.person)
         self.added_bytes = 0
-        """By how much the chat has grown in this transaction."""
+        """The bytes by which the chat has grown in this transaction."""
 
     @classmethod
     def find(cls, connection: sqlite3.Connection, seal: Seal, chat_id: str) -> Self:
@@ -84,7 +84,7 @@ class ChatRows:
         return open_header(self._seal, self._id, revision, body)
 
     def put_header(self, header: ChatHeader) -> None:
-        body = PADDING + self._seal.close(_encode(header), _place(self._id, Kind.HEADER))
+        body = PADDING + self._seal.close(_encode(header), _place(self._id, RowKind.HEADER))
         [old_bytes] = self._fetch("SELECT length(header) FROM chats WHERE number = ?", self.number)
         self.added_bytes += len(body) - (old_bytes or 0)
         self._connection.execute("UPDATE chats SET header = ? WHERE number = ?", (body, self.number))
@@ -98,9 +98,9 @@ class ChatRows:
 
     def chat(self) -> Chat:
         parts = defaultdict[str, list[Answer]](list)
-        for turn_id, part in self.records(Kind.ANSWER, Answer):
+        for turn_id, part in self.records(RowKind.ANSWER, Answer):
             parts[turn_id].append(part)
-        turns = (replace(turn, answer=Answer().extended(*parts[turn.id])) for _, turn in self.records(Kind.TURN, Turn))
+        turns = (replace(turn, answer=Answer().extended(*parts[turn.id])) for _, turn in self.records(RowKind.TURN, Turn))
         chat = Chat(self.header(), tuple(turns))
         # The checksum of an upgraded chat cannot show what was missing before.
         if not all(parts[turn.id] for turn in chat.turns):
@@ -113,32 +113,32 @@ class ChatRows:
 
     def answer(self, turn_id: str) -> Answer:
         """Return the answer of an existing turn."""
-        keys = (key for key in self._keys() if key[1:] == (Kind.ANSWER, turn_id))
+        keys = (key for key in self._keys() if key[1:] == (RowKind.ANSWER, turn_id))
         return Answer().extended(*(_decode(Answer, self._content(*key)) for key in keys))
 
     def put_turn(self, turn: Turn) -> None:
-        self.put(Kind.TURN, turn.id, replace(turn, answer=Answer()))
-        self.put(Kind.ANSWER, turn.id, turn.answer)
+        self.put(RowKind.TURN, turn.id, replace(turn, answer=Answer()))
+        self.put(RowKind.ANSWER, turn.id, turn.answer)
 
     def replace_answer(self, turn_id: str, answer: Answer) -> None:
-        self.remove(Kind.ANSWER, turn_id)
-        self.put(Kind.ANSWER, turn_id, answer)
+        self.remove(RowKind.ANSWER, turn_id)
+        self.put(RowKind.ANSWER, turn_id, answer)
 
     def replace_tokens(self, tokens: TokenState | None) -> None:
         """Drop the saved tokens, which repeat the text of the turns as they were, and save any new ones."""
-        self.remove(Kind.TOKENS)
+        self.remove(RowKind.TOKENS)
         if tokens is not None:
-            self.put(Kind.TOKENS, "", tokens)
+            self.put(RowKind.TOKENS, "", tokens)
 
     def put_attachments(self, files: Mapping[str, bytes]) -> None:
         for key, content in files.items():
-            if not self.has(Kind.ATTACHMENT, key):
-                self._insert(Kind.ATTACHMENT, key, content)
+            if not self.has(RowKind.ATTACHMENT, key):
+                self._insert(RowKind.ATTACHMENT, key, content)
 
     def attachment(self, key: str) -> bytes | None:
-        return next((self._content(*each) for each in self._keys() if each[1:] == (Kind.ATTACHMENT, key)), None)
+        return next((self._content(*each) for each in self._keys() if each[1:] == (RowKind.ATTACHMENT, key)), None)
 
-    def records(self, kind: Kind, record_type: type[Record]) -> list[tuple[str, Record]]:
+    def records(self, kind: RowKind, record_type: type[Record]) -> list[tuple[str, Record]]:
         """Return the names and records of one kind, oldest first."""
         return [(key[2], _decode(record_type, self._content(*key))) for key in self._keys() if key[1] == kind]
 
@@ -147,22 +147,22 @@ class ChatRows:
 
         Parsing is most of the cost of reading.
         """
-        keys = [key for key in self._keys() if key[1] in (Kind.TURN, Kind.ANSWER)]
+        keys = [key for key in self._keys() if key[1] in (RowKind.TURN, RowKind.ANSWER)]
         if len({key[1:] for key in keys}) < len(keys):
             return None
         return [self._content(*key).decode() for key in keys]
 
-    def has(self, kind: Kind, name: str) -> bool:
+    def has(self, kind: RowKind, name: str) -> bool:
         """Return whether a record exists. If it does, the cost does not depend on the chat's length."""
         query = "SELECT 1 FROM records WHERE chat = ? AND kind = ? AND name = ?"
         if self._connection.execute(query, (self.number, kind, replace_surrogates(name))).fetchone():
             return True
         return any(key[1:] == (kind, name) for key in self._keys())
 
-    def put(self, kind: Kind, name: str, record: object) -> None:
+    def put(self, kind: RowKind, name: str, record: object) -> None:
         self._insert(kind, name, _encode(record))
 
-    def remove(self, kind: Kind, name: str = "") -> None:
+    def remove(self, kind: RowKind, name: str = "") -> None:
         query = "SELECT number, length(body) FROM records WHERE chat = ? AND kind = ? AND name = ?"
         for number, nbytes in self._connection.execute(query, (self.number, kind, name)).fetchall():
             self._connection.execute("DELETE FROM records WHERE number = ?", (number,))
@@ -178,7 +178,7 @@ class ChatRows:
     def delete(self) -> None:
         delete_rows(self._connection, self.number)
 
-    def _keys(self) -> list[tuple[int, Kind, str]]:
+    def _keys(self) -> list[tuple[int, RowKind, str]]:
         """Return the number, kind and name of every record, oldest first. This reads only an index."""
         query = "SELECT number, kind, name FROM records WHERE chat = ? ORDER BY number"
         keys = self._connection.execute(query, (self.number,)).fetchall()
@@ -187,7 +187,7 @@ class ChatRows:
             raise _damaged()
         return keys
 
-    def _content(self, number: int, kind: Kind, name: str) -> bytes:
+    def _content(self, number: int, kind: RowKind, name: str) -> bytes:
         [body] = self._fetch("SELECT body FROM records WHERE number = ?", number)
         return _open(self._seal, body, _place(self._id, kind, name))
 
@@ -198,7 +198,7 @@ class ChatRows:
             raise _damaged()
         return row
 
-    def _insert(self, kind: Kind, name: str, content: bytes) -> None:
+    def _insert(self, kind: RowKind, name: str, content: bytes) -> None:
         body = PADDING + self._seal.close(content, _place(self._id, kind, _checked_name(name)))
         query = "INSERT INTO records (chat, kind, name, body) VALUES (?, ?, ?, ?)"
         number = self._connection.execute(query, (self.number, kind, name, body)).lastrowid
@@ -225,7 +225,7 @@ def delete_rows(connection: sqlite3.Connection, number: int) -> None:
 
 def open_header(seal: Seal, chat_id: str, revision: int, body: bytes) -> ChatHeader:
     """Return the header in a row of `chats`. Raises ChatDamaged if it is damaged."""
-    content = _open(seal, body, _place(chat_id, Kind.HEADER))
+    content = _open(seal, body, _place(chat_id, RowKind.HEADER))
     header = replace(_decode(ChatHeader, content), id=chat_id, revision=revision)
     # Version 1 has the fields of one cut in the header itself. It was made for the version that is shown.
     if header.head and not header.cuts and (cut := _decode(Cut, content)) != Cut():
@@ -239,7 +239,7 @@ def _checked_name(name: str) -> str:
     return name
 
 
-def _place(chat_id: str, kind: Kind, name: str = "") -> bytes:
+def _place(chat_id: str, kind: RowKind, name: str = "") -> bytes:
     return f"{chat_id}\n{kind}\n{name}".encode()
 
 

@@ -1,4 +1,4 @@
-"""What the owner can know of the guests' chats without their secrets, and the way to free their space.
+"""Lets the owner see the size of the guests' chats without their secrets, and free their space.
 
 The chats of a browser that has lost its cookie can never be read again, and still count towards the guests' bound.
 """

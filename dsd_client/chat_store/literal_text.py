@@ -18,7 +18,7 @@ PUNCTUATION = "!\"#%&'()+,-./:;<=>?@]^{|}"
 """ASCII's punctuation, but for that which begins code, a link, a formula or more emphasis."""
 NEVER_EMPHASISED_FIRST = "./,;:)="
 FIRST_UNSPACED = "\u2e80"
-"""From here on come the characters of Chinese, Japanese and Korean, which have no spaces around bold text."""
+"""The first of the characters of Chinese, Japanese and Korean, which have no spaces around bold text."""
 LITERAL_BACKSLASH = re.compile(r":\\|\\(?![*_$|`#\[\]])")
 BACKSLASH_PAIR = re.compile(r"\\[*_$|`#\[\]\\]?")
 MAX_WORD_CHARACTERS = 80

@@ -1,4 +1,4 @@
-"""What a chat consists of. The field names are part of the stored format (docs/FORMATS.md).
+"""The records of a chat. The field names are part of the stored format (docs/FORMATS.md).
 
 A chat is a tree of turns. Regenerating an answer or editing a message adds a sibling, so nothing is ever overwritten:
 
@@ -38,7 +38,7 @@ class Output:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What the model has written for one message."""
+    """The model's output for one message."""
 
     content: Output = Output()
     reasoning: Output = Output()
@@ -104,7 +104,7 @@ class Turn:
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """What prompts leave out to fit the context. Both fields are indices in `Chat.path`."""
+    """The turns and the reasoning that prompts leave out to fit the context. Both fields are indices in `Chat.path`."""
 
     first_turn: int = 0
     """The first turn that prompts still have."""

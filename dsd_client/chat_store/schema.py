@@ -48,12 +48,12 @@ TABLES_BY_CHAT = ("records", "chat_checksums", "writers")
 
 @dataclass(frozen=True, slots=True)
 class Checksums:
-    """What version 2 adds to the chats of version 1."""
+    """The checksums that version 2 adds to the chats of version 1."""
 
     of_lists: Counter[bytes] = field(default_factory=Counter)
-    """By the `person`."""
+    """The checksum of each list of chats, by its `person`."""
     of_chats: dict[int, int] = field(default_factory=dict)
-    """By the chat's `number`."""
+    """The checksum of each chat, by its `number`."""
 
 
 def row_checksum(*key: object) -> int:

@@ -24,7 +24,7 @@ LOOKALIKES = {
 }
 """The typographic apostrophes, quotation marks and dashes that NFKC keeps, and invisible characters, by what a keyboard has."""
 MARKUP = re.compile(r"[*_`~\\]+")
-"""What Markdown may put within a word. It includes the backslash of JSON's escapes."""
+"""The markup that Markdown may put within a word. It includes the backslash of JSON's escapes."""
 _PARSER = (
     MarkdownIt("commonmark", {"html": False}).enable(["strikethrough", "table"]).use(literal_text).disable("link_addresses")
 )
@@ -36,7 +36,7 @@ class SearchHit:
 
     header: ChatHeader
     turn_id: str | None
-    """None if that place is the title."""
+    """The turn with the match, or None for a match in the title."""
     excerpt: str
 
 

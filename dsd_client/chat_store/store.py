@@ -23,7 +23,7 @@ from typing import Any, TypedDict, Unpack
 from dsd_client.chat_store import database
 from dsd_client.chat_store.chat_keys import ChatKeys
 from dsd_client.chat_store.chat_list import ChatListRows
-from dsd_client.chat_store.chat_rows import ChatRows, Kind, open_header
+from dsd_client.chat_store.chat_rows import ChatRows, RowKind, open_header
 from dsd_client.chat_store.errors import ChatConflict, ChatDamaged, ChatNotFound, QuotaExceeded
 from dsd_client.chat_store.records import Answer, Chat, ChatHeader, Cut, TokenState, Turn, fingerprint, new_id, no_such_turn
 from dsd_client.chat_store.sealing import OWNER, Checksum, Encryption, Seal
@@ -119,7 +119,7 @@ class ChatStore:
     def token_state(self, chat_id: str) -> TokenState | None:
         """Return the tokens that were last saved with the chat, unless a turn has changed since."""
         with self._reading(chat_id) as rows:
-            return next((state for _, state in rows.records(Kind.TOKENS, TokenState)), None)
+            return next((state for _, state in rows.records(RowKind.TOKENS, TokenState)), None)
 
     def search(self, text: str, limit: int = MAX_HITS) -> list[SearchHit]:
         """Return the newest chats that have all words of `text` in their title, messages, answers or documents' names."""
@@ -174,7 +174,7 @@ class ChatStore:
         with self._writing(chat_id) as (rows, writers):
             if turn.parent is not None:
                 _require_turn(rows, turn.parent)
-            if rows.has(Kind.TURN, turn.id):
+            if rows.has(RowKind.TURN, turn.id):
                 return False
             rows.put_attachments(files)
             _put_head(rows, turn, cut)
@@ -203,7 +203,7 @@ class ChatStore:
             _require_turn(rows, turn_id)
             if not writers.is_held_by(rows.number, turn_id, writer):
                 raise changed_elsewhere()
-            rows.put(Kind.ANSWER, turn_id, delta)
+            rows.put(RowKind.ANSWER, turn_id, delta)
             rows.replace_tokens(None)
             rows.note_growth()
 
@@ -247,7 +247,7 @@ class ChatStore:
     def note_error(self, chat_id: str, turn_id: str, error: dict[str, Any] | None) -> None:
         """Give an answer the error of a later attempt that had no text, unless the answer is being written."""
         with self._writing(chat_id) as (rows, writers):
-            if rows.has(Kind.TURN, turn_id) and turn_id not in writers.in_chat(rows.number):
+            if rows.has(RowKind.TURN, turn_id) and turn_id not in writers.in_chat(rows.number):
                 rows.replace_answer(turn_id, replace(rows.answer(turn_id), error=error))
                 rows.put_header(rows.header())
 
@@ -370,11 +370,11 @@ class ChatStore:
             rows.delete()
             return
         for turn_id in {turn.id for turn in chat.turns} - {turn.id for turn in rest.turns}:
-            rows.remove(Kind.TURN, turn_id)
-            rows.remove(Kind.ANSWER, turn_id)
+            rows.remove(RowKind.TURN, turn_id)
+            rows.remove(RowKind.ANSWER, turn_id)
             writers.release(rows.number, turn_id)
         for key in _attachment_keys(chat) - _attachment_keys(rest):
-            rows.remove(Kind.ATTACHMENT, key)
+            rows.remove(RowKind.ATTACHMENT, key)
         rows.replace_tokens(None)
         rows.put_header(rest.header)
 
@@ -418,7 +418,7 @@ def _touched(header: ChatHeader) -> ChatHeader:
 
 
 def _require_turn(rows: ChatRows, turn_id: str) -> None:
-    if not rows.has(Kind.TURN, turn_id):
+    if not rows.has(RowKind.TURN, turn_id):
         raise no_such_turn()
 
 

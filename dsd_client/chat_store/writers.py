@@ -1,4 +1,4 @@
-"""Who is writing which answer, across all processes that share the store.
+"""Tracks the writer of each running answer, across all processes that share the store.
 
 A writer has a row in the table `writers`, which says that the answer is its own, and a locked file, which says that it lives.
 The system releases the lock however a process ends, so a dead writer blocks nobody, and a slow one needs no heartbeat.

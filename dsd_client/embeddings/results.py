@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 class Embeddings:
     model: str
     vectors: NDArray[np.float32]
-    """[texts, width], each of length 1."""
+    """The embeddings [texts, width], each of length 1."""
     tokens: int
     truncated: Sequence[int] = ()
     """The indices of the texts that have lost their end."""

@@ -90,7 +90,7 @@ class Gateway:
 
     @asynccontextmanager
     async def reading(self, name: str | None) -> AsyncIterator[ServedModel]:
-        """Do the same for a request that generates nothing, which is not worth a switch."""
+        """Yield the model like `using`, for a request that generates nothing and so is not worth a switch."""
         model = await self.picker.unserved(name) or await self.picker.get(name)
         with model.in_use():
             yield model

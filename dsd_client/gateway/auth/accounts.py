@@ -19,13 +19,13 @@ from dsd_core.network.http_server import connection_of
 from dsd_core.network.peer_account import Account, SocketEnds, peer_account
 
 UNKNOWN = "guest"
-"""What the caller ids of all unknown accounts begin with."""
+"""The prefix of the caller ids of all unknown accounts."""
 PROXY_ACCOUNTS = frozenset(
     ("www-data", "www", "wwwrun", "http", "nginx", "angie", "apache", "caddy", "haproxy", "traefik", "lighttpd", "cloudflared")
 )
 """The accounts that packages create for web servers and proxies. `root` and `nobody` are absent, since containers use them."""
-MAX_REMEMBERED_CONNECTIONS = 1024
-"""Outside Linux a lookup reads many sockets, so each connection gets only one."""
+MAX_CACHED_CONNECTIONS = 1024
+"""The number of connections whose account is cached. Outside Linux, a lookup reads many sockets."""
 BEHIND_PROXY = "this gateway has no key, so it does not answer a proxy or web server; start it with --api-key, and send that"
 
 
@@ -53,6 +53,6 @@ def _is_proxy(account: Account | None, request: Request) -> bool:
     return account.name in PROXY_ACCOUNTS and not account.is_own
 
 
-@lru_cache(MAX_REMEMBERED_CONNECTIONS)
+@lru_cache(MAX_CACHED_CONNECTIONS)
 def _account_of(connection: SocketEnds) -> Account | None:
     return peer_account(connection)

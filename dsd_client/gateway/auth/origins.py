@@ -22,7 +22,7 @@ LOCAL_ORIGINS = (
 )
 """Pages on this machine, and desktop apps. `null` is absent, since any page can take that origin in a sandboxed frame."""
 MAX_ORIGIN_CHARACTERS = 300
-"""More than a scheme, a host name and a port can have. It bounds the time that a pattern takes."""
+"""A bound above the length of any scheme, host name and port together. It limits the time that a pattern takes."""
 
 
 def is_loopback(host: str) -> bool:

@@ -44,7 +44,7 @@ class ArrivingAnswer:
     def __init__(self, earlier: Answer, started_at: float) -> None:
         """`earlier` is the beginning of an answer that is continued, and otherwise empty. Times are in seconds."""
         self.progress: dict[str, Any] = {}
-        """While no text arrives: `prefill` with its `step`, `done`, `total` and `note`, or `stall` with the reason."""
+        """The state while no text arrives: `prefill` with `step`, `done`, `total` and `note`, or `stall` with the reason."""
         self._earlier = earlier
         self._state = Answer(stats=earlier.stats, route=earlier.route)
         self._content: list[Piece] = []
@@ -54,7 +54,7 @@ class ArrivingAnswer:
         self._started_at = started_at
         self._tokens = 0
         self._first_chunk: tuple[float, int] | None = None
-        """Its time and its tokens, from which the speed of decoding counts."""
+        """The first chunk's arrival time and token count, from which the decode speed is measured."""
 
     @property
     def position(self) -> Position:

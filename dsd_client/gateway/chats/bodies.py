@@ -34,7 +34,7 @@ def _decode(value: Any) -> Any:
 
 
 WHOLE_CHARACTERS = BeforeValidator(replace_surrogates)
-"""It precedes a check of the length, which refuses half an emoji."""
+"""A validator that replaces lone surrogates. It must precede a length check, which would refuse half an emoji."""
 LongText = Annotated[Text, Field(max_length=MAX_BODY_BYTES), WHOLE_CHARACTERS]
 Content = Annotated[bytes, BeforeValidator(_decode)]
 """A file's bytes, which JSON has in base64."""
@@ -103,7 +103,7 @@ class Remove(OfTurn):
 
 class Delete(Body):
     updated: int | None = None
-    """That of the chat in the tab's list."""
+    """The chat's time of change, as the tab's list has it."""
 
 
 class Resume(OfTurn):

@@ -1,4 +1,4 @@
-"""What a person can do with their chats. All their tabs share one `PersonChats`, which orders their changes."""
+"""The operations on a person's chats. All their tabs share one `PersonChats`, which orders their changes."""
 
 import asyncio
 import logging

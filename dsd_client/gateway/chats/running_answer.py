@@ -38,7 +38,7 @@ class RunningAnswer:
         self.turn = chat.path[-1]
         self.store = store
         self.writing = asyncio.Lock()
-        """Held during each write, and by whoever replaces `store`."""
+        """The lock that is held during each write, and while `store` is replaced."""
         self.changes = Changes()
         self.arriving = ArrivingAnswer(self.turn.answer, asyncio.get_running_loop().time())
         self.unsaved = ""

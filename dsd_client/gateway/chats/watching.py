@@ -1,4 +1,4 @@
-"""What tabs see of a person's chats: the list, and one chat with its running answer."""
+"""The tabs' views of a person's chats: the list, and one chat with its running answer."""
 
 import asyncio
 import hashlib

@@ -1,4 +1,4 @@
-"""Who may use a machine's controls: the gateway's own page or a program, with the owner's key or the key of `--api-key`."""
+"""Admits to the controls only the gateway's own page or a program, with the owner's key or the key of `--api-key`."""
 
 from typing import Any
 from urllib.parse import urlsplit
@@ -12,7 +12,7 @@ from dsd_client.gateway.protocol.errors import Unauthorised
 
 NO_OWNER_KEY = "this needs the owner's key of this machine; run `dsd up` there, and open the link that it prints"
 _OWNER_SCHEME = APIKeyHeader(name=OWNER_HEADER, scheme_name="OwnerKey", auto_error=False)
-"""It only describes the header in the OpenAPI schema."""
+"""A dependency that only describes the header in the OpenAPI schema."""
 
 
 class NotOwner(HTTPException):

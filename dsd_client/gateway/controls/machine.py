@@ -89,7 +89,7 @@ class Choice(TypedDict):
 
 
 class Plan(TypedDict):
-    """What `dsd plan` says of a model on this swarm: its statements by their labels, such as "split" and "estimate"."""
+    """The report of `dsd plan` for a model on this swarm: its statements by their labels, such as "split" and "estimate"."""
 
     model: str
     fits: bool

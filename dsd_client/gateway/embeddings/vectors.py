@@ -16,7 +16,7 @@ from dsd_client.embeddings.results import Embeddings
 from dsd_client.gateway.embeddings.schemas import truncated_inputs
 
 DECIMALS = 9
-"""Enough for the float32 values of a vector of length 1. All of a float64's digits would double the response."""
+"""The decimals that the float32 values of a unit vector need. All of a float64's digits would double the response."""
 VALUES_PER_CHUNK = 1 << 14
 """The values that are encoded at a time, in about a millisecond."""
 

@@ -39,9 +39,9 @@ class Turn:
 
     on_queue: Callable[[int | None], None]
     on_wait: Callable[[str | None], None]
-    """While it waits for an absent machine, it counts as queued, and others may have its slot."""
+    """A completion that waits for an absent machine counts as queued, and others may have its slot."""
     has_waited: Callable[[], bool]
-    """Returns whether it has done so at any time."""
+    """Returns whether the completion has ever waited for a machine."""
 
 
 @dataclass(eq=False, slots=True)

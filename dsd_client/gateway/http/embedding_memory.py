@@ -10,7 +10,7 @@ from dsd_client.gateway.auth.keys import WRONG_KEY, Keys
 
 EMBEDDING_PATHS = ("/v1/embeddings", "/v1/rerank", "/v2/rerank", "/api/embed", "/api/embeddings")
 MAX_HELD_BYTES = 1 << 30
-"""Enough for chunks of 1,000 characters in 12,000 requests of one each, or for 55,000 in one request."""
+"""The budget in bytes. It holds 12,000 requests with one chunk of 1,000 characters each, or one request with 55,000."""
 REQUEST_BYTES = 64 << 10
 """A bound on a waiting request's connection, tasks and frames."""
 BODY_COPIES = 16

@@ -54,7 +54,7 @@ def sender_of(request: Request) -> Hashable:
 
 @dataclass(frozen=True, slots=True)
 class StreamForm:
-    """What an API's stream needs beyond a `ResponseWriter`, which exists only once the request has its model."""
+    """An API's stream format for the time before its `ResponseWriter` exists, which needs the request's model."""
 
     fail: Callable[[Failure], bytes] = lambda failure: encode_event(failure.body)
     keep_alive: Callable[[], bytes] = lambda: KEEP_ALIVE

@@ -20,7 +20,7 @@ BASE64_FLAGS = bytes(bool(re.match(rb"[\w+/\\-]", bytes([byte]))) for byte in ra
 BASE64_RUN = b"\1" * 256
 """The bytes after every MEDIA_START, translated by BASE64_FLAGS. They are found twenty times as fast as the pattern."""
 MAX_START_BYTES = 640
-"""More than MEDIA_START reads."""
+"""A bound on the bytes that MEDIA_START reads."""
 MAX_MEDIUM_BYTES = MAX_IMAGE_BYTES * 3 // 2
 """The longest string that is kept: the largest image in base64, with line breaks and escaped slashes."""
 ALWAYS_KEPT_BYTES = 32 << 20

@@ -8,7 +8,7 @@ from dsd_client.gateway.http.endpoint import caller_of
 from dsd_client.gateway.models.switch_consent import owners_app
 
 MAX_APP_CHARACTERS = 24
-"""It leaves room for the machine's name in the founder's order."""
+"""The longest name of an app. The limit leaves room for the machine's name in the founder's order."""
 
 
 class OwnersApps:

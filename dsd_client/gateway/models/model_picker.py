@@ -26,7 +26,7 @@ POLL_SECONDS = 0.1
 INVENTORY_SECONDS = 1.0
 """Seconds for which the nodes' lists are reused, so that a burst of requests asks each node once."""
 BACKGROUND_INVENTORY_SECONDS = 10.0
-"""The same for the page, which polls."""
+"""Seconds for which the nodes' lists are reused for the page, which polls."""
 ANSWER_SECONDS = 15.0
 """How long requests wait for a node that does not answer. Loading its layers may keep it busy for a while."""
 WAIT_SECONDS = 540.0
@@ -44,7 +44,7 @@ class _Wait:
 
 
 class ModelPicker:
-    """Stands before the router. It does nothing unless `run` is going, and the swarm is private."""
+    """Wraps the router, and adds the stored models. It does nothing unless `run` is going, and the swarm is private."""
 
     def __init__(self, router: ModelRouter) -> None:
         self.router = router
@@ -71,7 +71,7 @@ class ModelPicker:
         return self._offered(await self._fresh_inventory())
 
     def last_stored(self) -> dict[str, StoredModel]:
-        """Return the same at once, as it was some seconds ago."""
+        """Return the result of `stored` at once, as it was some seconds ago."""
         self._is_watched = True
         return self._offered(self._inventory)
 

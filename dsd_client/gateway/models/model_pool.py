@@ -121,7 +121,7 @@ class ModelPool:
             asyncio.get_running_loop().call_later(FAILURE_SECONDS, self._loads.pop, key)
 
     def _evict_if_full(self) -> None:
-        """Second models go last. They must go too, or a few of them would keep out the swarm's next model."""
+        """Retire the least recently used idle model. Second models go last, but must not keep out the swarm's next model."""
         if not self.is_full:
             return
         idle = [model for model in self.loaded if not model.requests and model is not self.default]

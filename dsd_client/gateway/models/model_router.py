@@ -73,7 +73,7 @@ class ModelRouter:
 
     @property
     def absence(self) -> str | None:
-        """What requests wait for while the gateway, which has started during a machine's absence, has no model yet."""
+        """The reason why requests wait, if the gateway has started during a machine's absence and has no model yet."""
         return self._wait.message if self.waiting and self._wait.holds_requests else None
 
     @property

@@ -37,7 +37,7 @@ class _Entry:
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     wait_reason: str | None = None
     listeners: list[OnWait] = field(default_factory=list)
-    """Who learns that it waits for a machine: its own request, and the prompts that wait for it."""
+    """The callbacks that learn of a wait for a machine: this prompt's own, and those of the prompts that wait for it."""
 
     def report_wait(self, reason: str | None) -> None:
         if reason != self.wait_reason:

@@ -1,4 +1,4 @@
-"""Where a gateway's drafts come from, and what they have gained lately."""
+"""Reports the source of a gateway's drafts, and their recent gain."""
 
 from collections.abc import Iterable
 

@@ -1,4 +1,4 @@
-"""What the gateway tells `dsd up` about the swarm, for the terminal and for `dsd status`."""
+"""Reports the swarm's state to `dsd up`, for the terminal and for `dsd status`."""
 
 import asyncio
 from collections.abc import Sequence

@@ -9,7 +9,7 @@ from dsd_core.errors import DsdError, Refused, TimedOut
 
 FRESH_SECONDS = 5.0
 """Seconds for which the result of a readiness probe is cached."""
-CANARY_SECONDS = 15.0
+PROBE_SECONDS = 15.0
 """Timeout of a probe, in seconds. A shorter one would report a busy swarm as not ready."""
 REFUSAL_SECONDS, RETRY_SECONDS = 3.0, 0.25
 """How long a stage may refuse before the swarm is not ready, and how often it is asked. It does so for a moment while it
@@ -40,13 +40,13 @@ class Readiness:
 
     async def _probe(self, client: SwarmClient) -> None:
         try:
-            async with asyncio.timeout(CANARY_SECONDS):
+            async with asyncio.timeout(PROBE_SECONDS):
                 await _require_healthy_soon(client)
             self._failure = None
         except DsdError as error:
             self._failure = error
         except TimeoutError:
-            self._failure = TimedOut(f"the swarm did not answer in {CANARY_SECONDS:.0f} s", "it may be overloaded")
+            self._failure = TimedOut(f"the swarm did not answer in {PROBE_SECONDS:.0f} s", "it may be overloaded")
         self._probed_at = _now()
 
 

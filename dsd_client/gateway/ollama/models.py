@@ -69,7 +69,9 @@ def _capabilities(card: ModelCard) -> list[str]:
 
 def _template(card: ModelCard) -> str:
     """Return a Go template whose comment names the model's inputs, since apps search it for `.Tools` and `.Suffix`."""
-    inputs = ".System .Messages .Tools" + " .Suffix" * bool(card.infills) + " .Think" * bool(card.reasons)
+    suffix = " .Suffix" if card.infills else ""
+    think = " .Think" if card.reasons else ""
+    inputs = f".System .Messages .Tools{suffix}{think}"
     return "{{ .Prompt }}" if card.embeds else OWN_TEMPLATE + inputs + " */}}{{ .Prompt }}"
 
 

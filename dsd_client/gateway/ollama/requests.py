@@ -195,7 +195,7 @@ class GenerateRequest(GenerationFields):
             return Infill([prompt], self.suffix)
         if self.raw:
             return RawPrompts([prompt])
-        turns = [{"role": "system", "content": self.system}] * bool(self.system)
+        turns = [{"role": "system", "content": self.system}] if self.system else []
         messages = map(Message.model_validate, [*turns, {"role": "user", "content": prompt, "images": self.images}])
         chat = self._chat(list(messages), ToolChoice())
         # An editor sends an empty suffix at the end of a file. Ollama's Go client sends one with every question, and a system.

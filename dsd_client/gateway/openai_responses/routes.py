@@ -81,7 +81,7 @@ def _count_continued(store: ResponseStore, body: ResponseRequest, caller: str) -
 
 
 def _conversation(store: ResponseStore, body: ResponseRequest, caller: str) -> list[Item]:
-    """Return the items of the previous response, then the request's with references resolved. Raises NotRemembered."""
+    """Return the items of the previous response, then the request's with references resolved. Raises NotStored."""
     before: Sequence[Item] = ()
     if body.previous_response_id:
         before = store.find(caller, body.previous_response_id, "previous_response_id").items

@@ -10,7 +10,7 @@ from typing import Any
 
 from dsd_client.gateway.auth.accounts import UNKNOWN, lasting_id
 from dsd_client.gateway.openai_responses.items import Item, Reference, media_of, without_media
-from dsd_client.gateway.protocol.errors import NotRemembered
+from dsd_client.gateway.protocol.errors import NotStored
 
 RESPONSE_TTL_SECONDS = 3600.0
 """Lifetime of a stored response, in seconds."""
@@ -69,20 +69,20 @@ class ResponseStore:
             self._remove(*next(iter(self._stored)))
 
     def find(self, caller: str, response: str, param: str | None = None) -> StoredResponse:
-        """Return the caller's stored response with this id, or raise NotRemembered for the request field `param`."""
+        """Return the caller's stored response with this id, or raise NotStored for the request field `param`."""
         caller = lasting_id(caller)
         self._drop_expired()
         if (caller, response) not in self._stored:
-            raise NotRemembered("there is no such response here any more", param, "send the conversation itself")
+            raise NotStored("there is no such response here any more", param, "send the conversation itself")
         return self._stored[caller, response]
 
     def drop(self, caller: str, response: str) -> None:
-        """Delete one of the caller's stored responses. Raises NotRemembered if it does not exist."""
+        """Delete one of the caller's stored responses. Raises NotStored if it does not exist."""
         self.find(caller, response)
         self._remove(lasting_id(caller), response)
 
     def resolved(self, caller: str, items: Sequence[Item | Reference]) -> list[Item]:
-        """Return `items` with each reference replaced by the stored item. Raises NotRemembered for an unknown id."""
+        """Return `items` with each reference replaced by the stored item. Raises NotStored for an unknown id."""
         self._drop_expired()
         wanted = {item.id for item in items if isinstance(item, Reference)}
         known = {item.id: item for item in self._items(caller) if item.id in wanted} if wanted else {}
@@ -93,7 +93,7 @@ class ResponseStore:
             elif item.id in known:
                 found.append(known[item.id])
             else:
-                raise NotRemembered("there is no such item here any more", f"input.{place}.id", "send the item itself")
+                raise NotStored("there is no such item here any more", f"input.{place}.id", "send the item itself")
         return found
 
     def _items(self, caller: str) -> Iterator[Item]:

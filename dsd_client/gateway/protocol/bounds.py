@@ -28,9 +28,9 @@ class Bounds:
 
 
 USUAL = Bounds(items=32_768, values=262_144)
-"""Enough for 10,000 steps of an agent, which exceed any context length."""
+"""The bounds of most fields. They admit 10,000 steps of an agent, which exceed any context length."""
 LONG = Bounds(items=2_097_152, values=2_097_152)
-"""For token ids, texts to embed and the origins in an imported chat, which cost little more to validate than to parse."""
+"""The bounds of token ids, texts to embed and an imported chat's origins, which cost little more to validate than to parse."""
 
 
 class ValueCounter:

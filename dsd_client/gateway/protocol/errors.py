@@ -25,7 +25,7 @@ from dsd_core.errors import (
 RETRY_SECONDS = 2
 """The Retry-After value of a 503 response, in seconds: the swarm may have recovered by then."""
 REMEDIES = {"missing": "add it", "too_long": "send fewer", "too_short": "send at least one", "string_too_long": "shorten it"}
-"""What to do about a validation error that does not say so itself, by pydantic's type."""
+"""The remedy for a validation error that names none, by pydantic's type."""
 
 
 class ErrorDetail(TypedDict):
@@ -50,7 +50,7 @@ class NotReady(NoPeers):
     """The gateway has no pipeline for the model yet: it was started with --wait, or the swarm is switching."""
 
 
-class NotRemembered(InvalidRequest):
+class NotStored(InvalidRequest):
     """A stored response or item is unknown, expired, or another caller's. The error does not reveal which."""
 
 
@@ -95,7 +95,7 @@ def _status(error: DsdError) -> int:
     match error:
         case Unauthorised():
             return 401
-        case ModelNotFound() | NotRemembered():
+        case ModelNotFound() | NotStored():
             return 404
         case PromptTooLong():
             return 400
@@ -131,7 +131,7 @@ def _code(error: DsdError) -> str | None:
             return "invalid_api_key"
         case PromptTooLong():
             return "context_length_exceeded"
-        case NotRemembered():
+        case NotStored():
             return "not_remembered"
         case InvalidRequest() | UsageError():
             return "invalid_value"

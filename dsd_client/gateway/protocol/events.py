@@ -38,7 +38,7 @@ class Stalled:
 
     reason: str | None
     position: int | None = None
-    """Its position in the queue, if that is the reason."""
+    """The request's position in the queue, if that is the reason."""
 
     def as_json(self) -> dict[str, Any]:
         return {"waiting": self.reason} | ({"queue_position": self.position} if self.position else {})
@@ -68,7 +68,7 @@ class Finished:
     truncated: Mapping[str, int] = field(default_factory=dict)
     """The cuts made to the request's input; see `GenerationRequest.truncated`."""
     warnings: Sequence[str] = ()
-    """What was not read of the request's files, or not done as it asked."""
+    """Warnings about parts of the request's files that were not read, and about options that were not applied."""
     output: ParsedOutput = field(default_factory=ParsedOutput)
 
 

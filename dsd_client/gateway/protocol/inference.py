@@ -88,7 +88,7 @@ class InferenceRequest:
     field_names: Mapping[str, str] = field(default_factory=dict)
     """The API's names for the fields that errors name, such as `messages`, where they differ."""
     warnings: Sequence[str] = ()
-    """What was not read of the request's files."""
+    """Warnings about the parts of the request's files that were not read."""
 
     def field_name(self, param: str | None) -> str | None:
         """Translate the `param` of an InvalidRequest to the API's name for that field, or for the one around it."""

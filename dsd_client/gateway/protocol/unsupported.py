@@ -195,7 +195,7 @@ def _require_direct(callers: list[str]) -> list[str]:
 
 
 AllowedCallers = Annotated[list[Text], AfterValidator(_require_direct)]
-"""Who may call a tool, in OpenAI's and Anthropic's APIs."""
+"""The callers that may use a tool, in OpenAI's and Anthropic's APIs."""
 
 
 def refusal(name: str, reason: str) -> PydanticCustomError:

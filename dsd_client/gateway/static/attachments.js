@@ -25,8 +25,8 @@ export function setTakesImages(takes) {
 
 /** The attachments of one draft. They survive a reload, and one that was too large for that is then shown as lost. */
 export class Attachments {
-  // Each has a `key`, and the `file` as the gateway takes it. That lacks its `content` while it is being read, or if it is lost.
-  // One that is being read has a `controller`, and an image its `blob`.
+  // An attachment has a `key`, and the `file` for the gateway, which lacks its `content` while it is being read or if it is lost.
+  // An attachment that is being read has a `controller`, and an image its `blob`.
   #attached;
   #draftId;
   #reading = Promise.resolve(); // files are read one at a time, in order

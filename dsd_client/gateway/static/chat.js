@@ -241,7 +241,7 @@ async function answer(action, turn, fields) {
   return true;
 }
 
-/** What the buttons of a turn do. Those that act on it take its id, unless they say otherwise. */
+/** The actions of a turn's buttons. Those that act on the turn take its id, unless they say otherwise. */
 const steering = {
   /** With `firstTurn`, all earlier reasoning and the turns before that one leave the context. They stay on the page. */
   regenerate: (turn, firstTurn) => answer("regenerate", turn, { first_turn: firstTurn }),

@@ -1,5 +1,5 @@
 // Hands the conversations that releases up to 0.12.0 stored in this browser to the gateway. docs/FORMATS.md has their formats.
-// One that is damaged or from an unknown version is ignored and kept.
+// A conversation that is damaged or from an unknown version is ignored and kept.
 
 import { base64 } from "./documents.js";
 import { local, session } from "./web_storage.js";

@@ -1,4 +1,4 @@
-"""What a swarm shows of itself without a key. It names no prompt, caller, key, whole peer id or volunteer's address."""
+"""The swarm's status that needs no key. It names no prompt, caller, key, whole peer id or volunteer's address."""
 
 from collections.abc import Sequence
 

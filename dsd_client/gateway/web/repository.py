@@ -24,7 +24,7 @@ STEP_SECONDS = 5.0
 
 _GIT_MEDIA_TYPE = "application/x-git-upload-pack-advertisement"
 _HTTPS_ADDRESS = re.compile(r"https://(?:[^/]*@)?([a-zA-Z0-9.-]+(?::[0-9]{1,4})?(?:/[\w.~-]+)+)/?", re.ASCII)
-"""Its group leaves out the credentials. It admits no query, which may hold a token, and nothing that a shell interprets."""
+"""A URL whose group omits the credentials. It has no query, which may hold a token, and nothing that a shell interprets."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -151,7 +151,7 @@ class Entry:
 
 
 class Model:
-    """What the store must hold of one chat: an answer ever goes only through somebody who has seen it."""
+    """The expected content of one chat: an answer ever goes only through somebody who has seen it."""
 
     def __init__(self):
         self.entries = []
@@ -277,7 +277,7 @@ class Terminal:
         last = self.current.chat.path[-1]
         is_stored = any(turn.id == last.id for turn in self.store.read(self.id).turns)
         self.current.undo()
-        self.model.remove([last] * is_stored)
+        self.model.remove([last] if is_stored else [])
         if not self.current.chat.turns:
             self.restart()
 

@@ -113,7 +113,9 @@ def fuzz(gateway: ServedGateway, path: str, method: str, mode: GenerationMode, c
             if sum(statuses.values()) % 5 == 0:  # a plain question, so that answers are looked at too
                 case.body = {name: case.body[name] for name in ("model", "stream", *limits)} | PLAIN[path]
         # That top_logprobs needs logprobs, say, or how long a prompt may be, no schema says.
-        excluded = [positive_data_acceptance, *[negative_data_rejection] * _has_ignored_fields(case.body)]
+        excluded = [positive_data_acceptance]
+        if _has_ignored_fields(case.body):
+            excluded.append(negative_data_rejection)
         response = case.call_and_validate(excluded_checks=excluded)
         assert response.status_code != 413 or len(response.request.body) > MAX_BODY_BYTES
         statuses[response.status_code] = statuses.get(response.status_code, 0) + 1

@@ -1,4 +1,4 @@
-"""What the gateway does with each request field of the `openai`, `anthropic` and `ollama` packages.
+"""The gateway's handling of each request field of the `openai`, `anthropic` and `ollama` packages.
 
 A path names nested fields with dots, and a union's member by its `type` after a colon, without a version's date. A `*` stands
 for any text, and braces for alternatives. The fields within an obeyed one need entries of their own; other entries cover them.
@@ -15,7 +15,7 @@ class Fields:
     containers: str = ""
     """Objects that are ignored, but whose new fields might matter."""
     no_effect: str = ""
-    """They do not change the answer: billing, caching, identifiers, annotations, and settings of what is never run."""
+    """Fields without effect: billing, caching, identifiers, annotations, and settings of what is never run."""
     foreign: str = ""
     """Only the vendor's servers can use them, and apps send them unasked. docs/HTTP.md lists them as left out."""
 

@@ -1,4 +1,4 @@
-"""What coding agents send to /v1/responses: namespaces, custom and hosted tools, and images in tool results."""
+"""The requests of coding agents to /v1/responses: namespaces, custom and hosted tools, and images in tool results."""
 
 import json
 import random

@@ -1,4 +1,4 @@
-"""Who may use the owner's controls: pause, resume, the model and the join code."""
+"""Access to the owner's controls: pause, resume, the model and the join code."""
 
 from functools import cache
 

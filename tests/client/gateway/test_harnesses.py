@@ -1,4 +1,4 @@
-"""What evaluation harnesses need: prompt log-probabilities, in the SDK and over HTTP, and batches."""
+"""The needs of evaluation harnesses: prompt log-probabilities, in the SDK and over HTTP, and batches."""
 
 from contextlib import asynccontextmanager
 from types import SimpleNamespace

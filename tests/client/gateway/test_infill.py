@@ -60,7 +60,8 @@ async def test_an_editor_plugins_warm_up_caches_the_context_files_that_fit(scrip
 
 @pytest.mark.parametrize(("before", "after"), [(CONTEXT, 0), (0, CONTEXT), (CONTEXT, CONTEXT), (20 * CONTEXT, 20 * CONTEXT)])
 async def test_an_infill_beyond_the_context_keeps_the_text_nearest_the_cursor(scripted, before, after):
-    prefix, suffix = "far" * bool(before) + "7" * before + "def f(", "):" + "7" * after + "far" * bool(after)
+    prefix = ("far" if before else "") + "7" * before + "def f("
+    suffix = "):" + "7" * after + ("far" if after else "")
     body = await scripted.post("/infill", input_prefix=prefix, input_suffix=suffix, n_predict=4)
     assert scripted.prompt.replace("7", "") == PROMPT
     assert 0.8 * CONTEXT < body["tokens_evaluated"] <= CONTEXT - 4
@@ -97,7 +98,7 @@ def test_each_family_orders_its_tokens_after_one_bos(names, expected):
             return {name: number for number, name in enumerate(names, 10)}
 
         def encode(self, text, add_special_tokens):
-            return [1] * add_special_tokens + list(text.encode())
+            return ([1] if add_special_tokens else []) + list(text.encode())
 
     tokenizer = Tokenizer()
     target = SimpleNamespace(tokenizer=tokenizer, encode=tokenizer.encode)

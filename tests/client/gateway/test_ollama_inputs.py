@@ -1,4 +1,4 @@
-"""What Ollama's routes keep of a conversation, how they report a cut, and what a burst of requests gets."""
+"""Ollama's routes truncate a conversation and report the cut, and bound a burst of requests."""
 
 import asyncio
 import re

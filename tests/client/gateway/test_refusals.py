@@ -147,7 +147,7 @@ async def test_an_overlong_prompt_returns_context_length_exceeded(openai: AsyncO
 
 
 async def test_a_form_content_type_is_refused_with_advice(http: httpx.AsyncClient, model: str) -> None:
-    """This is curl's default. It is not parsed as JSON, because a cross-site form can send it too."""
+    """A form is curl's default. It is not parsed as JSON, because a cross-site form can send it too."""
     content = json.dumps({"model": model, "prompt": "the quick"})
     headers = {"Content-Type": "application/x-www-form-urlencoded"}
     error = error_of(await http.post("/v1/completions", content=content, headers=headers), 400)

@@ -124,7 +124,7 @@ def test_a_new_field_or_member_is_reported_at_any_depth():
 @pytest.mark.faults("clients")
 @pytest.mark.parametrize("api", BODIES)
 def test_the_gateway_reads_every_field_that_counts_as_obeyed(api):
-    models = [BODIES[api][0], *[GenerateRequest] * (api == "OLLAMA")]
+    models = [BODIES[api][0], GenerateRequest] if api == "OLLAMA" else [BODIES[api][0]]
     schemas = [model.model_json_schema() for model in models]
     objects = [each for schema in schemas for each in (schema, *schema["$defs"].values())]
     declared = {name for each in objects for name in each.get("properties", ())}

@@ -58,7 +58,7 @@ class Tokenizer:
     chat_template = "{{ messages }}"
 
     def __init__(self, infills):
-        self._names = ["<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"] * infills
+        self._names = ["<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"] if infills else []
 
     def get_vocab(self):
         return {name: number for number, name in enumerate(self._names)}

@@ -24,7 +24,7 @@ TEMPLATE = """{% if tools %}{% for tool in tools %}{{ tool | tojson }}
 {% elif enable_thinking is defined %}<think></think>{% endif %}{% endif %}"""
 TAGS = ["<think>", "</think>", "<tool_call>", "</tool_call>"]
 FIRST_TAG = 320
-"""Its number: that many tokens are there without them."""
+"""The first tag's token id, which is the vocabulary's size without the tags."""
 
 HELLO: list[Any] = [{"role": "user", "content": "how many shells does mia have?"}]
 

@@ -32,7 +32,7 @@ async def stream_behind(scripted, path, released):
     async with asyncio.timeout(20), scripted.http.stream("POST", path, json=BODIES[path] | {"stream": True}) as response:
         assert response.status_code == 200
         async for line in response.aiter_lines():
-            lines += [line] * bool(line)
+            lines += [line] if line else []
             if len(lines) == 2:
                 released.set()
     return list(map(json.loads, lines)) if path == OLLAMA else events_in(lines)
@@ -51,7 +51,7 @@ async def test_a_stream_that_waits_for_a_switch_gets_keep_alives_and_then_its_ou
         return await get(name)
 
     monkeypatch.setattr(picker, "get", after_the_switch)
-    scripted.will_write(*["7"] * (not has_failed))
+    scripted.will_write(*([] if has_failed else ["7"]))
     events = await stream_behind(scripted, path, switched)
     if has_failed:
         last = events[-1]["response"] if path == RESPONSES else events[-1]

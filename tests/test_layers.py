@@ -2,6 +2,7 @@
 
 import ast
 import re
+import subprocess
 import sys
 import tomllib
 from functools import cache
@@ -28,6 +29,7 @@ PRODUCT = ("dsd_core", "dsd_engine", "dsd_node", "dsd_client", "dsd_launcher")
 DEVELOPMENT = ("tests", "testbed", "benchmarks")
 SESSIONS = tuple(f"dsd_core.speculation.{module}" for module in ("session", "session_state", "lanes", "schedules"))
 RUNNERS = ("dsd_engine.loader", "dsd_engine.llama_cpp", "dsd_engine.pytorch")
+NOT_FOR_THE_SDK = ("dsd_client.chat_store", "dsd_client.gateway", "dsd_client.cli")
 BACKENDS = (
     "dsd_engine.weights.gguf",
     "dsd_engine.pytorch",
@@ -207,8 +209,9 @@ def test_there_is_no_import_cycle(imports: dict[str, set[str]], depth: int | Non
 def stated_levels(package: str) -> dict[str, int]:
     """Return the line of each part in the table of a package's docstring. The first line is 0."""
     source = (ROOT / package.replace(".", "/") / "__init__.py").read_text("utf-8")
-    rows = re.findall(r"^    ((?:\w+(?:/|\.py)(?:, )?)+)  ", ast.get_docstring(ast.parse(source)), re.MULTILINE)
-    return {part: level for level, row in enumerate(rows) for part in re.findall(r"(\w+)(?:/|\.py)", row)}
+    table = ast.get_docstring(ast.parse(source)).partition("below its own:\n\n")[2].partition("\n\n")[0]
+    rows = [line.rpartition("  ")[0].replace(".py", "") for line in table.splitlines()]
+    return {part: level for level, row in enumerate(rows) for part in re.findall(r"\w+", row)}
 
 
 def part_of(name: str, package: str) -> str | None:
@@ -216,7 +219,7 @@ def part_of(name: str, package: str) -> str | None:
     return name.removeprefix(f"{package}.").partition(".")[0] if name.startswith(f"{package}.") else None
 
 
-@pytest.mark.parametrize("package", ["dsd_client.gateway"])
+@pytest.mark.parametrize("package", ["dsd_client", "dsd_client.gateway", "dsd_engine.llama_cpp"])
 def test_a_part_imports_only_the_parts_that_its_package_lists_below_it(imports: dict[str, set[str]], package: str) -> None:
     levels = stated_levels(package)
     assert levels.keys() == {part_of(module, package) for module in imports} - {None, "__init__", "__main__"}
@@ -230,17 +233,20 @@ def test_a_part_imports_only_the_parts_that_its_package_lists_below_it(imports: 
     assert wrong == []
 
 
-def test_the_parts_of_the_llama_cpp_backend_import_in_the_order_of_its_docstring() -> None:
-    backend = "dsd_engine.llama_cpp"
-    docstring = ast.get_docstring(ast.parse((ROOT / "dsd_engine/llama_cpp/__init__.py").read_text("utf-8")))
-    rows = [re.split(r" {3,}", line.strip())[0].split() for line in docstring.splitlines() if line.startswith("    ")]
-    depth = {part: number for number, parts in enumerate(rows) for part in parts}
-    parts = {path: path.relative_to(ROOT).with_suffix("").parts[2] for path in modules("dsd_engine/llama_cpp")}
-    assert set(parts.values()) - {"__init__"} == depth.keys()
-    upwards = [
-        f"{path.relative_to(ROOT)} imports {name}"
-        for path, part in parts.items()
-        for name in imported(path.read_text("utf-8"), packages_of(path))
-        if is_under(name, (backend,)) and (used := name.split(".")[2]) != part and depth[used] <= depth[part]
-    ]
-    assert upwards == []
+def test_the_client_has_no_loose_module() -> None:
+    assert sorted(path.name for path in (ROOT / "dsd_client").glob("*.py")) == ["__init__.py", "__main__.py"]
+
+
+@pytest.mark.faults("commands")
+def test_importing_the_sdk_loads_no_store_gateway_or_terminal() -> None:
+    program = "import sys; from dsd_client import Client, SyncClient; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, text=True, timeout=120).split()
+    assert "dsd_client.sdk.client" in loaded
+    assert [name for name in loaded if is_under(name, NOT_FOR_THE_SDK)] == []
+
+
+def test_no_folder_of_the_sdk_imports_the_store_gateway_or_terminal(imports: dict[str, set[str]]) -> None:
+    """The order of the folders would let `sdk/` import the store, and a fresh interpreter shows no lazy import."""
+    others = (*NOT_FOR_THE_SDK, "dsd_client.__main__")
+    sdk = [module for module in imports if is_under(module, ("dsd_client",)) and not is_under(module, others)]
+    assert [(module, name) for module in sdk for name in imports[module] if is_under(name, NOT_FOR_THE_SDK)] == []

@@ -50,7 +50,7 @@ class _Ticket:
     on_position: Callable[[int | None], None]
     has_slot: asyncio.Event = field(default_factory=asyncio.Event)
     reported: int = 0
-    """Its latest reported position."""
+    """The position in the queue that was last reported."""
     has_stalled: bool = False
 
 

@@ -7,7 +7,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from dsd_core.speculation.frames import HeadDrafts
-from dsd_core.speculation.ids import ROOT
+from dsd_core.speculation.ids import ROOT, TreeTokenId
 from dsd_core.speculation.sampling.history import History
 from dsd_engine.llama_cpp.heads.head import LlamaHead
 from dsd_engine.llama_cpp.heads.taps import BatchTaps
@@ -67,7 +67,7 @@ class BatchDrafting:
         work = drafted.seconds, self._head.is_batched, drafted.range_size
         for session, after, steps in drafted.drafts:
             candidates = tuple([tuple(map(tuple, step)) for step in steps])
-            self._complete[session].request.on_drafts(HeadDrafts(after, candidates, *work))
+            self._complete[session].request.on_drafts(HeadDrafts(TreeTokenId(after), candidates, *work))
 
     def clear(self) -> None:
         self._frames, self._complete = {}, {}

@@ -3,7 +3,6 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from dsd_core.speculation.ids import TreeTokenId
 from dsd_engine.llama_cpp.ipc.messages import Message
 
 
@@ -114,7 +113,7 @@ class HeadSize(NamedTuple):
 
 
 class Drafted(NamedTuple):
-    drafts: Sequence[tuple[int, TreeTokenId, list[Any]]]
+    drafts: Sequence[tuple[int, int, list[Any]]]
     """Each session's id, the tree token that its drafts follow, and the candidates of each step."""
     seconds: float
     range_size: int

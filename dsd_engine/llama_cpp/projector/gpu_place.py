@@ -1,4 +1,4 @@
-"""Finds GPU memory for a projector, on the terms of `loan.py`."""
+"""Finds GPU memory for a projector, on the terms of `loans/projector.py`."""
 
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass

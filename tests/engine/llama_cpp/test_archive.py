@@ -2,12 +2,18 @@
 
 import time
 from contextlib import closing
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 from dsd_core.errors import InvalidWeights, OutOfCapacity
+from dsd_engine.llama_cpp.kv_manager.archive import LlamaArchive
+from dsd_engine.llama_cpp.kv_manager.full_attention import FullAttentionManager
+from dsd_engine.llama_cpp.kv_manager.recurrent import RecurrentManager
+from dsd_engine.llama_cpp.kv_manager.sliding_window import SlidingWindowManager
 from dsd_engine.model.memory_options import MemoryOptions
+from dsd_engine.model.prefix_archive import BLOCK_TOKENS
 from tests.engine.llama_cpp.tiny_models import VOCABULARY, Chain, Frame, write_model
 
 TOKENS = np.random.default_rng(7).integers(0, VOCABULARY, 720).tolist()
@@ -72,3 +78,13 @@ def test_a_loaded_prefix_gives_the_same_logits(family, options, tmp_path, monkey
             file.write(b"?")
         with pytest.raises(InvalidWeights):
             result_of(archives[0].read(description, files))
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"),
+    [(FullAttentionManager, "LlamaSpan"), (SlidingWindowManager, "WindowedSpan"), (RecurrentManager, "RecurrentSpan")],
+)
+def test_each_kind_of_layers_keeps_the_layout_under_which_its_prefixes_are_stored(kind, name):
+    file = Mock(window=0, entry="l_in")
+    context = Mock(file=file, window=0, options=MemoryOptions(), is_deterministic=False, device="cpu", worker=Mock(build="b1"))
+    assert LlamaArchive(context, kind(context), Mock()).layout == f"('{name}', 'b1', 'f16', False, {BLOCK_TOKENS}) cpu l_in"

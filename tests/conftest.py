@@ -168,7 +168,7 @@ class TinyModel:
         return PreTrainedTokenizerFast.from_pretrained(self.directory)
 
     def greedy(self, prompt: Sequence[int], new_tokens: int, *, eos: int | None = None, **options: Any) -> Reference:
-        """What transformers generates, and how near each choice was to falling otherwise."""
+        """Return the tokens that transformers generates, and how near each choice was to falling otherwise."""
         import torch
 
         with torch.no_grad():
@@ -186,7 +186,7 @@ class TinyModel:
         return Reference(output.sequences[0, len(prompt) :].tolist(), margins, self.near_tie)
 
     def sampled(self, prompt: Sequence[int], new_tokens: int, sampling: SamplingParams) -> Reference:
-        """What the whole model says under the noise of a swarm's answers."""
+        """Return the whole model's answer under the noise of a swarm's answers."""
         import torch
 
         tokens, margins = list(prompt), []

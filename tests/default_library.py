@@ -12,7 +12,7 @@ from tests.faults.gguf.source_build import compiled_library
 from tests.tiers import LONG_TIERS, groups_of_folder
 
 INSTALLED_GROUPS = {"install", "windows"}
-"""They test what is installed, which has the wheel."""
+"""These groups test what is installed, which has the wheel."""
 WHEEL_TIERS = *INSTALLED_GROUPS, "simulation", "ci"
 """The simulation loads no library, and CI has no time to compile one."""
 

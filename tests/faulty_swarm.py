@@ -80,7 +80,7 @@ class LinkedFaultySwarm(FaultySwarm):
             link.delay = delay
 
     def heal(self, node: LocalNode) -> None:
-        """What was swallowed is lost, so the connections of that time are broken."""
+        """Dropped bytes stay lost, so the connections of that time are broken."""
         self.link_of(node).resume()
         self.link_of(node).reset()
 

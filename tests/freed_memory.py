@@ -10,7 +10,10 @@ from tests import linux, zygote
 from tests.tiers import SHORT_TIERS, group_of
 
 GROUPS = "failover", "load", "nat", "week"
-"""They close connections that are in use. The groups that measure a model's memory would see every allocated page touched."""
+"""These groups close connections that are in use.
+
+The groups that measure a model's memory would see every allocated page touched.
+"""
 
 
 @contextmanager

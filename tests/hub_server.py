@@ -161,7 +161,7 @@ class _Server(ThreadingHTTPServer):
     request_queue_size = 32  # samples are requested in parallel
 
     def handle_error(self, *_: Any) -> None:
-        """Whoever asked may be killed meanwhile."""
+        """The client may be killed meanwhile."""
 
 
 @contextmanager

@@ -8,7 +8,7 @@ BELOW_OUTGOING = range(20_000, 32_000)
 
 
 def free_port() -> int:
-    """One that nobody listens on. Drawn anew each time, as other tests draw beside this one."""
+    """Return a port that nobody listens on. It is drawn anew each time, as other tests draw beside this one."""
     while True:
         port = random.SystemRandom().choice(BELOW_OUTGOING)
         try:

@@ -57,7 +57,7 @@ def is_under(name: str, packages: tuple[str, ...]) -> bool:
 
 
 def impurities(source: str) -> list[str]:
-    """What a module that decides must not import, or call by name."""
+    """Return the imports and calls that a module of the pure core must not have."""
     names = [name for name in imported(source, "dsd_core.speculation") if not is_pure(name)]
     calls = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Call) and isinstance(node.func, ast.Name)]
     names += [call.func.id for call in calls if call.func.id in {"__import__", "open", "print", "input", "exec", "eval"}]
@@ -124,7 +124,7 @@ def test_packages_import_only_in_the_allowed_direction(package: str, forbidden: 
 
 
 def test_only_a_llama_cpp_worker_imports_the_code_of_a_worker() -> None:
-    """What a worker shares with its parent belongs in the backend's ipc/ or native/."""
+    """Code that a worker shares with its parent belongs in the backend's ipc/ or native/."""
     worker = ("dsd_engine.llama_cpp.worker",)
     wrong = [
         f"{path.relative_to(ROOT)} imports {name}"
@@ -138,7 +138,7 @@ def test_only_a_llama_cpp_worker_imports_the_code_of_a_worker() -> None:
 
 
 def test_only_the_tests_of_the_benchmarks_import_them() -> None:
-    """What a test shares with a benchmark belongs in testbed/. tests/documents checks the benchmarks' documented commands."""
+    """Code that a test shares with a benchmark belongs in testbed/. tests/documents checks the benchmarks' commands."""
     others = [path for path in modules("tests") if path.relative_to(ROOT).parts[1] not in ("benchmarks", "documents")]
     sources = {path: source for path in others if "benchmarks" in (source := path.read_text("utf-8"))}
     names = [(path.name, name) for path, source in sources.items() for name in imported(source, packages_of(path))]

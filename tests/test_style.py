@@ -10,7 +10,7 @@ import pytest
 pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).resolve().parent.parent
-SOURCE = "dsd_core", "dsd_engine", "dsd_node", "dsd_client", "dsd_launcher", "testbed", "benchmarks", "examples"
+SOURCE = "dsd_core", "dsd_engine", "dsd_node", "dsd_client", "dsd_launcher", "testbed", "benchmarks", "examples", "tests"
 PRONOUN = re.compile(r"(It|Its|They|Their|Them|What|Whatever|Who|Whoever|One that|Those|(This|That|These) (is|are|has|have))\b")
 """A docstring that opens so has no subject that a reader of the docstring alone could name."""
 SEQUENCES = ast.List, ast.Tuple, ast.JoinedStr, ast.ListComp

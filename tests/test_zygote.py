@@ -17,7 +17,7 @@ from tests.zygote import Kind
 
 MODULE = [sys.executable, "-m", "dsd_client"]
 PROGRAM = [str(Path(sys.executable).with_name("dsd-client"))]
-"""It is not forked: it is started by another name."""
+"""This program is not forked, since it is started by another name."""
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="nothing is forked elsewhere")
 

@@ -39,7 +39,7 @@ FOLDER_MARKERS = {
 NO_RETRY = ("test_failover.py", "test_relay_kills.py", "test_leaks.py", "test_storage.py", "faults/week/*.py")
 """The files that get the marker `no_retry`. A lost frame, or a process that never exits, shows there as a timeout."""
 SLOW_FOLDERS = "tests/end_to_end/", "tests/faults/", "tests/gguf_swarm/"
-"""Their files take the longest, since they start processes."""
+"""The files in these folders take the longest, since they start processes."""
 NOT_APPLICABLE = "not applicable: "
 """The start of a skip reason that a fault group accepts: nothing that could be installed would make the test run."""
 ROTATION = 3
@@ -193,7 +193,7 @@ def require_tests_of(group, items, session):
     groups = set(map(group_of, items))
     if group not in groups and not session.testsfailed:
         targets = " or ".join(sorted(f"`make faults-{each}`" if each else "`make test`" for each in groups))
-        raise pytest.UsageError(f"none of these tests is in the group {group}" + f"; run {targets}" * bool(groups))
+        raise pytest.UsageError(f"none of these tests is in the group {group}" + (f"; run {targets}" if groups else ""))
 
 
 def group_of(item):

@@ -34,7 +34,7 @@ WORKERS = (
 )  # fmt: skip
 """llama.cpp's worker, and the other modules that the tests start as often and that need its imports."""
 PDF_READER = "dsd_client.chat.documents.pdf_worker"
-"""It starts normally, since it limits its own memory, and a zygote's imports would count."""
+"""The PDF reader starts normally, since it limits its own memory, and a zygote's imports would count."""
 IN_NAMESPACE = ("setpriv", "--pdeathsig", "KILL", "ip", "netns", "exec")
 """How the command of a test's home machine begins. The name of its network namespace follows."""
 MARK = "DSD_TEST_RUN"
@@ -63,13 +63,13 @@ class Kind(Enum):
     """A zygote, and the modules that it has imported."""
 
     LIBRARIES = _TORCH
-    """It has none of DSD's modules, so it can run any release."""
+    """This zygote has none of DSD's modules, so it can run any release."""
     PROGRAMS = (*_TORCH, *_NODE_AND_GATEWAY, "dsd_engine.pytorch.model", "dsd_engine.pytorch.span")
-    """It runs today's nodes and clients in the long tests."""
+    """This zygote runs today's nodes and clients in the long tests."""
     WORKER = (f"{WORKERS[0]}.__main__",)
-    """It is as small as a llama.cpp worker, whose memory the tests measure."""
+    """This zygote is as small as a llama.cpp worker, whose memory the tests measure."""
     HOME = (*_NODE_AND_GATEWAY, "dsd_launcher.up", "dsd_launcher.gateway")
-    """It runs the commands of machines without PyTorch, and the children of their `dsd up`."""
+    """This zygote runs the commands of machines without PyTorch, and the children of their `dsd up`."""
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from dsd_engine.pytorch.model import resolve
 from dsd_engine.weights import toy_model
 from tests.scale import count
 
-DEVICES = [("cpu", "cpu")] + [("cuda", "cpu"), ("cpu", "cuda"), ("cuda", "cuda")] * torch.cuda.is_available()
+DEVICES = [("cpu", "cpu")] + ([("cuda", "cpu"), ("cpu", "cuda"), ("cuda", "cuda")] if torch.cuda.is_available() else [])
 
 
 @pytest.mark.faults("benchmarks")

@@ -100,7 +100,7 @@ def assert_installs_us(requirement: str) -> None:
 
 
 def assert_benchmark(words: list[str]) -> None:
-    """It is there, and knows its options: all that it objects to is one of ours."""
+    """Assert that the benchmark exists and knows its options: it objects only to the one that this test adds."""
     name = ".".join(takewhile(lambda word: not word.startswith("-"), words))
     options = dropwhile(lambda word: not word.startswith("-"), words)
     with redirect_stderr(io.StringIO()) as said, pytest.raises(SystemExit):
@@ -118,7 +118,7 @@ def test_every_link_has_an_existing_target(document: str) -> None:
 
 
 def anchors(page: Path) -> list[str]:
-    """Those that GitHub gives to the headings."""
+    """Return the anchors that GitHub gives to the headings."""
     headings = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)
     return [re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings]
 
@@ -216,11 +216,11 @@ def nodes(starts: list[list[str]]) -> Iterator[None]:
 
 
 PORTS = dict(zip(("4100", "4101", "9100", "4318"), (str(free_port()) for _ in range(4)), strict=True))
-"""Those of the documents, and those of this run."""
+"""This run's port for each port in the documents."""
 FIRST_MODEL = "smollm2"
 """Of the swarm that docs/COMMANDS.md starts by hand."""
 HUB = "Qwen/"
-"""Whoever names such a model needs a hub: those commands are parsed above, and no more."""
+"""A command that names such a model needs a hub, so it is only parsed."""
 OWN_FILES = ("model.gguf", "my.memory")
 """Files that the reader has, or that take minutes to make. Commands that name one are only parsed, or get a stand-in."""
 
@@ -232,7 +232,7 @@ def moved(text: str) -> str:
 
 
 SHORT = {"DSD_MAX_NEW_TOKENS": "4", "DSD_LOOKAHEAD": "4"}
-"""What commands do where they do not say otherwise: few tokens, and no search for the best length of drafts."""
+"""The defaults of the commands here: few tokens, and no search for the best length of drafts."""
 
 
 def run_line(line: list[str], **environment: str) -> "subprocess.CompletedProcess[str]":

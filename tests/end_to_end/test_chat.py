@@ -53,7 +53,7 @@ class Terminal:
         self._unread = ""
 
     def read_until(self, pattern: str, seconds: float = SECONDS) -> str:
-        """What appeared up to the end of the first match."""
+        """Return the output up to the end of the first match."""
         deadline = time.monotonic() + seconds
         while (found := re.search(pattern, self._unread)) is None:
             assert time.monotonic() < deadline, f"no {pattern!r} in {self._unread!r}"

@@ -26,7 +26,7 @@ def status(nodes, tmp_path):
 
 @pytest.mark.parametrize("is_named", [False, True])
 def test_status_shows_the_pipeline(status, target, is_named):
-    done = status("--json", *["--model", str(target)] * is_named)
+    done = status("--json", *(["--model", str(target)] if is_named else []))
     assert done.returncode == 0, done.stderr
     shown = json.loads(done.stdout)
     assert (shown["model"], shown["num_layers"], shown["covered"]) == (str(target), 4, True)

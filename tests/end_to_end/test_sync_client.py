@@ -18,7 +18,7 @@ PROMPT = [5, 6, 7, 8, 9]
 
 
 def run(script: str, *arguments: str) -> dict[str, object]:
-    """What a script prints as its last line; warnings are errors to it."""
+    """Run a script with warnings as errors, and return its last line."""
     command = [sys.executable, "-W", "error", "-c", textwrap.dedent(script), *arguments]
     found = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS)
     assert found.returncode == 0, found.stderr

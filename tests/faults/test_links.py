@@ -140,7 +140,8 @@ async def test_tls_hides_the_prompt_and_model_name_from_a_wiretap(target: TinyMo
         for tap in taps:
             tap.target = Address("127.0.0.2", tap.address.port)
             options.append(["--listen", str(tap.target), "--announce", str(tap.address)])
-            options[-1] += ["--insecure-loopback"] * in_the_clear
+            if in_the_clear:
+                options[-1].append("--insecure-loopback")
         swarm = await stack.enter_async_context(LocalSwarm(str(target), ["0:2", "2:4"], threads=1, options=options))
         joins = swarm.addresses if in_the_clear else swarm.joins
         async with swarm_client(joins, str(target), "none", insecure_loopback=in_the_clear) as client:

@@ -78,7 +78,7 @@ class Load:
     """The number of answers that each asker of the latest run has finished."""
 
     async def run(self, askers: int, seconds: float) -> Rate:
-        """What so many get, once they have begun; of answers under way at the end, what has come counts as well."""
+        """Return the rate that so many clients get once they have begun. The tokens of unfinished answers count too."""
         self.answers = [0] * askers
         asking = [asyncio.create_task(self._ask(number)) for number in range(askers)]
         await asyncio.sleep(WARM_SECONDS)

@@ -107,7 +107,7 @@ async def test_hidden_tabs_leave_the_browsers_connections_to_the_visible_one(bro
 async def test_the_gateway_continues_an_unfinished_answer(page, reasoner, how, part):
     await page.resize(390, 844)
     await begin(page, "ferry?", thought("it leaves"), *(["take the"] if part == "content" else []))
-    await (stop(page) if how == "stop" else stream(page, *[FAILURE] * (how == "failure"), finish="length"))
+    await (stop(page) if how == "stop" else stream(page, *([FAILURE] if how == "failure" else []), finish="length"))
     await screenshot(page, f"answers-{part}-{how}")
     assert await page.evaluate(OVERFLOWING) == []
     end_script()

@@ -56,7 +56,7 @@ def test_a_random_turn_is_read_as_it_was_rendered(name):
         chance = random.Random(seed)
         calls = [("count", {"of": text_of(chance), "k": value_of(chance)}) for _ in range(chance.randrange(3))]
         has_text = not calls or FAMILIES[name].has_text_beside_calls
-        turn = f"a{text_of(chance)}.", f"b{text_of(chance)}." * has_text, calls
+        turn = f"a{text_of(chance)}.", f"b{text_of(chance)}." if has_text else "", calls
         tokens = model.completion(*turn)
         assert model.admits(tokens, form=form), (seed, turn)
         assert summary(parts_of(form, pieces_of(model.tokenizer.decode(tokens), chance))) == turn, seed

@@ -160,7 +160,7 @@ OURS = {"OK", "Refused", "ProtocolError", "OutOfCapacity"}
 
 
 async def outcome(channel: grpc.aio.Channel, method: str, message: bytes) -> str:
-    """What a call came to: our error by name, or gRPC's status."""
+    """Return a call's outcome: DSD's error by name, or gRPC's status."""
     path = f"/dsd.v1.StageService/{method}"
     if method == "StreamFrames":
         call: Any = channel.stream_stream(path)(timeout=SECONDS)

@@ -60,7 +60,7 @@ async def test_sessions_recover_on_the_same_node_after_the_worker_is_killed(
 
 @pytest.mark.faults("gguf")
 async def test_an_idle_session_is_freed_after_the_worker_is_killed(new_swarm: InProcessSwarm, target: Twin) -> None:
-    """It gets no frames, so no failed pass would reveal the loss."""
+    """The session gets no frames, so no failed pass would reveal the loss."""
     node = await new_swarm.start(target, range(LAYERS))
     tidying = asyncio.create_task(node.service.sessions.close_idle(every=0.01))
     async with (

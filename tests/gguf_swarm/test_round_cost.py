@@ -1,4 +1,4 @@
-"""What a decode round costs the hosts of two stages of a hybrid, in counts. A fast GPU waits for most of this work."""
+"""The cost of a decode round to the hosts of two stages of a hybrid, in counts. A fast GPU waits for most of this work."""
 
 import asyncio
 import math

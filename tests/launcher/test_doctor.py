@@ -47,7 +47,9 @@ def findings_of_both_commands(directory):
 @pytest.mark.faults("commands")
 @pytest.mark.parametrize("is_private", [False, True])
 async def test_both_commands_examine_a_node_that_was_started_by_hand(tmp_path, is_private):
-    options = [f"--model={MODEL}", "--listen=127.0.0.1:0", f"--data-dir={tmp_path}", "--json", *["--private"] * is_private]
+    options = [f"--model={MODEL}", "--listen=127.0.0.1:0", f"--data-dir={tmp_path}", "--json"]
+    if is_private:
+        options.append("--private")
     with spawn([sys.executable, "-m", "dsd_node", "start", *options], stdout=subprocess.PIPE, text=True) as node:
         token = json.loads(node.stdout.readline())["join"]
         await eventually(lambda: any(state.is_used for state in running_nodes(tmp_path).values()))
@@ -107,5 +109,6 @@ def test_one_sleeping_member_casts_no_doubt_on_a_dns_name(vanished, is_doubted):
 @pytest.mark.parametrize("has_record", [False, True])
 def test_silent_members_count_against_the_address_only_once_the_node_has_a_record(has_record):
     own, member = (record_of(Identity.ephemeral()) for _ in range(2))
-    facts = evidence_of_members(Address("203.0.113.1", 4100), own.peer, [own] * has_record, [Departure(member, 0.0)], None)
+    present = [own] if has_record else []
+    facts = evidence_of_members(Address("203.0.113.1", 4100), own.peer, present, [Departure(member, 0.0)], None)
     assert bool(facts.vanished) == has_record

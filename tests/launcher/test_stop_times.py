@@ -1,4 +1,4 @@
-"""Whatever kills a stopping program waits for its hand-over and its drain."""
+"""A stopping program is killed only after the time for its hand-over and its drain."""
 
 import re
 from pathlib import Path

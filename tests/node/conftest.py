@@ -80,11 +80,11 @@ class RawSession:
         return list(answer)
 
     async def failure(self) -> DsdError:
-        """What ended the stream of frames."""
+        """Return the error that ended the stream of frames."""
         return await failure_of(self.frames)
 
     async def verdict_failure(self) -> DsdError:
-        """What ended the stream of verdicts."""
+        """Return the error that ended the stream of verdicts."""
         return await failure_of(self._drain())
 
     async def _drain(self) -> None:
@@ -108,7 +108,7 @@ def session_fields(node: InProcessNode, capacity: int) -> dict[str, Any]:
 
 
 async def refusal(node: InProcessNode, capacity: int = 8, **request: Any) -> DsdError | None:
-    """What a node says to OpenSession: None if it agrees."""
+    """Return a node's refusal of OpenSession, or None if it agrees."""
     sound = {"session_id": secrets.token_bytes(16), "sampling": rule_to_wire(GREEDY)} | session_fields(node, capacity)
     async with dial(node) as channel:
         try:

@@ -47,7 +47,8 @@ def hub(kind, tmp_path, monkeypatch):
     """A hub with a catalogue model and its head. The model's last span is stored, as by a release that found no head."""
     for name, content in {"repository/tiny-Q4_K_M": TARGET.without_mtp(), **PUBLISHED[kind]}.items():
         content.write(tmp_path / f"{name}.gguf")
-    entry = catalogue.Entry(f"{REPOSITORY}:Q4_K_M", 1.0, 1.0, head=kind.split()[0], head_repository=HEADS * (kind != "eagle3"))
+    head_repository = "" if kind == "eagle3" else HEADS
+    entry = catalogue.Entry(f"{REPOSITORY}:Q4_K_M", 1.0, 1.0, head=kind.split()[0], head_repository=head_repository)
     monkeypatch.setitem(catalogue.CATALOGUE, "tiny", entry)
     monkeypatch.setattr(head_source, "WorkerProcess", Mock())
     monkeypatch.setattr(draft_head, "require_loadable_head", Mock())
@@ -118,9 +119,9 @@ def test_a_node_waits_for_the_head_as_for_any_file(hub, kind, trouble, monkeypat
     monkeypatch.setattr("dsd_engine.weights.hub.errors.PAUSES", (0.0, 0.0))
     if trouble == "slow":
         monkeypatch.setattr(listing, "OPTIONAL_SECONDS", 1e-9)
-    hub.refusals = [(503, {})] * 2 * (trouble == "busy")
+    hub.refusals = [(503, {})] * 2 if trouble == "busy" else []
     plan = planned_for_head(plan, "auto")
-    hub.refusals = [(503, {})] * 2 * (trouble == "busy")
+    hub.refusals = [(503, {})] * 2 if trouble == "busy" else []
     assert head_stored(plan) == plan.with_head.head.file.kind == kind.split()[0]
     assert not caplog.messages
 

@@ -1,4 +1,4 @@
-"""What a node has given is counted, kept across restarts, and told to its swarm."""
+"""A node's contribution is counted, kept across restarts, and told to its swarm."""
 
 import asyncio
 import json

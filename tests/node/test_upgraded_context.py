@@ -110,4 +110,5 @@ def test_fixed_layers_name_the_context_that_their_head_costs(tmp_path, caplog, s
     with caplog.at_level(logging.INFO, "dsd_node.upgraded_context"):
         announce_price_of_head(plan.expecting_head(plan.runtime.with_head(head_of(plan, tmp_path))), span)
     before = f"from {plan.stage_planner.plan(span).context:,} to "
-    assert [before in line and line.endswith("pass --draft-head off") for line in caplog.messages] == [True] * is_announced
+    expected = [True] if is_announced else []
+    assert [before in line and line.endswith("pass --draft-head off") for line in caplog.messages] == expected

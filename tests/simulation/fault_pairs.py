@@ -16,7 +16,7 @@ from testbed.simulation.model import MIB, FakeModel
 from testbed.simulation.world import World
 
 MAX_SECONDS, MAX_LANES = 45.0, 12
-"""What two faults may cost a short request that they leave a healthy pipeline."""
+"""The time and the lanes that two faults may cost a short request that they leave a healthy pipeline."""
 COMPUTER = Computer(layer_seconds=0.05, row_share=0.25)
 PROMPT, TOKENS = list(b"abc"), 4
 

@@ -1,4 +1,4 @@
-"""What must hold after each step of a random run, and in each virtual second. `users.py` judges the answers."""
+"""The invariants that must hold after each step of a random run, and in each virtual second. `users.py` judges the answers."""
 
 import asyncio
 import math

@@ -19,7 +19,7 @@ from tests.simulation.users import User
 from tests.swarm_client import swarm_client
 
 Step = Callable[[Household, User, Machine], Awaitable[object]]
-"""It gets a random user and machine, and returns whom it has affected, or None if it does not apply."""
+"""A step gets a random user and machine, and returns whom it has affected, or None if it does not apply."""
 WEIGHTS: dict[Step, float] = {}
 LONG_SECONDS = 3600.0
 """How long a step waits for requests. An invariant notices one that stands still much sooner."""

@@ -285,7 +285,7 @@ async def test_only_a_clubs_nodes_may_link_their_workers_and_a_revoked_one_no_lo
 @simulated
 async def test_a_missing_link_between_workers_is_named_by_the_doctor_and_the_status(club, world, capsys):
     advice = "allow TCP port 4110"
-    world.patches.setattr(WorkerLinks, "problem", property(lambda _: advice * (PROCESS.get().machine is club.east)))
+    world.patches.setattr(WorkerLinks, "problem", property(lambda _: advice if PROCESS.get().machine is club.east else ""))
     await club.start()
     await asyncio.sleep(10)
     await club.expect([club.north, club.east, club.guest], "east", advice)

@@ -11,7 +11,7 @@ from tests.simulation.fault_pairs import ask_under, survivable_pairs
 pytestmark = [pytest.mark.faults("simulation"), pytest.mark.rotating]
 
 PAIRS_PER_TEST = 15
-"""They share a swarm, which is repaired after each."""
+"""The pairs of one test share a swarm, which is repaired after each."""
 
 
 def batches(spans, in_answer, stride=1):

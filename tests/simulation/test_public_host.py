@@ -27,9 +27,9 @@ pytestmark = pytest.mark.faults("simulation")
 
 OLD = FakeModel("sim/old", layer_bytes=32 * MIB, token_bytes=256)
 NEW = replace(OLD, name="sim/new", layer_bytes=640 * MIB)
-"""It needs two ordinary machines."""
+"""This model needs two ordinary machines."""
 TINY_PC = Computer(memory=GIB // 2)
-"""It holds OLD, but no layer of NEW."""
+"""This PC holds OLD, but no layer of NEW."""
 
 
 async def start_swarm(world, **volunteers):
@@ -207,7 +207,7 @@ async def test_a_volunteer_that_does_not_follow_keeps_its_model_at_a_restart_wit
 
 @simulated
 async def test_a_stage_with_fixed_layers_takes_the_hosts_new_model_when_it_joins_again(world):
-    """This is how the stages of docker-compose.yml change their model."""
+    """The stages of docker-compose.yml change their model in this way."""
     host, stage = await start_swarm(world, stage={"layers": "0:2"})
     other = replace(OLD, name="sim/other")
     await restart(host, other)

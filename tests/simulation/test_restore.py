@@ -224,7 +224,7 @@ async def test_an_invitation_has_no_secret_and_its_node_serves_holders_of_the_sh
 
 @simulated
 async def test_a_new_invitation_admits_a_machine_that_has_missed_its_second_revocation(world):
-    """Its own gateway asks it for the revocations before any member does."""
+    """The machine's own gateway asks it for the revocations before any member does."""
     _, east, backup = await club(world)
     south = await member(world, "south")
     await restore_alone(world, backup)

@@ -1,4 +1,4 @@
-"""What 0.6.0 wrote for a founder, its relay and its browser. The keys are of a swarm that ran only for this.
+"""The files that 0.6.0 wrote for a founder, its relay and its browser. The keys are of a swarm that ran only for this.
 
 East and the relay hub were invited, the backup was made, and then south was invited. The backup was restored on another
 machine, which revoked south by name.

@@ -1,6 +1,6 @@
-"""What 0.7.0 wrote for a founder and a plain node, whose model has settings. The keys are of a swarm that ran only for this.
+"""The files that 0.7.0 wrote for a founder and a plain node, whose model has settings.
 
-The owner's key had been replaced once.
+The keys are of a swarm that ran only for this. The owner's key had been replaced once.
 """
 
 from pathlib import Path

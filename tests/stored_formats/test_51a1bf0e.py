@@ -1,4 +1,4 @@
-"""What 0.9.0 wrote for `dsd up --also` and `dsd chat`. The keys are of a swarm that ran only for this.
+"""The files that 0.9.0 wrote for `dsd up --also` and `dsd chat`. The keys are of a swarm that ran only for this.
 
 tests/faults/test_page_documents.py opens `browser.json`.
 """

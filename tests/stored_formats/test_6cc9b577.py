@@ -1,4 +1,4 @@
-"""What 0.8.0 wrote for a node, a client and `dsd up`. The prefix is from the first stage of a tiny LFM2."""
+"""The files that 0.8.0 wrote for a node, a client and `dsd up`. The prefix is from the first stage of a tiny LFM2."""
 
 import json
 import shutil

@@ -30,7 +30,7 @@ def test_the_format_is_detected(name):
 @pytest.mark.sampled("core")
 @families
 def test_a_turn_in_the_history_passes_the_grammar_and_is_parsed_at_any_split(name):
-    model, remark = model_of(name), "On it." * FAMILIES[name].has_text_beside_calls
+    model, remark = model_of(name), "On it." if FAMILIES[name].has_text_beside_calls else ""
     form = model.form()
     for turn in (("Hm.", "1 < 2", []), ("Hm.", "", CALLS[:1]), ("Hm.", remark, CALLS)):
         tokens = model.completion(*turn)
@@ -71,7 +71,7 @@ def test_a_budget_bounds_the_reasoning(name):
 
 @families
 def test_no_markup_reaches_the_content_of_a_truncated_turn(name):
-    model, remark = model_of(name), "On it." * FAMILIES[name].has_text_beside_calls
+    model, remark = model_of(name), "On it." if FAMILIES[name].has_text_beside_calls else ""
     form = model.form()
     for content, calls in (("Hello!", []), (remark, CALLS)):
         tokens = model.completion("Hm.", content, calls)

@@ -48,7 +48,7 @@ def test_a_prompt_extends_the_previous_prompt_and_completion(target: TargetModel
     first = history.prompt("hello there")
     # An answer in tokens that no tokenizer would choose: what counts is what the stages hold.
     answer = [token for character in said for token in tokens(target, character)]
-    history.add_completion(said, answer + [END] * ended)
+    history.add_completion(said, answer + ([END] if ended else []))
     second = history.prompt("and now?")
     assert second[: len(first) + len(answer)] == first + answer
     history.add_completion(" good", tokens(target, " good"))
@@ -154,7 +154,7 @@ def test_the_bos_token_is_added_only_at_the_start(target: TargetModel) -> None:
             return getattr(self._tokenizer, name)
 
         def encode(self, text: str, add_special_tokens: bool = True) -> list[int]:
-            return [7] * add_special_tokens + list(self._tokenizer.encode(text))
+            return ([7] if add_special_tokens else []) + list(self._tokenizer.encode(text))
 
     if target.tokenizer.chat_template:
         pytest.skip("a template writes them itself")

@@ -70,7 +70,7 @@ def takes(matcher: Matcher, text: str) -> bool:
 
 
 def nearly(text: str, chance: random.Random) -> str:
-    """It, or what it becomes by a slip or two."""
+    """Return the text, or what a slip or two make of it."""
     for _ in range(chance.randint(0, 2)):
         place, signs = chance.randint(0, len(text)), f"{text}09aZ:.-@/%[]# \né\""
         text = text[:place] + chance.choice([chance.choice(signs), ""]) + text[place + chance.randint(0, 1) :]
@@ -146,7 +146,7 @@ def test_every_completed_call_obeys_its_schema(form: CallFormat, tags_are_tokens
 
 
 def answer(call: Matcher, chance: random.Random) -> list[int] | None:
-    """What a model without any sense would say; None where it goes on for too long."""
+    """Return a random answer that the grammar allows, or None if it goes on for too long."""
     path: list[int] = []
     while len(path) < LONGEST:
         allowed = allowed_ids(call, np.array(path, dtype=np.int64))

@@ -1,4 +1,4 @@
-"""What a page's annotations, positions and graphics become, in PDFs that are written operator by operator."""
+"""The text of a page's annotations, positions and graphics, in PDFs that are written operator by operator."""
 
 import random
 

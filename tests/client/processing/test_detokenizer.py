@@ -40,7 +40,7 @@ class Words:
 
 
 def pushed(text: Detokenizer, tokens: Sequence[int]) -> list[str]:
-    """What each token makes certain, up to the one that completes a stop text, and what is left at the end."""
+    """Return the text that each token makes certain, up to the one that completes a stop text, and then the rest."""
     parts: list[str] = []
     for token in tokens:
         parts.append(text.push(token))

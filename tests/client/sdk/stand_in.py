@@ -28,7 +28,7 @@ class StandIn:
     events: ClassVar[list]
     running = 0
     dropped_messages = 0
-    """What each answer reports as left out of its prompt."""
+    """The number of messages that each answer reports as left out of its prompt."""
     target = None
 
     def __init__(self, config):

@@ -1,4 +1,4 @@
-"""What a user's editor and type checker see of the SDK."""
+"""The SDK as a user's editor and type checker see it."""
 
 import inspect
 import re

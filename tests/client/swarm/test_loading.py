@@ -30,7 +30,7 @@ WAITING = "is still loading its layers; waiting"
 
 
 class LoadingNode:
-    """It listens, and says what it will hold, but loads only when it is let."""
+    """A node that listens and says what it will hold, but loads only when the test lets it."""
 
     def __init__(self, model: TinyModel, layers: str, join: tuple[str, ...] = (), port: int | None = None) -> None:
         address = Address("127.0.0.1", port or free_port())

@@ -1,4 +1,4 @@
-"""What a model's files say about its tokens and its sampling reaches the stages."""
+"""The token and sampling settings in a model's files reach the stages."""
 
 import json
 from dataclasses import replace

@@ -22,7 +22,7 @@ command.main(say, "say")
 
 
 def run(tmp_path: Path, streams: str, settings: str = "PYTHONIOENCODING=utf-8") -> tuple[int, bytes]:
-    """What a command leaves with that speaks twice and reads once, and what came of it on stdout and stderr together."""
+    """Run a command that prints twice and reads once, and return its exit code and its combined stdout and stderr."""
     (tmp_path / "say.py").write_text(SAY)
     line = f"{settings} PYTHONPATH={Path(__file__).parents[3]} exec {sys.executable} {tmp_path / 'say.py'} {streams}"
     pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}

@@ -41,7 +41,7 @@ TIMEOUT = 2.0
 PING_SECONDS = 6.0
 """The longest that the connection to a silent successor looks alive."""
 CALL_BYTES = 150
-"""What TLS, HTTP/2 and gRPC add to a message on a standing connection, more or less."""
+"""The bytes that TLS, HTTP/2 and gRPC add to a message on a standing connection, more or less."""
 
 
 class SimulatedSwarm:
@@ -61,7 +61,7 @@ class SimulatedSwarm:
         self.suspicions = 0
         self.down: set[PeerId] = set()
         self.cut: set[PeerId] = set()
-        """Who cannot reach the others, nor be reached."""
+        """The peers that cannot reach the others, nor be reached."""
         self.peers: dict[PeerId, Membership] = {}
         self._records: dict[PeerId, SignedRecord] = {}
         self._content = b""

@@ -65,7 +65,7 @@ def test_a_members_word_makes_no_departure_of_a_node_that_serves(known, claimed,
     if known:
         hear(mine, signed_by(ALICE, **known), now=100.0)
     mine.step(DeparturesListed((ForwardedRecord(signed_by(ALICE, **claimed), 30.0),)), 100.0)
-    assert departed(mine, 100.0) == [(ALICE.peer_id, 30.0)] * is_believed
+    assert departed(mine, 100.0) == ([(ALICE.peer_id, 30.0)] if is_believed else [])
 
 
 def test_only_the_latest_departures_are_kept():

@@ -18,7 +18,7 @@ NGINX, GO, LARGEST_CLOUD = 60, 90, 600
 
 
 async def echo(scope: Any, receive: Any, send: Any) -> None:
-    """What was sent, after the method."""
+    """Answer with the request's method and body."""
     body = (await receive())["body"]
     await send({"type": "http.response.start", "status": 200, "headers": []})
     await send({"type": "http.response.body", "body": scope["method"].encode() + b" " + body})

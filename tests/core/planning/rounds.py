@@ -86,14 +86,14 @@ class SimulatedNode:
     load: float = 1.0
     """The factor by which other programs slow it down at present."""
     own_speed: OwnSpeed | None = None
-    """Its timings, if a test lets it time its layers in every round."""
+    """The node's timings, if a test lets it time its layers in every round."""
     used_since: float = math.inf
     """When its present span became part of a pipeline."""
     fetched_layers: int = 0
     link_errors: dict[str, float] = field(default_factory=dict)
     """For some peers, the factor by which its last measurement misses the time of a row."""
     measured: object = None
-    """What its links were last measured from."""
+    """The input that its links were last measured from."""
 
 
 class Home:

@@ -289,7 +289,7 @@ def test_a_machine_in_no_pipeline_moves_only_for_throughput_or_for_a_first_repli
 
 
 def settled(size: ModelSize, machines: Sequence[Machine]) -> float:
-    """What a swarm does whose machines joined one after another and then moved until they came to rest."""
+    """Return the result of a swarm whose machines joined one after another and then moved until they came to rest."""
     spans: list[range] = []
     for one in machines:
         swarm = [other.holding(span) for other, span in zip(machines, spans, strict=False)]
@@ -300,7 +300,7 @@ def settled(size: ModelSize, machines: Sequence[Machine]) -> float:
 
 
 def best(size: ModelSize, machines: Sequence[Machine]) -> float:
-    """What it could do, every placement tried."""
+    """Return the best result of all placements."""
     placements = itertools.product(*(fitting(one, size) for one in machines))
     holding = ([one.holding(span) for one, span in zip(machines, spans, strict=True)] for spans in placements)
     return max(throughput(len(size.layers), swarm) for swarm in holding)

@@ -24,7 +24,7 @@ from tests.core.planning.test_rebalancing import home_of, lie, moves, widths
 SIZE = ModelSize((1000,) * 48, Ends(500, 500))
 GPU = Speed(0.001, 0.001)
 PC = Computer("a", 28_500, GPU, gpu="RTX", kv_bytes=0.005, layers_per_round=8)
-"""It fits 28 layers with 4,096 tokens, and 24 with 37,429."""
+"""This PC fits 28 layers with 4,096 tokens, and 24 with 37,429."""
 
 
 def profile(computer, size=SIZE):

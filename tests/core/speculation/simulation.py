@@ -100,7 +100,7 @@ class ToyDrafter:
 
 @dataclass(frozen=True)
 class Weather:
-    """What the network and the machines do to a session: durations in seconds, chances between 0 and 1."""
+    """The delays and faults of the network and the machines: durations in seconds, chances between 0 and 1."""
 
     latency: float = 0.020
     jitter: float = 0.0
@@ -253,7 +253,7 @@ class Chain:
 
 @dataclass
 class Answer:
-    """What a reader got."""
+    """The output that a reader got."""
 
     ask: Ask
     tokens: list[CommittedToken] = field(default_factory=list)
@@ -498,7 +498,7 @@ class World:
 
 
 def plain_decoding(target: Target, ask: Ask) -> list[int]:
-    """What the target says one token at a time."""
+    """Return the target's answer, decoded one token at a time."""
     text: list[int] = []
     while len(text) < ask.max_new_tokens and not (text and text[-1] in ask.end_tokens):
         text.append(target.choice((*ask.tokens, *text)))

@@ -261,7 +261,7 @@ class Forgiving(AuditBook[str]):
 
 @pytest.mark.faults("core")
 def test_expiring_strikes_would_never_ban_an_adaptive_liar() -> None:
-    """It lies only outside probation, so each strike expires before the next one."""
+    """The liar lies only outside probation, so each strike expires before the next one."""
     waiting = Liar(lambda book, chance: not watched(book), Severity.MILD)
     outcomes = [wrong_blocks(waiting, seed, Forgiving()) for seed in range(20)]
     assert outcomes.count(None) == 20

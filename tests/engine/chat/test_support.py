@@ -1,4 +1,4 @@
-"""What DSD reports about a chat template's formats."""
+"""DSD's report on a chat template's formats."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What llama.cpp would refuse after the download is refused from the header."""
+"""A model that llama.cpp would refuse after the download is refused from the header."""
 
 import pytest
 

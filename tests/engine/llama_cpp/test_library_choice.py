@@ -51,7 +51,7 @@ def test_a_library_with_a_gpu_is_preferred(names: str, chosen: str, monkeypatch:
     def gpus_of(path: Path) -> list[Device]:
         if path.name.startswith("broken"):
             raise UsageError("not a supported release")
-        return [Device("cuda", "", GPU, 0, 0, 0)] * (path.name == "gpu")
+        return [Device("cuda", "", GPU, 0, 0, 0)] if path.name == "gpu" else []
 
     monkeypatch.setattr(process, "gpus_of", gpus_of)
     assert preferred_library(tuple(map(Path, names.split()))) == Path(chosen)

@@ -53,7 +53,7 @@ class Cache:
             self.cells.append(Cell(names[id(row)], row.position, set(row.sequences)))
 
     def give_away(self) -> None:
-        """What one sequence alone holds and its next node would not see may be taken by any row that comes."""
+        """Any new row may take a cell that one sequence alone holds and that its next node would not see."""
         if self.window:
             ends = {sequence: max(self.positions(sequence), default=-1) for sequence in range(self.count)}
             self.cells = [

@@ -224,7 +224,7 @@ class Node:
     slot: int
     position: int
     ancestors: frozenset[int]
-    """Their slots, its own included."""
+    """The ancestors' slots, its own included."""
 
 
 @dataclass

@@ -32,7 +32,7 @@ class Stream:
 
     def __init__(self):
         self.workspace = 0
-        """It changes whenever the workspace is freed."""
+        """The number changes whenever the workspace is freed."""
 
     def wait_stream(self, other):
         pass

@@ -11,9 +11,9 @@ from tests.conftest import build_tokenizer
 class Family:
     template: str
     special: str
-    """Its control tokens, with spaces between them."""
+    """The family's control tokens, with spaces between them."""
     added: str = ""
-    """Its tags that are tokens, but not special."""
+    """The family's tags that are tokens, but not special."""
     end: str = "<|im_end|>"
     """The text with which its template ends a turn of calls."""
 

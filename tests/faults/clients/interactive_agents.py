@@ -1,4 +1,4 @@
-"""What differs between the coding agents in a terminal, and a session of one that `dsd launch` has started.
+"""The differences between the coding agents in a terminal, and a session of one that `dsd launch` has started.
 
 The agents keep their permission prompts. Their settings here answer the questions of a first start, and stop animations,
 which would take a core. Codex still tries to reach other machines, which the network namespace prevents.

@@ -21,7 +21,7 @@ SUMMARY, GO_ON = "We have read a log of soundings.", "Let us go on."
 FOLLOW_UP, RECALLED = "What did we do?", "I recall the soundings."
 HESITATION_SECONDS = 3
 LOG_TOKENS = {"claude": 26_000, "codex": 18_500, "opencode": 19_000}
-"""What takes each agent's prompt beyond the point at which it compacts, but not beyond the context."""
+"""The log length that takes each agent's prompt beyond the point at which it compacts, but not beyond the context."""
 
 
 def script_for(agent):

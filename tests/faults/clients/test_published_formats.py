@@ -152,4 +152,4 @@ def test_calls_in_the_history_are_rendered_as_the_model_must_write_them(sources,
     assert model.admits(tokens, form=form), model.tokenizer.decode(tokens)
     reasoning, content, read = model.read(tokens, form)
     assert (content, read) == ("", calls)
-    assert reasoning == "Hm." * has_reasoning
+    assert reasoning == ("Hm." if has_reasoning else "")

@@ -1,4 +1,4 @@
-"""Whatever a published template renders as a call passes its grammar and parses back unchanged."""
+"""Every call that a published template renders passes its grammar and parses back unchanged."""
 
 import json
 import random
@@ -29,7 +29,8 @@ WORDS = ["a", " ", "\n", "\t", '"', "\\", "<b>", "</", "{", "]", ",", ":", "é",
 
 def example(chance, depth, has_nulls):
     """Return a schema and a value of it. No string that may be null spells a null, which no unquoted format could tell."""
-    kind = chance.choice(["string", "string", "integer", "number", "boolean", "optional", *["array", "object"] * (depth > 0)])
+    nested = ["array", "object"] if depth > 0 else []
+    kind = chance.choice(["string", "string", "integer", "number", "boolean", "optional", *nested])
     match kind:
         case "array":
             schema, value = example(chance, depth - 1, has_nulls)

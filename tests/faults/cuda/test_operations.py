@@ -34,7 +34,7 @@ CASES_PER_KIND, SMALL, FEW_ROWS = 3, 1 << 18, 8
 
 @pytest.fixture(scope="module")
 def operations(real_head_size, tmp_path_factory):
-    """They come from the CPU's graphs, since CUDA lacks some fused operations at a tiny model's sizes."""
+    """The operations come from the CPU's graphs, since CUDA lacks some fused operations at a tiny model's sizes."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(library.VARIABLE, str(compiled_library()))
         patch.delenv(HEAD_SIZE_VARIABLE)  # Some families take no other size.

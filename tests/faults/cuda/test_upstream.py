@@ -12,7 +12,7 @@ from tests.upstream.cuda import cuda_failures
 
 
 def test_the_release_in_use_compiles_and_passes_the_self_test(backend, tmp_path):
-    """It takes the objects that `backend` has compiled."""
+    """The build takes the objects that `backend` has compiled."""
     with FileLock(WORKSHOP.with_suffix(".lock")):
         assert cuda_failures(ggml_source(), compiled_library(), WORKSHOP, tmp_path, {"HF_HOME": str(tmp_path)}) == []
 

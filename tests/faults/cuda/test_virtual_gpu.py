@@ -16,7 +16,7 @@ from tests.virtual_gpu import span_on
 
 CARD_GIB, LAYERS, CONTEXT = 12, 8, 8192
 SCRATCH_BYTES = 24 * MIB
-"""What the virtual GPU lacks: CUDA's pool of scratch memory, and the rounding of each allocation to 2 MiB."""
+"""The memory that the virtual GPU lacks: CUDA's pool of scratch memory, and the rounding of each allocation to 2 MiB."""
 FRAMES = (
     [(0, 512)] * 4 + [(1, 230)]  # two prompts
     + [(0, 4)] * 5 + [(0, 1)] * 4  # steady rounds

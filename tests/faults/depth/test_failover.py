@@ -44,7 +44,7 @@ async def kill(node, _):
 
 
 async def hang(node, until_the_end):
-    """Its GPU stops, while it still answers calls."""
+    """Stop a node's GPU, while the node still answers calls."""
     await until_the_end.enter_async_context(node.engine.held_up())
 
 

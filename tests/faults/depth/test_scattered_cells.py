@@ -17,7 +17,9 @@ def append(span, sessions, start, counts):
     for number, (kv_cache, count) in enumerate(zip(sessions, counts, strict=True)):
         parents = np.arange(start * count, (start + 1) * count)
         frames.append(
-            Frame([kv_cache], parents + 1, parents, (parents**2 + number) % VOCABULARY, asked=[count - 1] * (start == 100))
+            Frame(
+                [kv_cache], parents + 1, parents, (parents**2 + number) % VOCABULARY, asked=[count - 1] if start == 100 else []
+            )
         )
     return [sound(each).scores for results in span.compute([rows_of(each, 0, None) for each in frames]) for each in results]
 

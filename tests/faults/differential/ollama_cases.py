@@ -31,7 +31,7 @@ ORIGINS = (
 )  # fmt: skip
 CALL = {"role": "assistant", "tool_calls": [{"function": {"name": "clock", "arguments": {}}}]}
 DOCUMENT = "sand " * 175
-"""It fills more than seven eighths of the context."""
+"""The document fills more than seven eighths of the context."""
 
 
 def generate(options=None, **fields):

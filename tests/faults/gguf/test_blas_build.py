@@ -32,7 +32,7 @@ WIDTH, VOCABULARY = 1024, 151_936
 """The LM head of Qwen3-0.6B: 158 MiB in Q8_0, and 594 MiB in float32."""
 Q8_0, Q8_0_BLOCK = 8, np.dtype([("scale", "<f2"), ("values", "i1", 32)])
 PACKING_BYTES = 24 * MIB
-"""What MKL takes for its code and its packing buffers when it is first called."""
+"""The memory that MKL takes for its code and its packing buffers when it is first called."""
 SCATTER_BYTES = 16 * MIB
 """How much the peak of one frame differs between workers. An expanded LM head would take 37 times as much."""
 MAX_IDLE_BYTES = MAX_HEADROOM_BYTES // 12

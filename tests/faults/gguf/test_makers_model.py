@@ -79,7 +79,7 @@ Scores = Callable[[list[int]], NDArray[np.float32]]
 
 @pytest.fixture(scope="module")
 def scores() -> Iterator[Callable[[str], Scores]]:
-    """What a quantisation gives after each token of a text."""
+    """The scores that a quantisation gives after each token of a text."""
     spans = []
 
     def load(quantisation: str) -> Scores:

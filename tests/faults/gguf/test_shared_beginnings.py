@@ -55,7 +55,7 @@ def text(tokens, seed):
 
 def chat(system, *turns):
     messages = [{"role": "assistant" if number % 2 else "user", "content": each} for number, each in enumerate(turns)]
-    return [{"role": "system", "content": system}] * bool(system) + messages
+    return ([{"role": "system", "content": system}] if system else []) + messages
 
 
 async def ask(client, messages, **options):

@@ -39,7 +39,7 @@ async def chains(smollm2: str) -> AsyncIterator[LocalSwarm]:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def references(smollm2: str) -> list[Reference]:
-    """What one node with the whole model says."""
+    """The answers of one node with the whole model."""
     async with LocalSwarm(MODEL, spans(LAYERS, 1), threads=1) as swarm, swarm_client(swarm.joins, MODEL) as client:
         results = [await _answer(client, sampling, speculation="off", logprobs=2) for sampling in SAMPLINGS]
         return [reference_of(result, NEW) for result in results]

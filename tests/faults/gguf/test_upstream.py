@@ -46,7 +46,7 @@ def lock(tmp_path):
 
 @pytest.fixture
 def server(tmp_path, source):
-    """It publishes the copy and the real library under the next tag."""
+    """The server publishes the copy and the real library under the next tag."""
     files = library_1_0().parent.glob("lib*.so*")
     libraries = {path.name: path.readlink().name if path.is_symlink() else path.read_bytes() for path in files}
     with release_server(tmp_path) as server:

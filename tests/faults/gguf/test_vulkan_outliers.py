@@ -109,6 +109,6 @@ def test_an_audit_by_either_backend_passes_every_choice_of_the_other(traced):
 
 
 def test_the_self_test_of_setup_passes():
-    """Its model is dense, and so has no such choices."""
+    """The self-test's model is dense, and so has no such choices."""
     outcome = compare_with_cpu("vulkan")
     assert outcome.passed, outcome.says

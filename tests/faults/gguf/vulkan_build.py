@@ -24,7 +24,7 @@ EDITS = {
     (void) ctx->device->device.waitForFences({ ctx->fence }, true, UINT64_MAX);
 """,
 }
-"""What is inserted before two lines: a shader is compiled on first use, and the host leaves its core to the driver."""
+"""The code to insert before two lines: a shader is compiled on first use, and the host leaves its core to the driver."""
 DEFERRED_GLSLC = """#!/bin/sh
 stage=$1 target=$2 source=$3 output=$5
 shift 5

@@ -1,4 +1,4 @@
-"""What blips, reboots and restarts cost a conversation of 2,000 tokens, with real processes and a tiny random model."""
+"""The cost of blips, reboots and restarts to a conversation of 2,000 tokens, with real processes and a tiny random model."""
 
 # ruff: noqa: F811
 
@@ -123,7 +123,8 @@ class Chat:
         with response_of(self.swarm.gateway, GATEWAY_PORT, "/v1/chat/completions", body) as response:
             assert response.status == 200, response.read()
             for line in map(bytes.decode, response):
-                self.comments += [line] * line.startswith(":")
+                if line.startswith(":"):
+                    self.comments.append(line)
                 if line.startswith("data: {"):
                     event = json.loads(line[6:])
                     assert "error" not in event, event

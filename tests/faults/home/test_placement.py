@@ -144,7 +144,7 @@ async def test_a_peer_that_lies_about_its_speed_is_reported_and_a_ban_restores_t
 
     monkeypatch.setattr("dsd_node.swarm_presence.measure_speed", lambda plan: Speed(FAST))
     monkeypatch.setattr(OwnSpeed, "_fit", fit)
-    monkeypatch.setattr(SlowRuntime, "gpus", property(lambda runtime: ["RTX"] * (runtime._layer_seconds > SLOW)))
+    monkeypatch.setattr(SlowRuntime, "gpus", property(lambda runtime: ["RTX"] if runtime._layer_seconds > SLOW else []))
     nodes = Nodes(new_events)
     async with stopped(nodes):
         (honest,) = await nodes.start(machine(target, 0.02, LAYERS, data_dir=tmp_path))

@@ -1,4 +1,4 @@
-"""What happens while `dsd up` runs: a drafter arrives, settings change, and machines pause, lose power or are walled in."""
+"""Events while `dsd up` runs: a drafter arrives, settings change, and machines pause, lose power or are walled in."""
 
 import json
 import subprocess

@@ -17,7 +17,7 @@ from tests.releases import QUESTION, ROOT
 PREVIOUS, PREVIOUS_COMMIT = "0.13.0", "5de97c0c"
 """The last release of another protocol."""
 HALF_UPGRADED_SECONDS = 45
-"""It includes the 30 gossip rounds after which a swarm is calm. tests/node/test_other_protocols.py simulates longer waits."""
+"""The time includes the 30 gossip rounds until a swarm is calm. tests/node/test_other_protocols.py simulates longer waits."""
 
 
 def run(machine, *words):

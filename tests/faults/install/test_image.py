@@ -20,7 +20,7 @@ from tests.faults.nat.network import internet_or_skip
 
 ALL_SERVICES = yaml.safe_load((CHECKOUT / "docker-compose.yml").read_text())["services"]
 SERVICES = {name: service for name, service in ALL_SERVICES.items() if "profiles" not in service}
-"""Those that `docker compose up` starts."""
+"""The services that `docker compose up` starts."""
 USER_ID = 10001
 START_SECONDS = 600
 """Four nodes import PyTorch at once."""

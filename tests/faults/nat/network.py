@@ -92,7 +92,8 @@ class Home:
         self.router = internet.public_host()
         self.router.configure("link add lan type bridge", "address add 192.168.1.1/24 dev lan", "link set lan up")
         rules = ROUTER_RULES.replace("MASQUERADE", "masquerade fully-random" if symmetric else "masquerade")
-        self.router.run("nft", "-f", "-", stdin=rules.replace("JUMP", "jump prerouting_miniupnpd" * opens_mapped_ports))
+        jump = "jump prerouting_miniupnpd" if opens_mapped_ports else ""
+        self.router.run("nft", "-f", "-", stdin=rules.replace("JUMP", jump))
         self.router.run(
             "sysctl",
             "net.ipv4.ip_forward=1",

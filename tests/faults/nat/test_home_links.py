@@ -12,7 +12,7 @@ from testbed.emulation.internet import HOME_UPLINK, Internet, Nat, unavailable
 from tests.faults.nat.programs import MODEL, Program, Programs, wait_until
 
 LONG_PROMPT = [5 + index % 300 for index in range(1000)]
-"""It makes 1 MB of hidden states."""
+"""The prompt makes 1 MB of hidden states."""
 PORT, TOKENS = 4100, 24
 UNCOMPRESSED = (*MODEL, "--activations", "fp32")
 

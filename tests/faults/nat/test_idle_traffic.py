@@ -11,7 +11,7 @@ from tests.faults.nat.network import internet_or_skip
 SETTLING_SECONDS = 240
 """New nodes time their layers once more, and may then move them."""
 MEASURED_SECONDS = 180
-"""It includes a renewal of each record, and is six times as long as the routers remember an idle connection."""
+"""The time includes a renewal of each record, and is six times as long as the routers remember an idle connection."""
 
 
 @pytest.mark.waits

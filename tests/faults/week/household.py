@@ -20,7 +20,7 @@ OWN = "own"
 
 
 class Violation(Exception):
-    """What the user expects does not hold."""
+    """An expectation of the user does not hold."""
 
 
 @dataclass(eq=False)
@@ -45,7 +45,7 @@ class Reply:
 
 @dataclass
 class Happenings:
-    """What the present step has done, for the checks that follow it."""
+    """The effects of the present step, for the checks that follow it."""
 
     step: Callable | None = None
     replies: list = field(default_factory=list)
@@ -81,7 +81,7 @@ class Household:
         """Each machine that the user has taken away, from when and until when it was back."""
         self.happened = Happenings()
         self.counts = Counter()
-        """What the checks have seen, for the summary."""
+        """The counts of what the checks have seen, for the summary."""
 
     @property
     def running(self):

@@ -15,7 +15,7 @@ from tests.faults.week.sockets import socket_in
 
 DISK_BYTES = 128 << 20
 MEMORY = "6MB"
-"""It holds over half of a model's layers, and not all of them."""
+"""This memory holds over half of a model's layers, and not all of them."""
 PLENTY_KIB = 4 << 20
 GATEWAY = ("127.0.0.1", 4180)
 BOOT = """set -e

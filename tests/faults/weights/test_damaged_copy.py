@@ -98,7 +98,7 @@ async def test_after_a_failed_audit_a_node_with_a_damaged_model_file_leaves(file
     home = shutil.copytree(files, tmp_path / "node")
     if hashes == "published":
         (home / CHECKSUMS).write_text(f"{sha256_of(home / NAME)}  {NAME}\n")
-    async with run(home, *node_command("--model", NAME, *["--private"] * (hashes != "published"))) as node:
+    async with run(home, *node_command("--model", NAME, *(["--private"] if hashes != "published" else []))) as node:
         ready = await node.result()
         if hashes != "published":
             await generate(tmp_path / "client", ready["join"])  # It needs the hash list, so that is complete.

@@ -1,4 +1,4 @@
-"""What `dsd use` says about a model before any machine downloads it."""
+"""The messages of `dsd use` about a model before any machine downloads it."""
 
 import asyncio
 import threading

@@ -1,4 +1,4 @@
-"""What a volunteer's terminal, `dsd-node status` and the doctors say about a node."""
+"""The messages about a node in a volunteer's terminal, in `dsd-node status` and from the doctors."""
 
 import json
 from contextlib import ExitStack

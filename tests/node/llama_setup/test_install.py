@@ -448,7 +448,7 @@ def test_an_earlier_release_replaces_a_faulty_one(server, earlier_vulkan):
 def test_earlier_releases_are_not_downloaded_in_vain(case, downloads, server, machine, earlier_vulkan):
     machine.outcomes["earlier"] = machine.outcomes["vulkan"] = Outcome(False, case, is_faulty=case != "no driver")
     with pytest.raises(BuildUnusable, match=case):
-        setup("--yes", "--backend", "vulkan", *["--no-wheel"] * (case == "1.0 is wanted"))
+        setup("--yes", "--backend", "vulkan", *(["--no-wheel"] if case == "1.0 is wanted" else []))
     assert server.downloads == [VULKAN, earlier_vulkan[0]][:downloads]
 
 

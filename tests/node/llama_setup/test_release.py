@@ -28,7 +28,7 @@ BUILDS = (
     "ubuntu-arm64.tar.gz",
 )  # fmt: skip
 NAMES = [f"llama-b1-bin-{build}" for build in BUILDS]
-NAMES += [f"cudart-llama-{'b1-' * ('ubuntu' in build)}bin-{build}" for build in BUILDS if "cuda" in build]
+NAMES += [f"cudart-llama-{'b1-' if 'ubuntu' in build else ''}bin-{build}" for build in BUILDS if "cuda" in build]
 ASSETS = {name: Asset(name, "", 1, "0" * 64) for name in NAMES}
 WINDOWS, LINUX = Target("win", "x64"), Target("ubuntu", "x64")
 

@@ -1,4 +1,4 @@
-"""What the general drafter and a draft head may cost a model. Only the headers of the large models exist."""
+"""The memory that the general drafter and a draft head may cost a model. Only the headers of the large models exist."""
 
 from dataclasses import replace
 

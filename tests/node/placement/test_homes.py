@@ -54,7 +54,7 @@ class Home:
     device: str
     """The devices that get layers."""
     spill: str = ""
-    """What goes to the host: nothing, "experts", "feed-forward weights" or "layers"."""
+    """The weights that go to the host: nothing, "experts", "feed-forward weights" or "layers"."""
     context: int = 4096
     """The least that a request may use."""
 

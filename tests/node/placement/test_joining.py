@@ -70,7 +70,7 @@ def test_an_advertised_path_with_parent_references_is_never_opened(target: TinyM
 
 
 def test_the_embedded_model_is_recognised_by_its_manifest() -> None:
-    """Its path differs between installations."""
+    """The model's path differs between installations."""
     holding = replace(HOLDING, model="/opt/elsewhere", manifest_hash=resolve(str(toy_model.TARGET)).manifest_hash)
     assert plan(record_of(Identity.ephemeral(), holding=holding)).source.name == toy_model.TARGET_NAME
 

@@ -55,7 +55,7 @@ class Nodes:
         return [await self.another() for _ in configs]
 
     async def another(self) -> dict[str, Any]:
-        """What the next one says that is ready."""
+        """Return the report of the next node that is ready."""
         await eventually(lambda: self._count() > self.heard, seconds=30.0)
         self.heard += 1
         return self.ready[self.heard - 1]

@@ -20,4 +20,4 @@ def test_the_lacking_memory_is_named_before_a_download(tmp_path, monkeypatch, ca
     monkeypatch.setattr(GgufRuntime, "is_stored", lambda *_: is_stored)
     records = [replace(holder(plan, span), placement=PlacementInfo(**plan.sizes())) for span in spans]
     warn_of_shortfall_before_download(plan, FIRST, records)
-    assert ["needs a further machine with 29.8 GiB" in line for line in caplog.messages] == [True] * warns
+    assert ["needs a further machine with 29.8 GiB" in line for line in caplog.messages] == ([True] if warns else [])

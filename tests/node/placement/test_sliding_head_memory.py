@@ -1,4 +1,4 @@
-"""What Gemma 4 26B's draft head costs it. Only headers exist, with the published dimensions."""
+"""The memory cost of Gemma 4 26B's draft head. Only headers exist, with the published dimensions."""
 
 import numpy as np
 import pytest

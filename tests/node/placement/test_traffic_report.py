@@ -1,4 +1,4 @@
-"""What a node advertises about its links, its prefix cache and its user."""
+"""A node's advertised figures on its links, its prefix cache and its user."""
 
 import asyncio
 import os

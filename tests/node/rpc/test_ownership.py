@@ -23,7 +23,7 @@ pytestmark = pytest.mark.usefixtures("impatient")
 
 
 async def unheard_of(node: InProcessNode) -> str:
-    """What a node says of a session that there is not."""
+    """Return a node's error for a session that does not exist."""
     async with dial(node) as channel:
         frames = stage_stub(channel).StreamFrames()
         await frames.write(stage_pb2.StreamFramesRequest(session_id=secrets.token_bytes(16)))

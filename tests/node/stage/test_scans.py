@@ -151,7 +151,7 @@ async def test_a_chat_that_kept_its_session_open_counts_as_a_conversation(target
 
 
 async def test_a_conversation_outlasts_5000_rows_at_the_real_limits_of_all_three_stores(tmp_path, monkeypatch):
-    """It is no longer than a row, so only its reuse can save it."""
+    """The conversation is no longer than a row, so only its reuse can save it."""
     monkeypatch.setattr(directory, "sync", lambda _: None)
     monkeypatch.setattr("os.fsync", lambda _: None)
     memory, caller = prefix_cache.PrefixCache(1800.0), prefix_cache.Caller(PeerId("gateway"), b"")

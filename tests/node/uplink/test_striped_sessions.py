@@ -142,7 +142,7 @@ async def test_a_lan_keeps_one_connection(two_stages, target, monkeypatch):
 
 @pytest.mark.faults("sessions")
 async def test_a_stage_gets_whole_frames_only_while_it_refuses_pieces(target, monkeypatch):
-    """It refuses like a stage that is loading its layers."""
+    """The stage refuses like one that is loading its layers."""
     stream_pieces, refuses = StageService.StreamPieces, True
 
     async def stream_or_refuse(self, requests, context):

@@ -1,4 +1,4 @@
-"""What `bench` asks, prints and saves, with a client whose answers are scripted."""
+"""The requests, output and files of `bench`, with a client whose answers are scripted."""
 
 import json
 import sys

@@ -1,4 +1,4 @@
-"""What the terminal and the web page must show of an answer's Markdown."""
+"""The text that the terminal and the web page must show of an answer's Markdown."""
 
 import json
 import re

@@ -63,7 +63,8 @@ def rows_after(before, after, width):
             rows, at = [row for each in wrapped for row in each], sum(map(len, wrapped[:at]))
         elif part == "\n":
             at += 1
-            rows += [""] * (at == len(rows))
+            if at == len(rows):
+                rows.append("")
         elif part in ("\x1b[J", "\x1b[2K"):
             rows[at : None if part == "\x1b[J" else at + 1] = [""]
         elif part and part.startswith("\x1b"):

@@ -26,7 +26,7 @@ from dsd_node.rpc.stage import kv_budget_bytes
 from tests.conftest import CALLER, LAYERS, TinyModel, WatchedEngine
 
 Answer = Callable[[drafter_pb2.DraftContexts], Any]
-"""What a scripted drafter says; None ends the stream, an awaitable is waited for."""
+"""A scripted drafter's reply. None ends the stream, and an awaitable is waited for."""
 
 
 @dataclass

@@ -176,7 +176,7 @@ def test_a_request_that_is_always_suspended_ends_at_its_timeout(looks_full):
 
 
 def test_lanes_that_broke_before_the_last_token_do_not_shorten_the_wait_for_a_hang():
-    """They may be standby lanes, whose loss the serving lane outlasts without a new search."""
+    """The broken lanes may be standby lanes, whose loss the serving lane outlasts without a new search."""
     request = Request(layers=1)
     for _ in range(3):
         request.fail(("a2",), error=PeerLost(), failure=FailureKind.BROKEN)

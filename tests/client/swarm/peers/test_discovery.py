@@ -243,7 +243,7 @@ async def test_a_peer_that_does_not_match_its_record_is_excluded(
 
 
 def claim(address: Address, holding: Holding, peer: PeerId | None = None) -> PeerRecord:
-    """What anybody may sign: that somebody is at an address."""
+    """Return a record that anybody may sign, which says that somebody is at an address."""
     peer = peer or Secure.from_data_dir(None).peer_id
     return PeerRecord(peer, b"", 1, 60, PROTOCOL_VERSION, (address,), Role.TARGET, State.SERVING, holding, Capacity(1000, 1000))
 

@@ -132,7 +132,7 @@ def housed(round_trip, *, share_a_lan=False, hosts=("192.168.1.2", "192.168.1.3"
     stages = following(2, between=round_trip)
     housed_stages = []
     for number, (each, other, host) in enumerate(zip(stages, reversed(stages), hosts, strict=True), start=2):
-        peers = (other.record.handle,) * share_a_lan
+        peers = (other.record.handle,) if share_a_lan else ()
         adapter = Adapter(IPv4Interface(f"192.168.1.{number}/24"), Link(LinkKind.WIFI), 4100, peers)
         said = replace(each.record, adapters=(adapter,), addresses=(Address(host, 4100),), **fields)
         housed_stages.append(replace(each, record=said))

@@ -1,4 +1,4 @@
-"""What a plug-in may return or raise, and what may be passed as one."""
+"""The checks of a plug-in's type, its results and its exceptions."""
 
 import math
 import sys

@@ -31,7 +31,7 @@ def anything(draft, importance):
 
 
 class Repeats:
-    """It drafts the last tokens again, with the most extreme confidences, and one of them twice."""
+    """This drafter proposes the last tokens again, with the most extreme confidences, and one of them twice."""
 
     def guess(self, contexts, count):
         texts = [[*contexts.trunk, *tail] for tail in contexts.tails]

@@ -38,7 +38,7 @@ MODEL = FakeModel("sim/four", num_layers=4, layer_bytes=100 * MIB, token_bytes=M
 COMPUTER = Computer(layer_seconds=0.05, row_share=0.25)
 LONG, SHORT = list(b"the quick brown fox " * 100), list(b"abc")
 PREFILL_SECONDS = 58.0
-"""What the pipeline takes for LONG and two turns."""
+"""The time that the pipeline takes for LONG and two turns."""
 TOKENS = 60
 
 

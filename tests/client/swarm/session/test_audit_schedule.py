@@ -105,7 +105,10 @@ CHEATERS = {
 
 @pytest.mark.faults("audits")
 def test_a_cheater_that_sees_every_audit_finds_no_safe_answer():
-    """Whatever it has seen, a lie is checked at once as often as its share of the work says, and later turns add to that."""
+    """A lie is checked at once as often as its share of the work says, whatever the cheater has seen.
+
+    Later turns add to that.
+    """
     expected, at_once, ever = (dict.fromkeys(CHEATERS, 0) for _ in range(3))
     chances = probabilities(AGENT)
     for _ in range(4000):

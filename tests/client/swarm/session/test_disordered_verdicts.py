@@ -30,7 +30,7 @@ Deliver = Callable[[LaneEvent], None]
 
 @dataclass
 class Disorder:
-    """What happens to verdicts and frames, and how often it did."""
+    """The faults of verdicts and frames, and their counts."""
 
     chance: random.Random
     hits: Counter[str] = field(default_factory=Counter)

@@ -1,4 +1,4 @@
-"""What a healthy request's first token costs in round trips between the client and the swarm."""
+"""The cost of a healthy request's first token, in round trips between the client and the swarm."""
 
 import asyncio
 import time

@@ -21,7 +21,7 @@ from tests.swarm_client import swarm_client
 pytestmark = pytest.mark.faults("simulation")
 
 TIGHT = Computer(600 * MIB, layer_seconds=0.05, row_share=0.25)
-"""Its KV cache holds LONG only once."""
+"""This computer's KV cache holds LONG only once."""
 NOTICE_SECONDS = 30.0
 """The time to see that a stage does not open a session, or that its queue stands still."""
 

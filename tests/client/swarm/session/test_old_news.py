@@ -1,4 +1,4 @@
-"""What a client has learnt about absences and layers before a quiet time does not spoil its next request."""
+"""A client's knowledge of absences and layers from before a quiet time does not spoil its next request."""
 
 import asyncio
 from contextlib import suppress

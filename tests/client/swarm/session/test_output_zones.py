@@ -35,7 +35,7 @@ modes = pytest.mark.parametrize("mode", ["adaptive+reasoning", "late+reasoning"]
 
 
 class WordTokenizer:
-    """Its vocabulary grows with the words that it sees. Tags are special tokens, or else spelled out."""
+    """A tokenizer whose vocabulary grows with the words that it sees. Tags are special tokens, or else spelled out."""
 
     eos_token_id = 0
 

@@ -247,7 +247,7 @@ async def test_measurements_are_reused_and_do_not_hide_the_drafters_cached_promp
     monkeypatch.setattr(relaxation_module, "network_seconds", lambda _: 60.0)
 
     def spy(cache, text, *rest):
-        looked_up.extend([len(text)] * (cache._caller == "ann"))
+        looked_up.extend([len(text)] if cache._caller == "ann" else [])
         return take(cache, text, *rest)
 
     monkeypatch.setattr(IndexCache, "take", spy)

@@ -93,7 +93,7 @@ async def test_after_a_power_cut_a_request_waits_for_the_machine_that_starts_las
 
 @simulated
 async def test_an_idle_clients_first_unanswered_refresh_does_not_make_it_forget_the_swarm(world):
-    """Its only seed is gone for good, and its own link is down as it asks again."""
+    """The client's only seed is gone for good, and its own link is down as it asks again."""
     a, *_ = await start(world, "a", "a2", "b")
     async with world.client(audit=None) as client:
         await ask(world, client)

@@ -13,7 +13,7 @@ PIPELINE = ("127.0.0.1:1", "streaming")
 
 
 def lucky_session(cache: WarmStartCache, caller: str) -> WarmState:
-    """Its frames take half a second, and all its drafts are right."""
+    """Return the state of a session whose frames take half a second, and whose drafts are all right."""
     state, tree = cache.take(PIPELINE, caller, WarmState), TokenTree()
     state.estimates.on_answered(1, 0.5, ComputeTime(0.1, 0.1), is_usual=True)
     for _ in range(200):

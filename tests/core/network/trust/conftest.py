@@ -30,7 +30,7 @@ USAGES = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
 
 @dataclass
 class Peer:
-    """What listens at an address."""
+    """The peer that listens at an address."""
 
     address: Address = field(default_factory=lambda: Address("127.0.0.1", 0))
     callers: list[str] = field(default_factory=list)
@@ -63,7 +63,7 @@ async def listening(credentials: grpc.ServerCredentials | None) -> AsyncIterator
 
 
 async def ask(address: Address, credentials: grpc.ChannelCredentials, seconds: float = 5.0) -> str:
-    """Who the peer says we are. Raises AioRpcError."""
+    """Return the caller's identity as the peer sees it. Raises AioRpcError."""
     options = [*CLIENT_OPTIONS, *CHANNEL_OPTIONS]
     async with grpc.aio.secure_channel(str(address), credentials, options=options) as channel:
         answer: bytes = await channel.unary_unary(WHO)(b"", timeout=seconds)

@@ -120,7 +120,7 @@ def self_signed() -> bytes:
 
 
 def vouched_for_but_not_issued() -> bytes:
-    """What proves a client proves no server."""
+    """A certificate that proves a client proves no server."""
     return client_leaf_with(signed_key.encode(NODE, KEY.public_key()), KEY).certificate
 
 

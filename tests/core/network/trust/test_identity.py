@@ -99,7 +99,7 @@ def test_a_small_order_or_non_canonical_key_is_refused(key: bytes) -> None:
 
 
 def test_the_library_accepts_a_forged_signature_under_the_neutral_key() -> None:
-    """This is why such keys are refused: one fixed signature verifies for every message."""
+    """Such keys are refused because one fixed signature verifies for every message."""
     neutral = bytes([1]) + bytes(31)
     for message in (b"I am sent by your bank", b"dsd-record-v1:..."):
         Ed25519PublicKey.from_public_bytes(neutral).verify(neutral + bytes(32), message)

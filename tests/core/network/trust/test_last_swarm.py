@@ -52,7 +52,7 @@ def test_without_a_directory_nothing_is_kept() -> None:
 
 
 def test_a_file_readable_by_others_is_refused(tmp_path: Path) -> None:
-    """It holds the swarm's secret and the peers to trust."""
+    """The file holds the swarm's secret and the peers to trust."""
     LastSwarm(tmp_path).keep(PRIVATE)
     (tmp_path / FILE).chmod(0o644)
     with pytest.raises(UsageError, match="open to other users"):

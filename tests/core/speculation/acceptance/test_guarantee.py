@@ -57,7 +57,7 @@ class Model:
 
 
 class Schemer(Model):
-    """It reads the next position's noise, and pushes its token only where it could be accepted twice in a row."""
+    """This drafter reads the next position's noise, and pushes its token only where it could be accepted twice in a row."""
 
     def draft(self, context):
         top = self.verdict(0, (*context, PUSHED)).top
@@ -130,7 +130,7 @@ def test_a_drafter_that_pushes_one_token_comes_near_the_bound():
 
 
 class WithoutNoise(Adaptive):
-    """It takes the gap between plain log-probabilities."""
+    """This rule takes the gap between plain log-probabilities."""
 
     def near_misses(self, verdict, *others):
         top = tuple(replace(each, score=each.log_prob) for each in verdict.top)

@@ -36,7 +36,7 @@ def test_the_late_rule_needs_consecutive_matches_to_the_end_of_its_window_or_com
 
 
 class TornWorld(World):
-    """Its target would nearly have chosen the token after its own, which is what its drafter errs by."""
+    """This world's target would nearly have chosen the token after its own, which is what its drafter errs by."""
 
     def _verdict(self, node: FrameRow, context: Tokens) -> Verdict:
         choice = self._target.choice(context)

@@ -322,7 +322,7 @@ def with_id(node):
     ("tamper", "cause"),
     [
         (lambda arrived: [arrived] * 2, "out of order"),
-        (lambda arrived: [arrived] * (arrived.run.offset != 3), "out of order"),
+        (lambda arrived: [arrived] if arrived.run.offset != 3 else [], "out of order"),
         (with_more, "more than the 49 verdicts"),
         (with_id(1), "must increase"),
         (with_id(10**6), "must increase"),

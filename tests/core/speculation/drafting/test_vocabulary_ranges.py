@@ -29,7 +29,8 @@ def test_ranges_are_nested_and_aligned_and_keep_every_control_token(seed):
     chance = random.Random(seed)
     size = chance.choice([300, 100_000, chance.randrange(100_000, 300_000), chance.randrange(100_000, 300_000)])
     controls = [chance.choice([chance.randrange(200), size - chance.randrange(1, 300)]) for _ in range(chance.randrange(5))]
-    controls += [chance.randrange(size)] * (chance.random() < 0.3)
+    if chance.random() < 0.3:
+        controls.append(chance.randrange(size))
     ranges = ranges_for(size, controls)
     assert list(ranges) == sorted(ranges)
     for each in ranges:

@@ -1,4 +1,4 @@
-"""What new graphs and depth cost, and the frame sizes that follow from it."""
+"""The cost of new graphs and of depth, and the frame sizes that follow from it."""
 
 import random
 

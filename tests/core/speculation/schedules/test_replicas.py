@@ -36,7 +36,7 @@ BAD_DRAFTERS = pytest.mark.parametrize(("cell", "drafts"), [(FAST, USELESS), (SL
 
 
 class Replicas(World):
-    """It records the frames. `events` happen once their key's number of tokens is committed."""
+    """A world that records the frames. `events` happen once their key's number of tokens is committed."""
 
     def __init__(self, policy, cell, drafts, lanes, *, standby=0, costs=APART, weather=CALM, events=None):
         super().__init__(policy, cell, drafts, lanes=lanes, costs=costs, weather=weather)

@@ -180,7 +180,8 @@ def trials(retry, requests, *, was_useful):
     """Return the indices of the requests of 64 tokens that begin a trial."""
     found = []
     for index in range(requests):
-        found += [index] * retry.begin_request()
+        if retry.begin_request():
+            found.append(index)
         for _ in range(64):
             retry.on_committed(was_useful=was_useful)
     return found

@@ -212,7 +212,7 @@ def test_streaming_is_never_slower_than_plain_or_the_best_blocking(cell: Cell, p
 
 
 def first(whole: Acceptance, tokens: int) -> Acceptance:
-    """What a run of so many tokens meets."""
+    """Return the acceptance that a run of so many tokens meets."""
     return Acceptance(whole.ranks[: tokens + 1], whole.beliefs[: tokens + 1], whole.beliefs_off_the_path)
 
 
@@ -231,7 +231,7 @@ def test_a_wrong_drafter_costs_little_in_a_first_request_to_near_stages(cell: Ce
 
 
 class SharedCore(World):
-    """Its stages share a core."""
+    """A world whose stages share a core."""
 
     def _occupy(self, lane: LaneId, number: int, frame: Frame, time: ComputeTime) -> None:
         at_work = sum(stage.busy for stage in self._lanes[lane])

@@ -168,7 +168,7 @@ def test_a_non_finite_state_ends_only_its_own_sessions_steps(headed, patch_worke
         for step, others in enumerate(expected):
             drafts = [50 + step if step else None] * 2
             steps = list(zip(ids[::2], drafts, strict=True))
-            found = head.step(steps + [(ids[1], 7 if step else None)] * (step <= poisoned_step), NARROW)
+            found = head.step(steps + ([(ids[1], 7 if step else None)] if step <= poisoned_step else []), NARROW)
             assert step != poisoned_step or found[-1] is None
             for logits, wanted in zip(found, others, strict=False):
                 assert logits.values == pytest.approx(wanted.values, abs=ROUNDING)

@@ -1,4 +1,4 @@
-"""Who can link to a listening worker, and for how long it listens."""
+"""Access to a listening worker, and the time for which it listens."""
 
 import asyncio
 import socket

@@ -23,7 +23,7 @@ class Held:
     state: tuple[int, ...] = ()
     snapshots: int = 0
     stale_state: tuple[int, ...] | None = None
-    """What a copy would get, while a rollback has yet to take effect."""
+    """The state that a copy would get, while a rollback has yet to take effect."""
 
 
 class Library:

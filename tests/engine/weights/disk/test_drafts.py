@@ -1,4 +1,4 @@
-"""What a killed write leaves is deleted by the next write or start, and a running write is not disturbed."""
+"""The remains of a killed write are deleted by the next write or start, and a running write is not disturbed."""
 
 import os
 import signal

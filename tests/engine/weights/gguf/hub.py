@@ -23,7 +23,7 @@ CHECKPOINT = "someone/small"
 
 @dataclass
 class Hub:
-    """What the repository holds, what was asked of it, and how it misbehaves."""
+    """The repository's files, the requests that it got, and its faults."""
 
     directory: Path
     requests: list[str] = field(default_factory=list)
@@ -134,7 +134,7 @@ class _Server(ThreadingHTTPServer):
     request_queue_size = 32  # samples are requested in parallel
 
     def handle_error(self, *_: Any) -> None:
-        """Whoever asked may have heard enough."""
+        """The client may have heard enough."""
 
 
 @contextmanager

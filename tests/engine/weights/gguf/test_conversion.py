@@ -214,7 +214,7 @@ def offline(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def build_steps(steps: str) -> pre_tokenizers.PreTokenizer:
-    """What PRE_TOKENIZERS describes."""
+    """Build the pre-tokenizer that PRE_TOKENIZERS describes."""
     *before, last = steps.split(", ")
     by_byte = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=before[-1:] == ["words"] or last == "words")
     if before[:1] == ["digits"]:

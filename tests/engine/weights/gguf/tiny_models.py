@@ -65,7 +65,7 @@ BASE: Mapping[str, Value] = {
 
 @dataclass(frozen=True, slots=True)
 class Tiny:
-    """What a family's model needs besides BASE."""
+    """The settings that a family's model needs besides BASE."""
 
     settings: Mapping[str, Value | None] = field(default_factory=dict)
     layers: int = 5
@@ -309,7 +309,7 @@ def write(name: str, path: Path, *, chat: bool = False, hollow: bool = False) ->
     A `hollow` model has holes for weights, which suffices for the virtual GPU.
     """
     module = "tests.engine.weights.gguf.tiny_models"
-    command = [sys.executable, "-m", module, name, str(path), *["chat"] * chat, *["hollow"] * hollow]
+    command = [sys.executable, "-m", module, name, str(path), *(["chat"] if chat else []), *(["hollow"] if hollow else [])]
     subprocess.run(command, cwd=Path(__file__).resolve().parents[4], check=True)
     return path
 

@@ -34,7 +34,7 @@ def hub(make_tiny: MakeTiny, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def point_to(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What HF_ENDPOINT would do for a new process."""
+    """Set the hub's address as HF_ENDPOINT would for a new process."""
     monkeypatch.setattr(constants, "ENDPOINT", address)
     monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", address + "/{repo_id}/resolve/{revision}/{filename}")
     monkeypatch.setattr(hf_api.api, "endpoint", address)

@@ -9,7 +9,7 @@ BLOCK_TOKENS = 128
 SAVED_AFTER_SECONDS = 10.0
 """A conversation that has been idle for this long is on the disk: three seconds, and a margin for a loaded machine."""
 KEPT_DAYS = 6
-"""It stays there for seven days, and a day of the test has 25 hours."""
+"""A prefix stays on disk for seven days, and a day of the test has 25 hours."""
 
 
 @dataclass

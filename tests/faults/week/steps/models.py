@@ -47,12 +47,12 @@ def removable(household):
 
 @step(weight=2.5, choices=removable)
 def rm(household, random, pc, name):
-    """It may be refused. The checks see whether it has deleted too much."""
+    """The command may be refused. The checks see whether it has deleted too much."""
     done = pc.dsd("rm", household.argument_for(name) if name in household.models else name)
     is_served = name == household.model.name and pc.power != OFF
     if done.returncode == 0:
         household.happened.removed.append((pc, name))
-    elif done.returncode not in (NOT_FOUND, *[USAGE_ERROR] * is_served) or done.stderr.count("\n") != 1:
+    elif done.returncode not in (NOT_FOUND, *([USAGE_ERROR] if is_served else [])) or done.stderr.count("\n") != 1:
         raise Violation(f"`dsd rm` of {name} on {pc} exits with {done.returncode}: {done.stderr.strip()}")
 
 

@@ -1,4 +1,4 @@
-"""What the prefix cache on disk evicts, and what it stores of a prefix's reuse."""
+"""Eviction from the prefix cache on disk, and its record of a prefix's reuse."""
 
 import os
 import time

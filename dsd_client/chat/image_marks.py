@@ -57,7 +57,9 @@ class ImageMarks:
                 start, outcome = image["at"], next(outcomes)
                 if isinstance(outcome, str):
                     note = media_note("an image", is_result=image.get("is_result", False), reason=outcome)
-                    content += "\n" * (content[-1:] not in ("", "\n")) + quote(note) + "\n" * (start < len(message["content"]))
+                    before = "" if content[-1:] in ("", "\n") else "\n"
+                    after = "\n" if start < len(message["content"]) else ""
+                    content += before + quote(note) + after
                 else:
                     content += chr(FIRST_MARK + len(images))
                     images.append(outcome)

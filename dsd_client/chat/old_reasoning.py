@@ -18,7 +18,7 @@ from dsd_core.errors import UsageError
 from dsd_engine.chat.reasoning_formats import PROBE_ANSWER, PROBE_QUESTION
 
 IMAGE_TOKENS = 512
-"""About how many tokens an image takes."""
+"""The approximate number of tokens of an image."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class TokenLimits:
     max_new_tokens: int | None = None
     """The completion's limit, if it has one."""
     fills_context: bool = False
-    """See `truncate`."""
+    """Whether the prompt may take the completion's reserve; see `truncate`."""
 
 
 def shorten(history: ChatHistory, limits: TokenLimits) -> ChatHistory:

@@ -102,7 +102,7 @@ def render_chat(
 def render_with_offsets(
     tokenizer: Any, messages: Sequence[Message], tools: Sequence[Tool], variables: Mapping[str, Any], ending: Ending
 ) -> tuple[str, MessageOffsets]:
-    """Like `render_chat`, but also locate the messages at which prompts tend to differ."""
+    """Render as `render_chat` does, and also locate the messages at which prompts tend to differ."""
     variables = with_accepted_effort(tokenizer, {**variables, "add_generation_prompt": ending is Ending.NEW_TURN})
     messages = place_reminders(tokenizer, messages)
     if ending is Ending.CONTINUED:

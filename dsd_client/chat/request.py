@@ -37,7 +37,7 @@ APP_TAGS = REASONING_TAGS["<think>"]
 """The tags in which apps store the reasoning of any model."""
 
 Truncation = Literal["auto", "reasoning", "disabled"]
-"""What may be dropped to fit a chat into the context: old reasoning and then old turns, only old reasoning, or nothing."""
+"""The way to fit a chat into the context: drop old reasoning and then old turns, only old reasoning, or nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class PreparedPrompt:
     marks: frozenset[int] = frozenset()
     """The ids of the special tokens that the output parser needs as delimiters."""
     settings: Mapping[str, int] = field(default_factory=dict)
-    """See `prompt_settings`."""
+    """The `prompt_settings` of the template variables."""
     is_tool_step: bool = False
     boundaries: tuple[int, ...] = ()
     dropped: Counter[str] = field(default_factory=Counter)
@@ -132,7 +132,7 @@ class ChatRequest:
     ending: Ending = Ending.NEW_TURN
     truncation: Truncation = "disabled"
     fills_context: bool = False
-    """See `truncate`."""
+    """Whether the prompt may take the completion's reserve; see `truncate`."""
     ignore_eos: bool = False
     """Whether no end token will be sampled."""
 

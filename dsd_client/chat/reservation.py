@@ -1,4 +1,4 @@
-"""How much KV cache a turn reserves for its completion, at first and after the stages have refused that."""
+"""The KV cache that a turn reserves for its completion, at first and after the stages have refused that."""
 
 from dataclasses import dataclass
 

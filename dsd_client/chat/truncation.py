@@ -18,7 +18,7 @@ from dsd_core.errors import PromptTooLong, UsageError
 COMPLETION_DIVISOR = 8
 """Truncation reserves at most the context length divided by this number for the completion."""
 MIN_COMPLETION_DIVISOR = 32
-"""The same where the input may fill the context, and reserving more would cost most of it."""
+"""The divisor for an input that may fill the context, where reserving more would cost most of it."""
 STEP_SHARE = 0.6
 """The distance between cuts, as a share of the turns that fill the context. Each cut prefills the rest again, so in the long
 run a token is prefilled 1 / STEP_SHARE times."""

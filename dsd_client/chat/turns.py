@@ -1,4 +1,4 @@
-"""Where a chat's messages can be cut, and about how long they are, without rendering them."""
+"""Finds where a chat's messages can be cut, and estimates their length, without rendering them."""
 
 import json
 from bisect import bisect_right
@@ -7,11 +7,11 @@ from itertools import accumulate, islice
 from typing import Any
 
 MESSAGE_TOKENS, MESSAGE_CHARACTERS = 5, 16
-"""About how many tokens a message's tags take, and the characters of text that take as many."""
+"""The approximate number of tokens of a message's tags, and the characters of text that take as many."""
 SUSPECT_CHARACTERS_PER_TOKEN = 8
 """Messages with more characters than this per token of context are unlikely to fit. Prose has about four."""
 MANY_MESSAGES = 512
-"""From this many on, a template that takes quadratic time makes a closer estimate than that worth a call to the tokenizer."""
+"""The count from which a template's quadratic time makes a closer estimate worth a call to the tokenizer."""
 SAMPLE_MESSAGES, SAMPLE_CHARACTERS = 64, 256
 SUSPECT_CONTEXTS = 1.4
 """The closer estimate aims at so many context lengths: a little more than those from which a prompt is refused early."""

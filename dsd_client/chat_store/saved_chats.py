@@ -45,7 +45,7 @@ class OpenChat:
         self._stored_system = chat.header.system
         """The system prompt as this terminal last read or wrote it, which tells a change here from one elsewhere."""
         self._stored_cut = chat.cut
-        """The same for the cut of the version that is shown."""
+        """The cut of the shown version, as this terminal last read or wrote it."""
         self._files: dict[str, bytes] = {}
         """The attachments that were added since the chat was opened."""
         self._unsaved: dict[str, Turn] = {}

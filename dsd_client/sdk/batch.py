@@ -15,7 +15,7 @@ Output = TypeVar("Output")
 READ_AHEAD = 4
 """The inputs that may be read but not yet yielded, per running request. So one slow request does not stall the others."""
 END: Any = object()
-"""What `next` and `anext` return at the end of an iterator."""
+"""The value that `next` and `anext` return at the end of an iterator."""
 
 
 async def map_in_order(

@@ -10,7 +10,8 @@ from functools import partial
 from typing import Any, TypeVar
 
 from dsd_client.sdk.batch import END
-from dsd_client.sdk.client import CLOSED, Client
+from dsd_client.sdk.client import Client
+from dsd_client.sdk.connection import CLOSED
 from dsd_client.sdk.event_loop_thread import CLEANUP_SECONDS, Errands, EventLoopThread, Job, close_stream
 from dsd_client.sdk.lazy_resource import CLOSED_DURING_CALL, LazyResource
 from dsd_client.swarm import forks
@@ -26,7 +27,7 @@ class BlockingCalls:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        client._swarm = LazyResource(self._pausable_swarm)
+        client._connection.swarm = LazyResource(self._pausable_swarm)
         self._runner: EventLoopThread | None = None
         self._is_closed = False
         self._closing_thread: threading.Thread | None = None
@@ -117,7 +118,7 @@ class BlockingCalls:
             raise UsageError(CLOSED)
         if self._runner is None:
             self._runner = EventLoopThread.acquire()
-            self._client._is_closed = False
+            self._client._connection.is_closed = False
         forks.require_own(self._runner.process)
         _require_other_thread(self._runner)
         return self._runner.loop
@@ -141,7 +142,7 @@ class BlockingCalls:
         def resume() -> None:
             loop.call_soon_threadsafe(swarm.resume)
 
-        swarm = self._client._create()
+        swarm = self._client._connection.create()
         try:
             async with swarm:
                 forks.opened(swarm, forks.Pause(pause, resume))

@@ -74,7 +74,7 @@ class ChatAnswer(Generic[Value_co, Result_co]):
     result: Result_co = cast(Any, None)  # noqa: RUF009
     """The tokens, finish reason and statistics of the finished completion."""
     warnings: tuple[str, ...] = ()
-    """What was not read of the messages' files, whether the reasoning was closed early, and why the answer is empty."""
+    """The warnings about unread parts of the messages' files, reasoning that was closed early, and an empty answer."""
     steps: tuple[Message, ...] = ()
     """The model's calls and their results that came before this answer, if `run_tools` was set."""
     dropped_messages: int = field(default=0, kw_only=True)

@@ -6,35 +6,31 @@ from collections.abc import (
     AsyncGenerator,
     AsyncIterable,
     AsyncIterator,
-    Awaitable,
     Callable,
     Coroutine,
     Iterable,
     Iterator,
     Sequence,
 )
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, overload
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dsd_client.chat.documents.extractor import Extractor
 from dsd_client.chat.messages import InvalidRequest
 from dsd_client.embeddings.results import RankedDocument
 from dsd_client.processing.message_types import Message, Messages
 from dsd_client.processing.results import Chunk, PromptScores, Result
 from dsd_client.processing.target_model import TargetModel
-from dsd_client.sdk.batch import END, map_in_order
+from dsd_client.sdk.batch import map_in_order
 from dsd_client.sdk.chat_answer import ChatAnswer, ChatChunk
 from dsd_client.sdk.chat_completion import stream_chat
 from dsd_client.sdk.concurrency_limit import ConcurrencyLimit, Slot
+from dsd_client.sdk.connection import Connection
 from dsd_client.sdk.error_wording import naming_arguments
 from dsd_client.sdk.lazy_resource import LazyResource
-from dsd_client.sdk.model_watch import ModelReplaced, ModelWatch
-from dsd_client.sdk.retries import Retries
 from dsd_client.sdk.streams import ChatStream, CompletionStream, Stream
 from dsd_client.sdk.tool_loop import BatchOptions, ChatOptions, ChatSettings, ToolLoop
 from dsd_client.swarm.arguments import (
@@ -52,10 +48,9 @@ from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.conversation_options import MAX_NEW_TOKENS, Parsed
 from dsd_client.swarm.deadline import Deadline
-from dsd_client.swarm.own_node import is_served_for, wake_own_node
 from dsd_client.swarm.peers.peer_view import PeerView
 from dsd_client.swarm.session.output_stream import AnswerStream
-from dsd_core.errors import DsdError, ErrorText, UsageError
+from dsd_core.errors import DsdError, UsageError
 from dsd_core.planning.needs import SwarmModel
 from dsd_core.speculation.drafting.contexts import Drafter
 from dsd_engine.drafters.local import DrafterSource
@@ -68,7 +63,6 @@ Input = TypeVar("Input")
 Prompt = str | Sequence[int]
 
 JOIN_VARIABLE = "DSD_JOIN"
-CLOSED = ErrorText("the client is closed", "make another", "call it inside its `with` block")
 
 
 class Client:
@@ -143,28 +137,15 @@ class Client:
                 keep_on_disk=keep_on_disk, image_max_tokens=image_max_tokens, trust=trust,
             ))  # fmt: skip
 
-        with naming_arguments():
-            create()  # It checks the arguments.
-        self._create = create
-        self._swarm: LazyResource[SwarmClient] = LazyResource(create)
+        self._connection = Connection(create, retries, keeps_model=model is not None)
         self._embedder = LazyResource(_open_embedder)
-        self._last_target: TargetModel | None = None
-        """It stays readable after `close`."""
-        self._connection_error: DsdError | None = None
-        """Why the latest attempt to connect has failed."""
-        self._keeps_model = model is not None
-        """Also set once the program may hold token ids, which would mean something else to another model."""
-        self._watch: tuple[SwarmClient, ModelWatch] | None = None
-        self._documents = Extractor()
-        self._retries = retries
-        self._is_closed = False
 
     async def __aenter__(self) -> Self:
-        self._is_closed = False
+        self._connection.is_closed = False
         try:
             await self.connect()
         except BaseException:
-            await self._swarm.close()
+            await self._connection.swarm.close()
             raise
         return self
 
@@ -173,7 +154,7 @@ class Client:
 
     async def connect(self) -> None:
         """Load the tokenizer and the drafter and contact the peers now, rather than at the first call."""
-        await Retries(self._retries, Deadline(None)).call(partial(self._connected, Deadline(None)))
+        await self._connection.connect()
 
     async def close(self) -> None:
         """Close the connections and unload the models. Later calls raise UsageError, until `async with` reopens the client."""
@@ -181,14 +162,11 @@ class Client:
 
     async def _close(self, *, at_once: bool) -> None:
         """Close the client. Unless `at_once`, its audits first get some seconds to finish."""
-        self._swarm.require_own_loop()
-        self._is_closed = True
-        if swarm := self._swarm.current:
-            self._last_target = swarm.target
+        self._connection.mark_closed()
         try:
             await self._embedder.close()
         finally:
-            await self._swarm.close(at_once=at_once)
+            await self._connection.swarm.close(at_once=at_once)
 
     # -- chats ---------------------------------------------------------------------------------------------------------
 
@@ -306,9 +284,10 @@ class Client:
 
         def complete(messages: list[Message], options: dict[str, Any]) -> AsyncGenerator[ChatChunk, None]:
             def attempt(swarm: SwarmClient) -> AsyncGenerator[ChatChunk, None]:
-                return stream_chat(swarm, messages, documents=self._documents, deadline=deadline, **options)
+                documents = self._connection.documents_of(swarm)
+                return stream_chat(swarm, messages, documents=documents, deadline=deadline, **options)
 
-            return self._request(attempt, deadline, is_streamed=is_streamed, slot=slot)
+            return self._connection.request(attempt, deadline, is_streamed=is_streamed, slot=slot)
 
         return ToolLoop(messages, settings, complete, deadline).chunks()
 
@@ -381,12 +360,12 @@ class Client:
     ) -> AsyncGenerator[Chunk | Result, None]:  # fmt: skip
         request = check_request(max_new_tokens, stop, options)
         prompt, deadline = raw_prompt(prompt), Deadline(request.timeout)
-        self._keeps_model |= not isinstance(prompt, str)
+        self._connection.keeps_model |= not isinstance(prompt, str)
 
         def attempt(swarm: SwarmClient) -> AsyncGenerator[Chunk | Result, None]:
             return swarm.complete(prompt, max_new_tokens, request.stop, options, deadline)
 
-        async with aclosing(self._request(attempt, deadline, is_streamed=is_streamed, slot=slot)) as items:
+        async with aclosing(self._connection.request(attempt, deadline, is_streamed=is_streamed, slot=slot)) as items:
             async for item in items:
                 yield item
 
@@ -404,8 +383,8 @@ class Client:
 
         Nothing is generated. Tokens before `start` may come from the prefix cache, and the prompt enters it.
         """
-        self._keeps_model |= not isinstance(prompt, str)
-        return await self._call(
+        self._connection.keeps_model |= not isinstance(prompt, str)
+        return await self._connection.call(
             lambda swarm: swarm.score(
                 prompt, logprobs=logprobs, start=start, caller=caller, on_prefill=on_prefill, on_wait=on_wait
             )
@@ -420,9 +399,8 @@ class Client:
 
         The session stays open, so each `ask` sends only the new tokens. An `ask` has no retries.
         """
-        self._keeps_model = True
-        await self.connect()
-        swarm = await self._connected(Deadline(None))
+        self._connection.keeps_model = True
+        swarm = await self._connection.connect()
         session = swarm.conversation(positions=positions, at_once=at_once, answer_at=answer_at, beginning=beginning, **options)
         with naming_arguments():
             async with session as answers:
@@ -471,8 +449,8 @@ class Client:
 
     @asynccontextmanager
     async def _embedding(self) -> AsyncIterator["Embedder"]:
-        self._require_not_closed()
-        self._swarm.require_own_loop()
+        self._connection.require_not_closed()
+        self._connection.swarm.require_own_loop()
         with naming_arguments():
             yield await self._embedder.get()
 
@@ -481,117 +459,39 @@ class Client:
     @property
     def target(self) -> TargetModel:
         """The model's tokenizer and configuration. Reading it before the client has connected raises UsageError."""
-        target = self._last_target if self._is_closed and self._last_target else self._open_swarm.target
-        self._keeps_model = True
-        return target
+        return self._connection.target
 
     async def peers(self) -> list[PeerView]:
         """Query every known peer of the model and return its status."""
-        return await self._call(SwarmClient.peers)
+        return await self._connection.call(SwarmClient.peers)
 
     async def context_length(self) -> int:
         """Return the most tokens that a prompt and its completion may have together. It changes as nodes come and go."""
-        return await self._call(SwarmClient.context_length)
+        return await self._connection.call(SwarmClient.context_length)
 
     async def default_max_tokens(self, prompt_tokens: int) -> int:
         """Return the token limit of a chat that sets none: the rest of the context length."""
-        return await self._call(lambda swarm: swarm.default_max_tokens(prompt_tokens))
+        return await self._connection.call(lambda swarm: swarm.default_max_tokens(prompt_tokens))
 
     async def takes_images(self) -> bool:
         """Return whether the model has a projector. Otherwise a note takes the place of each image."""
-        return await self._call(SwarmClient.takes_images)
+        return await self._connection.call(SwarmClient.takes_images)
 
     async def missing_drafter(self) -> str:
         """Return the draft model that `drafter="auto"` would download, or "" if one is loaded, cached, or of no use."""
-        return await self._call(SwarmClient.missing_drafter)
+        return await self._connection.call(SwarmClient.missing_drafter)
 
     async def successor(self) -> SwarmModel | None:
         """Return the model that has replaced this client's as the swarm's default, or None. `Client(model=...)` takes it."""
-        return await self._call(SwarmClient.successor)
+        return await self._connection.call(SwarmClient.successor)
 
     # -- what all calls share ------------------------------------------------------------------------------------------
 
-    def _require_not_closed(self) -> None:
-        if self._is_closed:
-            raise UsageError(CLOSED)
-
-    @property
-    def _open_swarm(self) -> SwarmClient:
-        swarm = self._swarm.current
-        if swarm is None:
-            raise UsageError("the client is not connected", "call `await client.connect()` first")
-        return swarm
-
     async def _abandon(self) -> None:
         """Close without finishing audits. At the exit, unloading a model fails for lack of threads, but its worker ends."""
-        self._is_closed = True
-        await asyncio.gather(self._embedder.close(at_once=True), self._swarm.close(at_once=True), return_exceptions=True)
-
-    async def _connected(self, deadline: Deadline) -> SwarmClient:
-        self._require_not_closed()
-        with naming_arguments():
-            try:
-                if self._swarm.current is None or self._swarm.current.is_public:
-                    await deadline.wait(partial(wake_own_node, self._can_do_without_own_node))
-                    self._require_not_closed()
-                return await deadline.wait(self._swarm.get)
-            except DsdError as error:
-                self._connection_error = error
-                raise
-
-    async def _can_do_without_own_node(self) -> bool:
-        """A node pauses on battery only in a public swarm, so it is of no use to a private one."""
-        return not self._create().is_public or await is_served_for(self._borrowed())
-
-    @asynccontextmanager
-    async def _borrowed(self) -> AsyncIterator[SwarmClient]:
-        self._require_not_closed()
-        yield await self._swarm.get()
-
-    async def _begin(self, start: Callable[[SwarmClient], Awaitable[Value]], deadline: Deadline) -> Value:
-        """Connect if that is needed, and return the result of `start`. If the swarm has replaced the model, connect anew."""
-        while True:
-            swarm = await self._connected(deadline)
-            if self._keeps_model:
-                return await start(swarm)
-            try:
-                return await self._watch_of(swarm).unless_replaced(partial(start, swarm))
-            except ModelReplaced:
-                if self._keeps_model:
-                    raise
-                if self._swarm.current is swarm:
-                    await self._swarm.close(at_once=True)
-
-    def _watch_of(self, swarm: SwarmClient) -> ModelWatch:
-        if self._watch is None or self._watch[0] is not swarm:
-            self._watch = swarm, ModelWatch(swarm.is_model_replaced)
-        return self._watch[1]
-
-    async def _call(self, call: Callable[[SwarmClient], Awaitable[Value]]) -> Value:
-        deadline = Deadline(None)
-        with naming_arguments():
-            return await Retries(self._retries, deadline).call(partial(self._begin, call, deadline))
-
-    def _request(
-        self, request: Callable[[SwarmClient], AsyncGenerator[Value, None]], deadline: Deadline, *, is_streamed: bool,
-        slot: Slot | None,
-    ) -> AsyncGenerator[Value, None]:  # fmt: skip
-        """Yield the items of a request, with retries."""
-
-        async def attempt() -> AsyncGenerator[Value, None]:
-            async def start(swarm: SwarmClient) -> tuple[ModelWatch, AsyncGenerator[Value, None], Value]:
-                items = await cleanup.enter_async_context(aclosing(request(swarm)))
-                return self._watch_of(swarm), items, await anext(items, END)
-
-            with naming_arguments():
-                async with AsyncExitStack() as cleanup:
-                    watch, items, item = await self._begin(start, deadline)
-                    with watch.explaining():
-                        while item is not END:
-                            yield item
-                            item = await anext(items, END)
-
-        return Retries(self._retries, deadline, slot).stream(attempt, is_streamed=is_streamed)
+        self._connection.is_closed = True
+        resources = self._embedder, self._connection.swarm
+        await asyncio.gather(*(each.close(at_once=True) for each in resources), return_exceptions=True)
 
     def _batch(
         self,
@@ -604,8 +504,8 @@ class Client:
                 return await request(value, slot)
             except DsdError as error:
                 is_wrong_option = isinstance(error, InvalidRequest) and error.param != "messages"
-                cannot_connect = error is self._connection_error and not error.is_temporary
-                if self._is_closed or is_wrong_option or cannot_connect:
+                cannot_connect = error is self._connection.error and not error.is_temporary
+                if self._connection.is_closed or is_wrong_option or cannot_connect:
                     raise  # No other input would fare better.
                 return error
 

@@ -213,7 +213,7 @@ class SyncClient:
     @property
     def target(self) -> TargetModel:
         """The model's tokenizer and configuration."""
-        if self._client._swarm.current is None and not self._client._is_closed:
+        if self._client._connection.swarm.current is None and not self._client._connection.is_closed:
             self.connect()
         return self._client.target
 

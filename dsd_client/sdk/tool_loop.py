@@ -27,7 +27,7 @@ ReasoningEffort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "
 MAX_TOOL_ROUNDS = 10
 """The bound of `run_tools=True`. Small models repeat a call without end."""
 LONG_PREFIX_CHARACTERS = 500
-"""From this length on, prefilling a batch's shared text only once is worth the wait for one answer."""
+"""The length from which prefilling a batch's shared text only once is worth the wait for one answer."""
 INTERRUPTED = "Error: the request ended before this call had a result."
 
 

@@ -54,7 +54,7 @@ class RequestOptions(SessionOptions, _Limits):
 
 
 class CompletionOptions(_OptionsBesidesSchema, _Limits):
-    """The same without `schema`, for the overloads that take their answer's type from that."""
+    """The options of one completion without `schema`, for the overloads that take their answer's type from that."""
 
 
 Kind = tuple[Any, str]

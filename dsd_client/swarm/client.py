@@ -491,7 +491,7 @@ class SwarmClient:
 
     @property
     def _opener(self) -> SessionOpener:
-        """The same, for a call on the event loop that opened the client. gRPC's connections work on no other."""
+        """The opener, for a call on the event loop that opened the client. gRPC's connections work on no other."""
         shared = self._shared
         if self._loop is not asyncio.get_running_loop():
             raise UsageError(OTHER_LOOP)

@@ -91,11 +91,11 @@ class Option:
 
 @dataclass(frozen=True, slots=True)
 class ChatKey:
-    """What ties cached prefixes to one saved chat (`dsd_client/chat_store/chat_keys.py`)."""
+    """The key that ties cached prefixes to one saved chat (`dsd_client/chat_store/chat_keys.py`)."""
 
     name: str
     secret: bytes = field(default=b"", repr=False)
-    """The nodes' disk keys are derived from it. Without one, they cache the chat only in memory."""
+    """The secret from which the nodes derive their disk keys. Without one, they cache the chat only in memory."""
 
 
 class PlainOptions(TypedDict, total=False):
@@ -140,7 +140,7 @@ class PlainOptions(TypedDict, total=False):
     caller: Annotated[str, Option("")]
     """The end user's name, if one client serves several. Draft caches and cached prefixes are isolated per caller."""
     chat_key: Annotated[ChatKey | None, Option(None)]
-    """For the page and the terminal: the saved chat that the request belongs to, whose deletion removes its prefixes."""
+    """The saved chat of the page or the terminal that the request belongs to, whose deletion removes its prefixes."""
     choice_index: Annotated[int, Option(0, (0, 2**32 - 1))]
     """The zero-based index that distinguishes several completions of the same prompt and seed."""
     grammar: Annotated[str | None, Option(None)]

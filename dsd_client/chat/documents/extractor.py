@@ -49,7 +49,7 @@ class Extractor:
         self._cached_characters = 0
 
     async def extract_inline(self, file: InlineFile, caller: str = "") -> Document:
-        """Like `extract`, for a file in a message."""
+        """Return the text of a file in a message, as `extract` does."""
         with _naming(file.name):
             content = await asyncio.to_thread(file.decode)
         return await self.extract(file.name, content, file.media_type, caller)
@@ -82,13 +82,13 @@ class Extractor:
         try:
             async with self._turns:
                 if key not in self._cache:  # Another request may have brought the same file meanwhile.
-                    self._remember(key, await read_pdf(content))
+                    self._cache_outcome(key, await read_pdf(content))
         except InvalidDocument as error:
-            self._remember(key, ErrorText.of(error))
+            self._cache_outcome(key, ErrorText.of(error))
         finally:
             self._queued -= 1
 
-    def _remember(self, key: tuple[str, bytes], outcome: Outcome) -> None:
+    def _cache_outcome(self, key: tuple[str, bytes], outcome: Outcome) -> None:
         if key in self._cache:
             return
         self._cache[key] = outcome

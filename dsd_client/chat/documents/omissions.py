@@ -1,4 +1,4 @@
-"""What a PDF holds beyond the text that was read, in words for the model and for the user."""
+"""The contents of a PDF that were not read, in words for the model and for the user."""
 
 from collections.abc import Mapping, Sequence
 from enum import Enum

@@ -178,7 +178,8 @@ class _Rules(TaggedRules):
 
     def _text_unlike_a_call(self, form: CallFormat) -> str:
         """Return the terminal of content where calls have no tag. It may be a JSON object with another first key."""
-        starts = " | ".join(map(quoted, ['{"name"', '{"type"', *form.variants.first, *[form.opens] * form.is_message]))
+        opening = [form.opens] if form.is_message else []
+        starts = " | ".join(map(quoted, ['{"name"', '{"type"', *form.variants.first, *opening]))
         return self.terminal(rf'/([^{{\n]|\{{"){ANYTHING}/ & ~(({starts}) /{ANYTHING}/)')
 
     def _syntax(self, form: CallFormat) -> JsonSyntax:

@@ -37,7 +37,7 @@ FILE_STEM = "dsd-report"
 
 
 class Countdown:
-    """What is being measured, and the time until the whole run's `deadline`, which is read anew for each redraw."""
+    """Shows the current measurement, and the time until the whole run's `deadline`, which is read anew for each redraw."""
 
     def __init__(self, deadline: float) -> None:
         self._deadline = deadline

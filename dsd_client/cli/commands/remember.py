@@ -44,8 +44,8 @@ async def remember(config: ClientConfig, out: Path, minutes: float) -> None:
     """Generate text on the swarm for `minutes`, then write the draft cache to `out`. It is also written on Ctrl-C."""
     if not out.parent.is_dir():
         raise UsageError(f"there is no directory {out.parent}", "name a file in one that exists with --out")
-    memory = DraftCache(Successors(most=MAX_FILE_CONTEXTS))
-    source, until = DraftCacheSource(DraftCaches(lambda: memory)), time.monotonic() + 60 * minutes
+    cache = DraftCache(Successors(most=MAX_FILE_CONTEXTS))
+    source, until = DraftCacheSource(DraftCaches(lambda: cache)), time.monotonic() + 60 * minutes
     async with SwarmClient(replace(config, drafter=source)) as client:
         target = client.target
         console = Console(stderr=True)
@@ -55,8 +55,8 @@ async def remember(config: ClientConfig, out: Path, minutes: float) -> None:
                 *(_self_chat(client, openings(target), until, seed) for seed in range(CONCURRENT_CHATS))
             )
         finally:
-            _write(out, memory, target)
-    console.print(f"{sum(counts)} tokens yielded {len(memory.successors)} contexts; use them with --drafter recall:{out}")
+            _write(out, cache, target)
+    console.print(f"{sum(counts)} tokens yielded {len(cache.successors)} contexts; use them with --drafter recall:{out}")
 
 
 async def _self_chat(client: SwarmClient, openings: Sequence[Opening], until: float, seed: int) -> int:
@@ -96,11 +96,11 @@ def openings(target: TargetModel) -> Sequence[Opening]:
     return [Opening(before, after)]
 
 
-def _write(out: Path, memory: DraftCache, target: TargetModel) -> None:
+def _write(out: Path, cache: DraftCache, target: TargetModel) -> None:
     origin = CacheFileHeader(
         vocabulary_hash(target.tokenizer), target.shape.vocab_size, f"questions that {target.name} asked itself"
     )
     try:
-        out.write_bytes(to_bytes(memory.successors, origin))
+        out.write_bytes(to_bytes(cache.successors, origin))
     except OSError as error:
         raise UsageError(f"{out} cannot be written ({error.strerror})", "name another file with --out") from None

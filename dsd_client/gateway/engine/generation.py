@@ -67,9 +67,9 @@ class GenerationRequest:
     """The numbers of `messages`, `images`, `files` and `tokens` that were cut from the input, and of messages that lost their
     `reasoning`, where there were any."""
     warnings: Sequence[str] = ()
-    """What was not read of the request's files."""
+    """The warnings about unread parts of the request's files."""
     sender: Hashable = None
-    """Who sent it. Senders take turns in the gateway's queue."""
+    """The request's sender. Senders take turns in the gateway's queue."""
 
     @property
     def model(self) -> ServedModel:
@@ -117,7 +117,7 @@ class CompletionGroup:
         self._reported_at: float | None = None
         self._is_encoding = self._has_explained_encoding = False
         self._slow_encoding = ""
-        """Why the CPU has encoded the request's images, if it has."""
+        """The reason why the CPU has encoded the request's images, if it has."""
         self._positions: dict[int, int] = {}
         """The position of each completion that waits in a queue."""
         self._turns: dict[int, Turn] = {}

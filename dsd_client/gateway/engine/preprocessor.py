@@ -11,7 +11,7 @@ from functools import partial
 
 from dsd_client.chat.messages import InvalidRequest
 from dsd_client.chat.reasoning_setting import with_default
-from dsd_client.chat.request import ChatRequest, PreparedPrompt, ToolChoice, Truncation, prepare_chat
+from dsd_client.chat.request import ChatRequest, PreparedPrompt, ToolChoice, prepare_chat
 from dsd_client.chat.truncation import truncated_length
 from dsd_client.gateway.config import GatewayConfig
 from dsd_client.gateway.engine.fim import fim_prompt
@@ -125,9 +125,8 @@ class Preprocessor:
         tokenizer, asked = self._client.target.tokenizer, chat.template_variables
         variables = await asyncio.to_thread(lambda: with_default(tokenizer, asked, self._config.reasoning()))
         limit = request.max_tokens if request.max_tokens is not None and request.max_tokens >= 0 else None
-        truncation: Truncation = "auto" if chat.truncate else "reasoning" if chat.drops_reasoning else "disabled"
         asked_chat = ChatRequest(
-            chat.messages, chat.tools, request.schema, variables, chat.ending, truncation, request.fills_context,
+            chat.messages, chat.tools, request.schema, variables, chat.ending, chat.truncation, request.fills_context,
             request.ignore_eos,
         )  # fmt: skip
         return await prepare_chat(

@@ -84,7 +84,7 @@ class GenerationFields(ModelRequest):
     def _chat(self, messages: Sequence[Message], tools: ToolChoice, ending: Ending = Ending.NEW_TURN) -> Chat:
         effort = self.think if isinstance(self.think, str) else None
         variables = reasoning_variables(None if self.think is None else bool(self.think), effort)
-        return Chat(messages, tools, variables, ending, truncate=self.truncate is not False)
+        return Chat(messages, tools, variables, ending, "disabled" if self.truncate is False else "auto")
 
     def _inference(self, prompt: Chat | RawPrompts | Infill, default_limit: int, names: Mapping[str, str]) -> InferenceRequest:
         options = self.options or Options.model_validate({})

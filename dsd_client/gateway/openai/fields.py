@@ -321,6 +321,5 @@ class TemplateFields(Body):
             tools,
             self.template_variables,
             self.ending,
-            truncate=self.truncation == "auto",
-            drops_reasoning=self.truncation == "reasoning",
+            truncation=self.truncation or "disabled",
         )

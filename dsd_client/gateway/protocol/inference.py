@@ -6,7 +6,7 @@ from typing import Any
 
 from dsd_client.chat.messages import Message
 from dsd_client.chat.rendering import Ending
-from dsd_client.chat.request import ToolChoice
+from dsd_client.chat.request import ToolChoice, Truncation
 from dsd_client.swarm.conversation_options import ConversationOptions
 from dsd_engine.grammar.schema import Schema
 
@@ -26,10 +26,7 @@ class Chat:
     tools: ToolChoice = field(default_factory=ToolChoice)
     template_variables: Mapping[str, Any] = field(default_factory=dict)
     ending: Ending = Ending.NEW_TURN
-    truncate: bool = False
-    """Whether to drop old reasoning, and then the oldest turns, if the prompt leaves too little of the context."""
-    drops_reasoning: bool = False
-    """Whether to drop old reasoning even without `truncate`."""
+    truncation: Truncation = "disabled"
 
 
 @dataclass(frozen=True, slots=True)

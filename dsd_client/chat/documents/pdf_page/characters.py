@@ -58,7 +58,7 @@ _loose_box = _unchecked(pdfium_c.FPDFText_GetLooseCharBox, ctypes.c_int)
 
 
 class _Setting(NamedTuple):
-    """What the characters of one text object share."""
+    """The attributes that the characters of one text object share."""
 
     baseline: float
     size: float

@@ -40,7 +40,7 @@ class Box(NamedTuple):
 
 
 class Gap(Enum):
-    """What parts a span from the one on its left."""
+    """The kind of gap between a span and the one on its left."""
 
     NONE = auto()
     SPACE = auto()
@@ -87,7 +87,7 @@ class Span:
 @dataclass(slots=True)
 class Line:
     spans: list[Span]
-    """At least one, from left to right."""
+    """The line's spans, from left to right. There is at least one."""
     baseline: float
     size: float
 

@@ -72,9 +72,9 @@ def read_page(pdf: pdfium.PdfDocument, index: int, max_characters: int) -> Page:
         glyphs = text_boxes(page, characters.quarters) if has_brackets(lines) else []
     annotations = annotations.turned(characters.quarters)
     omissions = _unread_graphics(lines, graphics, annotations, bounds.turned(characters.quarters))
-    omissions += [Omission.FONT] * characters.has_unknown + [Omission.FILES] * annotations.has_files
     folded = fold_formulas(lines, graphics, glyphs)
-    omissions += [Omission.FORMULA] * folded.has_unclear
+    found = {Omission.FONT: characters.has_unknown, Omission.FILES: annotations.has_files, Omission.FORMULA: folded.has_unclear}
+    omissions += [omission for omission, applies in found.items() if applies]
     text = UNKNOWN_RUN.sub(UNKNOWN, _text(folded, graphics, annotations))
     is_stamp = Omission.SCAN in omissions and len(" ".join(text.split())) <= MAX_STAMP_CHARACTERS
     is_filled_in = bool(annotations.entries or annotations.comments)
@@ -104,7 +104,8 @@ def _unread_graphics(lines: list[Line], graphics: Graphics, annotations: Annotat
     has_drawing = segments >= MIN_DRAWING_SEGMENTS or len(graphics.paths) >= MAX_PATHS or annotations.has_drawings
     is_only_drawn = not lines and bool(unread or graphics.shapes)
     has_ticks = _has_printed_ticks(lines, graphics.paths, unread, annotations)
-    return [Omission.PICTURE] * (has_picture or has_drawing or is_only_drawn) + [Omission.TICKS] * has_ticks
+    found = {Omission.PICTURE: has_picture or has_drawing or is_only_drawn, Omission.TICKS: has_ticks}
+    return [omission for omission, applies in found.items() if applies]
 
 
 def _has_printed_ticks(lines: list[Line], paths: list[Box], pictures: list[Box], annotations: Annotations) -> bool:

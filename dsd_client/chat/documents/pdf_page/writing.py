@@ -131,7 +131,7 @@ def _columns(points: float, unit: float) -> int:
 
 def _write_row(row: list[_Cell], margin: float, unit: float) -> str:
     indent = _columns(row[0].start - margin, unit)
-    text = " " * indent * (indent >= MIN_INDENT_COLUMNS) + row[0].text
+    text = " " * indent + row[0].text if indent >= MIN_INDENT_COLUMNS else row[0].text
     for cell in row[1:]:
         text = (text + " " * CELL_SEPARATION).ljust(_columns(cell.start - margin, unit)) + cell.text
     return text

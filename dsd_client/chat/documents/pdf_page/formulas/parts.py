@@ -35,7 +35,7 @@ class Part:
 
     span: Span
     box: Box
-    """Its ink, without descenders."""
+    """The part's ink, without descenders."""
     line: int
     """The index of the line that it belongs to."""
     is_formula: bool = False
@@ -115,7 +115,8 @@ def row_text(parts: Sequence[Part]) -> str:
     symbols = [span for span in spans if any(map(str.isalnum, span.text))]
     overlapping = (pair for pair in pairwise(symbols) if pair[0].right - pair[1].left > EDGE_EMS * full_size)
     is_jumbled = any(span.size > full_size for pair in overlapping for span in pair)
-    return write_spans(spans) + f" {UNCLEAR}" * is_jumbled
+    text = write_spans(spans)
+    return f"{text} {UNCLEAR}" if is_jumbled else text
 
 
 def setting_beside(neighbours: Iterable[Span], axis: float, own_size: float) -> tuple[float, float]:

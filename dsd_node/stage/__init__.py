@@ -2,7 +2,7 @@
 
 Start at `session.py`, which receives, schedules and forwards one session's frames, and then read `scheduler.py`, which batches
 all sessions' frames into passes. `groups.py` and `batch_window.py` form micro-batches. `chunked_prefill.py` adds prompts from
-each `inbox.py`, the shortest first (`prefill_queue.py`), in the chunks of `chunk_sizes.py`.
+each `inbox.py`, the shortest prompt first (`prefill_queue.py`), in the chunks of `chunk_sizes.py`.
 
 `kv_allocator.py` allocates the KV cache, and `prefix_cache.py` and `disk/` keep it until `prefix_evictor.py` needs the memory.
 `swaps.py` and `idle_prefixes.py` swap to host memory, and `replay.py` rebuilds recurrent states. `outbox.py` and

@@ -7,5 +7,5 @@ The seed fixes the target's choices, so the text is that of any other schedule. 
 fails over. A grant is credit-based flow control: a client that stalls renews nothing, and the node then pauses.
 
 Start at `node_decoder.py`, the node's side, which runs an ordinary `Session` against its own stage. The client's side is
-`granted_run.py` and `streamed_runs.py`. `schedules/ahead_choice.py` decides by predicted time when to decode ahead.
+`granted_run.py` and `streamed_runs.py`. `../schedules/ahead_choice.py` decides by predicted time when to decode ahead.
 """

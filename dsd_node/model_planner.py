@@ -1,6 +1,7 @@
 """A node's choice of a model and its layers at a start, and its new plans for a switch or for other settings."""
 
 import asyncio
+import logging
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -8,15 +9,18 @@ from dsd_core.errors import DsdError, InvalidSpan, NoPeers
 from dsd_core.membership.orders import OrderedModel
 from dsd_core.membership.record import PeerRecord, Role
 from dsd_core.model_settings import split_name
+from dsd_core.planning.memory.expert_cache import NEEDS_CUDA
 from dsd_core.planning.needs import SwarmModel
 from dsd_core.wire.hidden import DType
+from dsd_engine.chat.template import NO_TEMPLATE
 from dsd_engine.llama_cpp.trials.dry_run import require_loadable
 from dsd_engine.loader.capabilities import compute_dtype, gguf_architecture
+from dsd_engine.loader.model_files import lacks_template
+from dsd_engine.model.expert_cache import WITHOUT_CACHE
 from dsd_engine.model.interface import Model
 from dsd_engine.weights.hub.names import announced_name
 from dsd_node.draft_head import planned_for_head
 from dsd_node.llama_setup.build_status import warn_about_gpu
-from dsd_node.model_warnings import warn_about_model
 from dsd_node.node_config import NodeConfig, parse_layers
 from dsd_node.node_status import NodeStatus
 from dsd_node.outdated_options import require_current_options
@@ -26,6 +30,8 @@ from dsd_node.placement.second_model import with_second_model
 from dsd_node.placement.serving_plan import PeerSource, ServingPlan, plan_serving
 from dsd_node.presence import Presence
 from dsd_node.serving_history import read_pin, write_pin
+
+log = logging.getLogger(__name__)
 
 
 class ModelPlanner:
@@ -132,3 +138,15 @@ def _plan(
         plan = planned_for_head(plan, config.draft_head)
     is_deterministic = config.deterministic and config.role is Role.TARGET
     return replace(plan, runtime=plan.runtime.deterministic()) if is_deterministic else plan
+
+
+def warn_about_model(model: Model, config: NodeConfig) -> None:
+    """Warn of a missing chat template, and of options that the model cannot follow. It reads only files that are here."""
+    if lacks_template(model):
+        log.warning(NO_TEMPLATE, model.name)
+    if config.sizing.options.expert_cache_bytes and gguf_architecture(model) is None:
+        log.warning(WITHOUT_CACHE, NEEDS_CUDA)
+    wanted, limit = config.sizing.context_length, model.shape.max_positions
+    if wanted and wanted > limit:
+        cause = f"--context-length {wanted} exceeds the {limit} tokens of {model.name}, which remain the limit"
+        log.warning("%s; --yarn FACTOR lengthens the context of most models", cause)

@@ -120,3 +120,7 @@ def whole_lists(context: click.Context, option: click.Parameter, values: tuple[s
         for value in values:
             require_whole_list(option.opts[0].removeprefix("--"), value)
     return values
+
+
+class PerCallOption(click.Option):
+    """An option that neither config.toml nor the environment may set, for example because it changes who is admitted."""

@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from dsd_core.cli.option_types import STRIPPED_STRING
+from dsd_core.cli.option_types import STRIPPED_STRING, PerCallOption
 from dsd_core.errors import DsdError, UsageError, flags_in, without_codes
 from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, read_text
 
@@ -132,7 +132,7 @@ def configured(program: Program, key: str) -> tuple[str, str] | None:
 def settable(command: click.Command) -> dict[str, click.Option]:
     """Return the options of `command` that config.toml and the environment may set, by key."""
     options = {key_of(option): option for option in command.params if isinstance(option, click.Option)}
-    return {key: option for key, option in options.items() if key not in _PER_CALL and not hasattr(option, "is_per_call")}
+    return {key: option for key, option in options.items() if key not in _PER_CALL and not isinstance(option, PerCallOption)}
 
 
 def key_of(option: click.Option) -> str:

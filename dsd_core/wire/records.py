@@ -31,11 +31,16 @@ from dsd_core.membership.record import (
 from dsd_core.membership.releases import clean_release
 from dsd_core.wire.hidden import DType, dtype_from_wire, dtype_to_wire
 from dsd_core.wire.links import adapters_from_bytes, adapters_to_bytes
-from dsd_core.wire.nat_report import nat_report_from_bytes, nat_report_to_bytes
 from dsd_core.wire.orders import MAX_REACH_LAYERS, one_line, settings_from_wire, switch_from_bytes, switch_to_bytes
 from dsd_core.wire.profiles import profile_from_bytes, profile_to_bytes
-from dsd_core.wire.resources import resources_from_bytes, resources_to_bytes
-from dsd_core.wire.traffic import traffic_from_bytes, traffic_to_bytes
+from dsd_core.wire.record_fields import (
+    nat_report_from_bytes,
+    nat_report_to_bytes,
+    resources_from_bytes,
+    resources_to_bytes,
+    traffic_from_bytes,
+    traffic_to_bytes,
+)
 from dsd_core.wire.v1 import peer_pb2, stage_pb2
 
 # Limits on a peer record, which every node stores and relays. The per-field limits keep it below MAX_RECORD_BYTES.

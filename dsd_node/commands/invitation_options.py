@@ -6,16 +6,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dsd_core.cli.option_types import PerCallOption
 from dsd_core.errors import UsageError
 
 if TYPE_CHECKING:
     from dsd_node.commands.invitations import Invitations
-
-
-class _PerCall(click.Option):
-    """A flag that neither config.toml nor the environment may set, since it changes who is admitted."""
-
-    is_per_call = True
 
 
 def invitation_commands(
@@ -33,8 +28,12 @@ def invitation_commands(
 
     @click.command()
     @click.argument("name")
-    @click.option("--serve", cls=_PerCall, is_flag=True, help="Also let NAME run nodes, which can read everyone's prompts.")
-    @click.option("--relay", cls=_PerCall, metavar="HOST[:PORT]", help="Invite the server at this address to run `dsd relay`.")
+    @click.option(
+        "--serve", cls=PerCallOption, is_flag=True, help="Also let NAME run nodes, which can read everyone's prompts."
+    )
+    @click.option(
+        "--relay", cls=PerCallOption, metavar="HOST[:PORT]", help="Invite the server at this address to run `dsd relay`."
+    )
     @json_option
     @data_dir_option
     def invite(name: str, serve: bool, relay: str | None, as_json: bool, data_dir: Path | None) -> None:
@@ -57,8 +56,10 @@ def invitation_commands(
 
     @click.command()
     @click.argument("names", metavar="[NAME]...", nargs=-1)
-    @click.option("--shared", cls=_PerCall, is_flag=True, help="Retire the shared join code and its tokens, for good.")
-    @click.option("--owner-key", cls=_PerCall, is_flag=True, help="Replace the owner's key, which opens the page's controls.")
+    @click.option("--shared", cls=PerCallOption, is_flag=True, help="Retire the shared join code and its tokens, for good.")
+    @click.option(
+        "--owner-key", cls=PerCallOption, is_flag=True, help="Replace the owner's key, which opens the page's controls."
+    )
     @data_dir_option
     def revoke(names: tuple[str, ...], shared: bool, owner_key: bool, data_dir: Path | None) -> None:
         """Exclude all machines of NAME from the swarm, within a minute.

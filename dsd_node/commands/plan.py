@@ -15,11 +15,10 @@ from dsd_engine.loader.model_checks import ModelChecks, check_model
 from dsd_engine.model.interface import Model
 from dsd_node.commands.plan_options import PlanningHome
 from dsd_node.draft_head import AUTO, OFF
-from dsd_node.forecast.expert_cache import expected_cache
 from dsd_node.forecast.faster_context import plan_with_faster_setting, with_faster_setting
 from dsd_node.forecast.machines import SwarmMachine, at_distance, parse_machines, this_machine
 from dsd_node.forecast.outline import Outline
-from dsd_node.forecast.swarm_plan import SwarmPlan, outline_for
+from dsd_node.forecast.swarm_plan import SwarmPlan, expected_cache, outline_for
 from dsd_node.forecast.wording import LABEL_WIDTH, plan_lines, projector_place
 from dsd_node.placement.serving_plan import ServingPlan, plan_serving
 from dsd_node.sizing import Sizing

@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dsd_core.cli.option_types import PerCallOption
+
 if TYPE_CHECKING:
     from dsd_node.forecast.machines import SwarmMachine
 
@@ -13,19 +15,13 @@ MAX_ROUND_TRIP_MS = 2000
 """Twice that of a geostationary satellite link."""
 
 
-class _PerCall(click.Option):
-    """An option that neither config.toml nor the environment may set."""
-
-    is_per_call = True
-
-
-MACHINES = _PerCall(
+MACHINES = PerCallOption(
     ["--machines"],
     metavar="GB+GB",
     help="Plan for PCs with GPUs of these sizes, such as 16+12. 24/64 is a PC with 64 GB of RAM, mac32 a Mac of 32 GB, and "
     "halo128 a Strix Halo. [default: the running swarm of dsd up, or else this machine]",
 )
-ROUND_TRIP = _PerCall(
+ROUND_TRIP = PerCallOption(
     ["--round-trip"],
     type=click.IntRange(1, MAX_ROUND_TRIP_MS),
     metavar="MS",

@@ -9,6 +9,8 @@ from dsd_core.activations.choice import HOME_BANDWIDTH, LAN_ROUND_TRIP, link_row
 from dsd_core.membership.record import is_same_model
 from dsd_core.membership.resources import Resources
 from dsd_core.planning.drafter_choice import DraftModel, Round, choose_draft_model
+from dsd_core.planning.memory.expert_cache import NEEDS_1_0, ExpertCachePlan, plan_expert_cache
+from dsd_core.planning.memory.layout import MemoryLayout
 from dsd_core.planning.memory.stage_plan import StagePlan
 from dsd_core.planning.partition.forecast import LAN_ROUND_TRIP_SECONDS, Machine, forecast, nominal_speed
 from dsd_core.planning.partition.members import SpanHolder, Speed
@@ -19,7 +21,6 @@ from dsd_engine.loader.capabilities import with_head_of
 from dsd_engine.loader.stated_machine import has_llama_cpp_1_0, head_kind_of
 from dsd_engine.model.interface import Model
 from dsd_node.draft_head import AUTO
-from dsd_node.forecast.expert_cache import expected_cache
 from dsd_node.forecast.machines import SwarmMachine
 from dsd_node.forecast.outline import Outline, has_drafter
 from dsd_node.forecast.resources import hardware_of
@@ -340,3 +341,11 @@ def _assumptions(machine: SwarmMachine) -> str:
         speeds.append(f"CPU {hardware.host_bytes_per_second / 1e9:.0f} GB/s")
     assumed = ", ".join(filter(None, [*speeds, machine.assumed_memory]))
     return f"{machine.name}: {assumed}" if assumed else ""
+
+
+def expected_cache(serving: ServingPlan, static: MemoryLayout, *, is_own: bool) -> ExpertCachePlan:
+    """Plan the cache of `--expert-cache`. Only of a machine that `is_own` is the release of llama.cpp known."""
+    planned = plan_expert_cache(serving.planner, static, serving.sizing.options.expert_cache_bytes)
+    if planned.layout.expert_cache_bytes and is_own and not has_llama_cpp_1_0(serving.runtime):
+        return ExpertCachePlan(static, NEEDS_1_0)
+    return planned

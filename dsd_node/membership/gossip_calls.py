@@ -13,9 +13,10 @@ from dsd_core.membership.events import (
 from dsd_core.membership.ids import Handle, PeerId, handle_of, public_bytes_of
 from dsd_core.membership.membership import Membership
 from dsd_core.membership.record import PeerRecord
+from dsd_core.membership.table import MAX_MEMBERS
 from dsd_core.network.access.control import AWAITS_MEMBERS
 from dsd_core.network.access.exchange import exchange_revocations
-from dsd_core.network.links.paths import paths_of
+from dsd_core.network.links.paths import Paths, RelayAddress, paths_of
 from dsd_core.network.rpc.shared_channels import SharedChannel, SharedChannels
 from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
@@ -24,7 +25,6 @@ from dsd_core.planning.routes.round_trips import RoundTrips
 from dsd_core.wire.gossip import request_to_wire, response_from_wire
 from dsd_core.wire.v1 import peer_pb2
 from dsd_node.membership.own_links import OwnLinks
-from dsd_node.membership.reached_addresses import ReachedAddresses
 
 log = logging.getLogger(__name__)
 
@@ -34,6 +34,29 @@ MIN_CALL_SECONDS = 2.0
 """The least timeout. A calm node first has to connect, and shorter rounds do not shorten a handshake."""
 QUIET_REFUSALS = 3
 """The refusals of a restored founder that are not logged. It admits a member as soon as that has sent its revocations."""
+
+
+class ReachedAddresses:
+    """Keeps each peer's last working address until the peer moves. Its record may lack the only one that works from here."""
+
+    def __init__(self) -> None:
+        self._reached: dict[PeerId, tuple[Address, Paths]] = {}
+        """The address that worked, and those that the peer advertised at the time."""
+
+    def add(self, peer: PeerId, address: Address, advertised: Paths) -> None:
+        """Record a successful call. A relay's address belongs to the relay, and a loopback one is useless to other peers."""
+        if isinstance(address, RelayAddress) or address.is_loopback:
+            return
+        self._reached.pop(peer, None)
+        self._reached[peer] = address, advertised
+        if len(self._reached) > MAX_MEMBERS:
+            del self._reached[next(iter(self._reached))]
+
+    def of(self, peer: PeerId, advertised: Paths) -> Paths:
+        """Return the `advertised` addresses of a peer, followed by the one that has reached it."""
+        address, before = self._reached.get(peer, (None, ()))
+        has_moved = bool(before and advertised) and set(before).isdisjoint(advertised)
+        return advertised if address is None or address in advertised or has_moved else (*advertised, address)
 
 
 class GossipCalls:

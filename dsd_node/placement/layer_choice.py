@@ -1,7 +1,6 @@
 """Automatic layer placement: the span that a node claims when it joins, and what its record says about placement."""
 
 import asyncio
-import logging
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -18,8 +17,6 @@ from dsd_core.wire.records import with_listed_figures
 from dsd_node.membership.gossip import Gossiper
 from dsd_node.membership.own_record import OwnRecord
 from dsd_node.placement.serving_plan import ServingPlan
-
-log = logging.getLogger(__name__)
 
 MAX_CLAIMS = 8
 """The maximum number of attempts to claim a span without a conflict. After that a joining node loads its last choice, even if

@@ -34,9 +34,8 @@ from dsd_node.limits.admission import AdmissionPhase
 from dsd_node.limits.quotas import MAX_SESSIONS, Quotas
 from dsd_node.metrics import Metrics
 from dsd_node.rpc.description import describe_formats, describe_span
-from dsd_node.rpc.early_streams import EarlyStreams
 from dsd_node.rpc.open_request import MAX_IDLE_SECONDS, next_stage_of, session_options
-from dsd_node.rpc.promised_sessions import Opening, PromisedSessions
+from dsd_node.rpc.promised_sessions import EarlyStreams, Opening, PromisedSessions
 from dsd_node.rpc.session_opener import SessionOpener
 from dsd_node.stage.bandwidth import BandwidthMeter
 from dsd_node.stage.disk.cache import DISK_KEY_BYTES, DiskPrefixCache

@@ -1,7 +1,7 @@
 """A pipeline stage: continuous batching, chunked prefill, KV cache allocation and prefix caching.
 
 Start at `session.py`, which receives, schedules and forwards one session's frames, and then read `scheduler.py`, which batches
-all sessions' frames into passes. `groups.py` and `batch_window.py` form micro-batches. `chunked_prefill.py` adds prompts from
+all sessions' frames into passes. `groups.py` forms micro-batches. `chunked_prefill.py` adds prompts from
 each `inbox.py`, the shortest prompt first (`prefill_queue.py`), in the chunks of `chunk_sizes.py`.
 
 `kv_allocator.py` allocates the KV cache, and `prefix_cache.py` and `disk/` keep it until `prefix_evictor.py` needs the memory.

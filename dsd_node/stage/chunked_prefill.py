@@ -3,6 +3,7 @@
 import asyncio
 import math
 from dataclasses import dataclass, replace
+from weakref import WeakKeyDictionary
 
 from dsd_core.speculation.stage_tree import StageTree
 from dsd_engine.model.interface import Span, max_pass_rows
@@ -18,11 +19,33 @@ from dsd_node.stage.chunk_sizes import (
     turn_rows,
     turn_seconds,
 )
-from dsd_node.stage.decoding_sessions import DecodingSessions
 from dsd_node.stage.inbox import MAX_QUEUED_BYTES, SharedBytes
 from dsd_node.stage.pass_costs import PassCosts
 from dsd_node.stage.prefill_costs import PrefillCosts
 from dsd_node.stage.prefill_queue import PrefillBacklog, PrefillQueue
+
+DECODING_SECONDS = 2.0
+"""A session counts as decoding for this many seconds after it opened or last asked for a token."""
+
+
+class DecodingSessions:
+    """The sessions, by their trees, that have asked for a token lately, and must not wait behind long prefill passes."""
+
+    def __init__(self) -> None:
+        self.allocating = 0
+        """The sessions that wait for their KV cache. They count as decoding, so that no long pass starts as they open."""
+        self._asked_at: WeakKeyDictionary[StageTree, float] = WeakKeyDictionary()
+
+    def add(self, tree: StageTree, now: float) -> None:
+        self._asked_at[tree] = now
+
+    def discard(self, tree: StageTree) -> None:
+        self._asked_at.pop(tree, None)
+
+    def any_at(self, time: float, besides: StageTree | None = None) -> bool:
+        """Return whether a session that is still open was decoding at `time` or later."""
+        since = time - DECODING_SECONDS
+        return self.allocating > 0 or any(tree is not besides and at >= since for tree, at in self._asked_at.items())
 
 
 @dataclass(slots=True)

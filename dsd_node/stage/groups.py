@@ -22,9 +22,11 @@ from collections import deque
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from statistics import fmean, median_high
+from weakref import ReferenceType, WeakSet, ref
 
 from dsd_core.speculation.frames import MAX_GROUPS, Frame, Sharing
-from dsd_node.stage.decoding_sessions import DECODING_SECONDS
+from dsd_core.speculation.stage_tree import StageTree
+from dsd_node.stage.chunked_prefill import DECODING_SECONDS
 
 ABSENT_PASSES = 8
 """A session that is away still counts as decoding for so many passes, if they outlast DECODING_SECONDS."""
@@ -135,3 +137,40 @@ class Groups:
         ahead = {id(member) for members in list(self._passes)[: groups - 1] for member in members}
         deadline = self._deadline(waiting, pass_seconds)
         return [member for member in away if id(member) not in ahead and member.left_at + member.absence < deadline]
+
+
+class BatchWindow:
+    """A short wait for sessions outside any group, whose next frame is likely to come in time to join the batch."""
+
+    def __init__(self) -> None:
+        self._responded_at: dict[ReferenceType[StageTree], float] = {}
+        """The time of the last result, for each session whose batch window is still open, oldest first."""
+        self._returns_quickly: WeakSet[StageTree] = WeakSet()
+
+    def __bool__(self) -> bool:
+        """Return whether any session's window may still be open."""
+        return bool(self._responded_at)
+
+    def on_result(self, session: StageTree, now: float) -> None:
+        self._responded_at.pop(ref(session), None)
+        self._responded_at[ref(session)] = now
+
+    def on_frame(self, session: StageTree) -> None:
+        """Record whether the session returned within the batch window."""
+        if self._responded_at.pop(ref(session), None) is None:
+            self._returns_quickly.discard(session)
+        else:
+            self._returns_quickly.add(session)
+
+    def closes_at(self, now: float, longest: float) -> float:
+        """Return the time at which the batch window closes, or `now` if no session is worth waiting for.
+
+        A session that last returned in time is awaited for up to `longest` seconds after its result.
+        """
+        waiting = self._responded_at
+        while waiting and waiting[oldest := next(iter(waiting))] + longest <= now:
+            del waiting[oldest]
+        for session, left in reversed(waiting.items()):
+            if session() in self._returns_quickly:
+                return left + longest
+        return now

@@ -2,15 +2,18 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain
 
+from dsd_core.errors import ProtocolError
 from dsd_core.speculation.frames import ComputeTime, Frame
 from dsd_core.speculation.ids import ROOT, TreeTokenId
 from dsd_core.wire.hidden import HiddenStates, concatenated
+from dsd_core.wire.v1 import stage_pb2
 from dsd_engine.model.interface import Taps
+from dsd_node.uplink.reassembly import Reassembly
 
 MAX_QUEUED_ROWS = 8192
 """The maximum number of queued rows per session: two of the largest passes. Beyond any limit, the sender is blocked."""
@@ -224,3 +227,38 @@ def _merged(parts: Sequence[InboundFrame]) -> InboundFrame:
     frame = replace(last.frame, nodes=tuple(chain.from_iterable(part.frame.nodes for part in parts)))
     taps = last.taps and Taps(last.taps.layers, concatenated([part.taps.earlier for part in parts if part.taps]))
     return replace(last, frame=frame, hidden=concatenated([part.hidden for part in parts]), taps=taps)
+
+
+class FrameStream:
+    """The source of a session's frames: its gRPC stream, or a striped link's pieces. Only one task may read at a time."""
+
+    def __init__(
+        self,
+        requests: AsyncIterator[stage_pb2.StreamFramesRequest],
+        first: stage_pb2.StreamFramesRequest,
+        pieces: Reassembly,
+        on_piece: Callable[[], None],
+    ) -> None:
+        """`first` has been read from `requests` already. `on_piece` is called for each part of a frame."""
+        self._requests = requests
+        self._unread = [first]
+        self._pieces = pieces
+        self._on_piece = on_piece
+        self._is_striped = asyncio.Event()
+
+    async def next_frame(self) -> stage_pb2.Frame | None:
+        """Return the next frame, or None if the stream ends before it has announced pieces."""
+        if not self._is_striped.is_set():
+            request = self._unread.pop() if self._unread else await anext(self._requests, None)
+            if request is None:
+                return None
+            if not request.continues_in_pieces:
+                return request.frame
+            self._is_striped.set()
+        return await self._pieces.next_frame(self._on_piece)
+
+    async def until_end_of_pieces(self) -> None:
+        """Return when the stream ends after it has announced pieces. Raises ProtocolError if it goes on."""
+        await self._is_striped.wait()
+        if await anext(self._requests, None) is not None:
+            raise ProtocolError("a frame came on the session's stream after it had announced pieces")

@@ -19,6 +19,7 @@ from typing import Any
 from dsd_core.address import Address, link_port
 from dsd_core.errors import AddressInUse, DsdError, NoPeers, ProtocolError, Refused, StorageFull, TimedOut
 from dsd_core.membership.ids import PeerId, public_bytes_of
+from dsd_core.network.links.interfaces import source_of_route_to
 from dsd_core.network.links.paths import Paths, PunchedAddress, RelayAddress
 from dsd_core.network.links.scopes import is_on_lan
 from dsd_core.network.relaying.origins import ConnectionOrigin
@@ -232,7 +233,7 @@ class WorkerLinks:
         port: "asyncio.Future[int | DsdError]",
     ) -> None:
         """Listen on the host that the caller has dialled. A container does not have that one, and takes its own."""
-        own = _own_host_towards(caller)
+        own = source_of_route_to(caller) or ""
         link = next(self._numbers)
         try:
             async with asyncio.timeout(ATTEMPT_SECONDS), self._port_in_use:
@@ -311,11 +312,3 @@ async def _lan_host(path: Address) -> str:
     if (host := next(filter(is_on_lan, hosts), None)) is None:
         raise Refused(f"{path} is no direct path on a LAN")
     return host
-
-
-def _own_host_towards(host: str) -> str:
-    """Return this machine's address on its route to `host`, or "". Connecting a UDP socket sends nothing."""
-    with suppress(OSError), socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.connect((host, 1))
-        return str(probe.getsockname()[0])
-    return ""

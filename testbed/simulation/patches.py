@@ -216,7 +216,7 @@ def _patch_network(patches: Patches, network: Network) -> None:
     patches.function(mdns, "search", lambda seeds, introduce: asyncio.Event().wait())
     patches.function(local_host, "_can_bind", lambda host: True)
     patches.everywhere(new_link_key, lambda: LinkKey("certificate", "key", "password"))
-    patches.function(worker_links, "_own_host_towards", lambda host: PROCESS.get().machine.host)
+    patches.function(worker_links, "source_of_route_to", lambda host: PROCESS.get().machine.host)
     patches.everywhere(local_adapters, adapters)
     patches.everywhere(local_hosts, lambda: [PROCESS.get().machine.host])
     # The machines' addresses may exist in the real LAN.

@@ -20,7 +20,7 @@ from dsd_engine.loader.shared_models import PeerModels
 from dsd_engine.model.memory_options import MemoryOptions
 from dsd_launcher.saved_setup import updated
 from dsd_node.commands.model_options import name_with_options
-from dsd_node.model_warnings import warn_about_model
+from dsd_node.model_planner import warn_about_model
 from dsd_node.node_config import NodeConfig
 from dsd_node.sizing import Sizing
 from tests.engine.weights.gguf.small_model import write_model

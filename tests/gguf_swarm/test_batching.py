@@ -15,7 +15,7 @@ from dsd_engine.llama_cpp.span import LlamaSpan
 from dsd_node.limits.quotas import Limits
 from dsd_node.membership.own_record import serving_record
 from dsd_node.rpc.stage import kv_budget_bytes
-from dsd_node.stage import chunked_prefill, decoding_sessions, scheduler
+from dsd_node.stage import chunked_prefill, scheduler
 from dsd_node.stage.pass_costs import PassCosts
 from dsd_node.stage.prefill_queue import PrefillQueue
 from tests.conftest import InProcessSwarm, eventually, time_limit
@@ -102,7 +102,7 @@ async def test_a_group_shares_its_pass_and_goes_on_without_a_closed_or_stalled_s
 async def test_a_decode_frame_goes_before_a_long_prompt_and_with_a_short_one(one_stage, passes, monkeypatch, rows, expected):
     [node] = one_stage.nodes
     monkeypatch.setattr(chunked_prefill, "prefill_budget", lambda _, load, rows=6: 64 if load.decode_seconds is None else rows)
-    monkeypatch.setattr(decoding_sessions, "DECODING_SECONDS", 600.0)
+    monkeypatch.setattr(chunked_prefill, "DECODING_SECONDS", 600.0)
     async with open_raw([node], capacity=500) as long, open_raw([node]) as short:
         async with node.engine.held_up():
             await long.send_run([4] * rows, 0)

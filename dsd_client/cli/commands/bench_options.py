@@ -7,17 +7,11 @@ import click
 
 from dsd_client.cli.bench.modes import BY_NAME, Mode
 from dsd_client.cli.commands.options import Command
-from dsd_core.cli.option_types import UserPath
+from dsd_core.cli.option_types import PerCallOption, UserPath
 
 MAX_DELAY_MS = 1000
 MAX_NODES = 16
 """The most nodes of an emulated swarm. Each is a process on this machine."""
-
-
-class _PerCall(click.Option):
-    """An option that neither config.toml nor the environment may set, since it starts nodes or runs code."""
-
-    is_per_call = True
 
 
 class Numbers(click.ParamType[tuple[float, ...]]):
@@ -62,7 +56,7 @@ _OPTIONS = [
     ),
     click.option(
         "--modes",
-        cls=_PerCall,
+        cls=PerCallOption,
         type=ModeNames(),
         metavar="NAME,...",
         help="Modes to compare instead: off, blocking, linear, streaming, head-alone and no-head, or the forced schedules "
@@ -80,7 +74,7 @@ _OPTIONS = [
     click.option(
         "--rule",
         "rules",
-        cls=_PerCall,
+        cls=PerCallOption,
         multiple=True,
         metavar="MODULE:NAME",
         help="Your own rule of acceptance, with which each mode that speculates is also run; repeatable.",
@@ -88,22 +82,22 @@ _OPTIONS = [
     click.option(
         "--importance",
         "signal",
-        cls=_PerCall,
+        cls=PerCallOption,
         metavar="MODULE:NAME",
         help="Your own signal of importance, for --rule or else for adaptive acceptance.",
     ),
-    click.option("--own-drafter", cls=_PerCall, metavar="MODULE:NAME", help="Your own drafter, in place of --drafter."),
+    click.option("--own-drafter", cls=PerCallOption, metavar="MODULE:NAME", help="Your own drafter, in place of --drafter."),
     click.option(
         "--delay",
         "delays",
-        cls=_PerCall,
+        cls=PerCallOption,
         type=Numbers(MAX_DELAY_MS),
         metavar="MS,...",
         help="Start a swarm of the model on this machine, and measure it at each of these one-way delays per hop.",
     ),
     click.option(
         "--nodes",
-        cls=_PerCall,
+        cls=PerCallOption,
         type=click.IntRange(1, MAX_NODES),
         default=2,
         show_default=True,

@@ -87,7 +87,7 @@ def _interfaces() -> list[Interface]:
 
 
 def _default_routes() -> list[str]:
-    return [source for host in _BEYOND_ANY_LAN if (source := _source_of_route_to(host))]
+    return [source for host in _BEYOND_ANY_LAN if (source := source_of_route_to(host))]
 
 
 def rank(interfaces: Iterable[Interface], default_routes: Sequence[str]) -> list[str]:
@@ -187,7 +187,7 @@ def _is_usable(ip: IPv4Address | IPv6Address) -> bool:
     return not (ip.is_loopback or ip.is_unspecified or needs_zone or any(ip in network for network in _INTERNAL_NETWORKS))
 
 
-def _source_of_route_to(host: str) -> str | None:
+def source_of_route_to(host: str) -> str | None:
     """Ask the routing table for the source address towards `host`. Connecting a UDP socket sends no packet."""
     with suppress(OSError), socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect((host, 9))

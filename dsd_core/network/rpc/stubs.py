@@ -73,35 +73,28 @@ def health_stub(channel: grpc.aio.Channel) -> Any:
 
 
 def stage_stub(channel: grpc.aio.Channel) -> "StageServiceAsyncStub":
-    """Return a StageService stub typed for asyncio."""
     return cast("StageServiceAsyncStub", _stub(stage_pb2_grpc.StageServiceStub, channel))
 
 
 def peer_stub(channel: grpc.aio.Channel) -> "PeerServiceAsyncStub":
-    """Return a PeerService stub typed for asyncio."""
     return cast("PeerServiceAsyncStub", _stub(peer_pb2_grpc.PeerServiceStub, channel))
 
 
 def prefix_stub(channel: grpc.aio.Channel) -> "PrefixServiceAsyncStub":
-    """Return a PrefixService stub typed for asyncio."""
     return cast("PrefixServiceAsyncStub", _stub(prefixes_pb2_grpc.PrefixServiceStub, channel))
 
 
 def switch_stub(channel: grpc.aio.Channel) -> "SwitchServiceAsyncStub":
-    """Return a SwitchService stub typed for asyncio."""
     return cast("SwitchServiceAsyncStub", _stub(switch_pb2_grpc.SwitchServiceStub, channel))
 
 
 def relay_stub(channel: grpc.aio.Channel) -> "RelayServiceAsyncStub":
-    """Return a RelayService stub typed for asyncio."""
     return cast("RelayServiceAsyncStub", _stub(relay_pb2_grpc.RelayServiceStub, channel))
 
 
 def draft_stub(channel: grpc.aio.Channel) -> "DraftServiceAsyncStub":
-    """Return a DraftService stub typed for asyncio."""
     return cast("DraftServiceAsyncStub", _stub(drafter_pb2_grpc.DraftServiceStub, channel))
 
 
 def weight_stub(channel: grpc.aio.Channel) -> "WeightServiceAsyncStub":
-    """Return a WeightService stub typed for asyncio."""
     return cast("WeightServiceAsyncStub", _stub(weights_pb2_grpc.WeightServiceStub, channel))

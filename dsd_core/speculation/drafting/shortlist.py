@@ -47,7 +47,7 @@ def shortlist(
     ids: NDArray[np.int64] | None = None,
     count: int = SHORTLIST_TOKENS,
 ) -> Shortlist:
-    """Return the shortlist for the token at `position`, given its logits [vocab]. The arguments are those of `scores`.
+    """Return the shortlist for the token at `position`, given its logits [vocab]. Other arguments are as in `filtered`.
 
     With `ids` [n], the logits [n] are those of these tokens only. The result is empty if a logit is NaN or +inf, or if all are
     -inf.

@@ -73,32 +73,6 @@ def indices_of_best(values: NDArray[np.floating[Any]], count: int) -> NDArray[np
     return shortlist[(-values[shortlist]).argsort(kind="stable")[:count]]
 
 
-def scores(
-    logits: NDArray[np.float32],
-    history: HistoryLike,
-    params: SamplingParams,
-    *,
-    position: int,
-    choice_index: int = 0,
-    answer_at: int = 0,
-    allowed: NDArray[np.int64] | None = None,
-    normalised: bool = True,
-) -> Scores:
-    """Return the perturbed scores for the token at `position`, given its logits [vocab].
-
-    `history` holds all preceding token ids; the completion starts at `answer_at`. `allowed` (ascending ids) restricts the
-    result to those tokens.
-
-    `params.seed` must be set unless the temperature is 0. There the scores are log-probabilities, or, if not `normalised`,
-    logits, which saves a sum over the vocabulary.
-    """
-    tokens, shaped = filtered(logits, history, params, answer_at, allowed)
-    if params.temperature == 0:
-        heights = log_probs(shaped, 0.0) if normalised else shaped
-        return Scores(tokens, heights, heights)
-    return perturb(tokens, shaped, params, choice_index, position)
-
-
 def filtered(
     logits: NDArray[np.float32],
     history: HistoryLike,
@@ -106,7 +80,10 @@ def filtered(
     answer_at: int,
     allowed: NDArray[np.int64] | None,
 ) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
-    """Return the ascending ids that the grammar and the filters leave, and their logits after biases and penalties."""
+    """Return the ascending ids that the grammar and the filters leave, and their logits after biases and penalties.
+
+    `history` holds all preceding token ids, and the completion starts at `answer_at`. `allowed` has ascending ids.
+    """
     shaped = adjusted(logits, history, params, answer_at)
     tokens = all_tokens(shaped.size) if allowed is None else allowed
     if allowed is not None:

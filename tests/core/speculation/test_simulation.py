@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 
 from dsd_core.speculation.events import FinishReason, LaneLost, Origin, Send, VerdictsArrived
-from dsd_core.speculation.sampling.coupling import scores
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.schedules.policy import Lookahead, Move, Plain, View
 from dsd_core.speculation.schedules.streaming import Streaming
 from dsd_core.speculation.session import Session, SessionConfig
+from tests.core.speculation.sampling.reference import scores
 from tests.core.speculation.simulation import Flood, Tokens, ToyDrafter, ToyTarget, Weather, World
 from tests.scale import count
 

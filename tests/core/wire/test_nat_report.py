@@ -5,7 +5,7 @@ import pytest
 
 from dsd_core.membership.ids import HANDLE_BYTES
 from dsd_core.membership.nat_report import MAX_REPORTED_PEERS, NatReport, Saturation
-from dsd_core.wire.nat_report import nat_report_from_bytes, nat_report_to_bytes
+from dsd_core.wire.record_fields import nat_report_from_bytes, nat_report_to_bytes
 from tests.scale import count
 
 pytestmark = pytest.mark.scaled("core")

@@ -6,8 +6,8 @@ from dataclasses import replace
 from dsd_core.membership.record import MachineInfo
 from dsd_core.membership.resources import MAX_GPUS, GpuResources, Resources
 from dsd_core.network.identity import Identity
+from dsd_core.wire.record_fields import resources_from_bytes, resources_to_bytes
 from dsd_core.wire.records import record_from_wire, record_to_wire
-from dsd_core.wire.resources import resources_from_bytes, resources_to_bytes
 from tests.core.membership.conftest import record_of
 
 GPUS = GpuResources("cuda", 15 << 30, 400_000_000_000), GpuResources("vulkan:1", 8 << 30, dedicated=0)

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 from dsd_core.membership.ids import Handle
 from dsd_core.membership.traffic import MAX_DISTANT_PEERS, Traffic
+from dsd_core.wire.record_fields import traffic_from_bytes, traffic_to_bytes
 from dsd_core.wire.records import record_from_wire, record_to_wire
-from dsd_core.wire.traffic import traffic_from_bytes, traffic_to_bytes
 from tests.core.planning.test_splits import record
 
 TRAFFIC = Traffic({Handle(b"a" * 10): 0.00215, Handle(b"b" * 10): 0.0004}, 0.001, 64.0, has_user=True)

@@ -10,13 +10,13 @@ from dsd_core.errors import OutOfCapacity
 from dsd_core.speculation.drafting.contexts import Candidates, Contexts
 from dsd_core.speculation.drafting.guessers import MultiStep
 from dsd_core.speculation.drafting.window import FIRST_TOKENS
-from dsd_core.speculation.sampling.coupling import scores
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.sampling.target import ChoiceRule
 from dsd_engine.model.drafter import KV_GROWTH_TOKENS, ModelDrafter
 from dsd_engine.model.drafter_memory import ROUNDING_TOKENS, DrafterMemory
 from dsd_engine.pytorch.span import Span, SpanInput
 from tests.conftest import LAYERS, TinyModel
+from tests.core.speculation.sampling.reference import scores
 
 GREEDY = SamplingParams(seed=0)
 SAMPLED = SamplingParams(temperature=0.9, top_p=0.95, repetition_penalty=1.3, seed=3)

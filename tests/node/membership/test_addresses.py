@@ -15,7 +15,7 @@ from dsd_core.network.links.paths import RelayAddress
 from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
 from dsd_node.membership.gossip import Gossiper
-from dsd_node.membership.reached_addresses import ReachedAddresses
+from dsd_node.membership.gossip_calls import ReachedAddresses
 from testbed.simulation.world import simulated
 from tests.conftest import eventually
 from tests.core.membership.conftest import signed_by

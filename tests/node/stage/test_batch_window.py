@@ -1,7 +1,7 @@
 """A batch waits briefly for sessions whose next frame usually arrives soon, and for no others."""
 
 from dsd_core.speculation.stage_tree import StageTree
-from dsd_node.stage.batch_window import BatchWindow
+from dsd_node.stage.groups import BatchWindow
 
 LONGEST = 0.01
 

@@ -22,7 +22,7 @@ from dsd_core.release import PROTOCOL_VERSION
 from dsd_core.wire.v1 import stage_pb2, stage_pb2_grpc
 from dsd_engine.pytorch import kv_cache
 from dsd_node.rpc import stage as service
-from dsd_node.rpc.early_streams import EarlyStreams
+from dsd_node.rpc.promised_sessions import EarlyStreams
 from dsd_node.stage import session as served_session
 from dsd_node.stage.downstream import Downstream
 from testbed.simulation.world import simulated
@@ -226,9 +226,7 @@ async def test_an_idle_session_is_closed(new_swarm: InProcessSwarm, target: Tiny
 
 
 @simulated
-async def test_a_session_without_a_first_frame_times_out_early(
-    new_swarm: InProcessSwarm, target: TinyModel
-) -> None:
+async def test_a_session_without_a_first_frame_times_out_early(new_swarm: InProcessSwarm, target: TinyModel) -> None:
     node = await new_swarm.start(target, range(LAYERS))
     watch = asyncio.create_task(node.service.sessions.close_idle(every=0.02))
     try:

@@ -12,11 +12,11 @@ import pytest
 
 from dsd_core.speculation.acceptance.acceptance import MAX_TOLERANCE_NATS, Adaptive
 from dsd_core.speculation.acceptance.importance import KeyTokens
-from dsd_core.speculation.sampling.coupling import scores
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.sampling.target import ChoiceRule, verdict
 from dsd_core.speculation.schedules.blocking import BlockingPolicy
 from dsd_core.speculation.session import Session, SessionConfig
+from tests.core.speculation.sampling.reference import scores
 from tests.core.speculation.simulation import CALM, World
 from tests.core.speculation.test_simulation import ROUND_SECONDS, a_policy, some_weather
 

@@ -4,9 +4,10 @@ import numpy as np
 import pytest
 
 from dsd_core.speculation.drafting.belief import MIN_RELATIVE_SCORE, Sharpness
-from dsd_core.speculation.sampling.coupling import Scores, scores
+from dsd_core.speculation.sampling.coupling import Scores
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.sampling.target import NO_HISTORY
+from tests.core.speculation.sampling.reference import scores
 
 VOCABULARY = 40
 POSITIONS = 4000

@@ -5,8 +5,9 @@ import pytest
 
 from dsd_core.speculation.drafting.belief import Sharpness
 from dsd_core.speculation.drafting.shortlist import SHORTLIST_TOKENS, shortlist
-from dsd_core.speculation.sampling.coupling import gumbel_noise, scores
+from dsd_core.speculation.sampling.coupling import gumbel_noise
 from dsd_core.speculation.sampling.sampling import SamplingParams
+from tests.core.speculation.sampling.reference import scores
 
 VOCABULARY = 20_000
 HISTORY = np.array([3, 17, 17, 400])

@@ -3,10 +3,11 @@
 import numpy as np
 import pytest
 
-from dsd_core.speculation.sampling.coupling import Scores, greedy, gumbel_noise, scores
+from dsd_core.speculation.sampling.coupling import Scores, greedy, gumbel_noise
 from dsd_core.speculation.sampling.filters import kept_tokens
 from dsd_core.speculation.sampling.sampling import SamplingParams, log_probs
 from dsd_core.speculation.sampling.target import NO_HISTORY
+from tests.core.speculation.sampling.reference import scores
 
 GOLDEN = [  # seed, choice index, position, tokens, noise as float32 in hexadecimal
     (0, 0, 0, [0, 1, 2], "bf36e299 bf8c822d 3f6a9410"),

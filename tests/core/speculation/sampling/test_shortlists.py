@@ -3,9 +3,10 @@
 import numpy as np
 import pytest
 
-from dsd_core.speculation.sampling.coupling import RARE_NOISE, gumbel_noise, rare_noise, scores
+from dsd_core.speculation.sampling.coupling import RARE_NOISE, gumbel_noise, rare_noise
 from dsd_core.speculation.sampling.sampling import SamplingParams, log_probs
 from dsd_core.speculation.sampling.target import NO_HISTORY, ChoiceRule, verdict
+from tests.core.speculation.sampling.reference import scores
 
 
 def by_definition(logits, params):

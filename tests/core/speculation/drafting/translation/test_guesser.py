@@ -12,10 +12,10 @@ from dsd_core.speculation.drafting.translation.guesser import TranslatingGuesser
 from dsd_core.speculation.drafting.translation.text import CHECKPOINT_TOKENS
 from dsd_core.speculation.drafting.translation.translator import Translator
 from dsd_core.speculation.drafting.translation.vocabulary import ByteVocabulary
-from dsd_core.speculation.sampling.coupling import scores
 from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.sampling.target import ChoiceRule
 from tests.core.speculation.drafting.translation.vocabularies import byte_level, random_vocabulary, sentencepiece, translator
+from tests.core.speculation.sampling.reference import scores
 
 GREEDY = ChoiceRule(SamplingParams(seed=0))
 

@@ -134,22 +134,22 @@ class Gateway:
 
     # -- completions -------------------------------------------------------------------------------------------------
 
-    async def whole(self, question: GenerationRequest, form: ResponseWriter, asked_at: float) -> Any:
+    async def whole(self, request: GenerationRequest, form: ResponseWriter, asked_at: float) -> Any:
         """Run all completions of a request and return the response body. Raises DsdError if one of them fails."""
         finished: list[Finished] = []
-        async with self._answers(question) as answers, aclosing(answers.events()) as events:
+        async with self._answers(request) as answers, aclosing(answers.events()) as events:
             meter = self.metrics.request(asked_at)
             async for event in events:
                 meter.on_event(event)
                 if isinstance(event, Finished):
                     finished.append(event)
         finished.sort(key=lambda one: one.index)
-        if question.prompt_logprobs is not None or len(question.prompts) > 1:  # Formatting may decode thousands of tokens.
+        if request.prompt_logprobs is not None or len(request.prompts) > 1:  # Formatting may decode thousands of tokens.
             return await asyncio.to_thread(form.whole, finished)
         return form.whole(finished)
 
     async def stream(
-        self, question: GenerationRequest, form: ResponseWriter, asked_at: float, *, silent_since: float | None = None
+        self, request: GenerationRequest, form: ResponseWriter, asked_at: float, *, silent_since: float | None = None
     ) -> AsyncGenerator[bytes, None]:
         """Yield a request's server-sent events. `silent_since` is the loop's time from which the first keep-alive is due.
 
@@ -158,7 +158,7 @@ class Gateway:
         """
         begun = False
         try:
-            async with self._answers(question) as answers, aclosing(answers.events()) as events:
+            async with self._answers(request) as answers, aclosing(answers.events()) as events:
                 meter = self.metrics.request(asked_at)
                 answers.note_write(silent_since)
                 async for event in events:
@@ -175,17 +175,17 @@ class Gateway:
             yield form.fail(stream_failure(error))
 
     @asynccontextmanager
-    async def _answers(self, question: GenerationRequest) -> AsyncIterator[CompletionGroup]:
-        model, concurrency = question.model, self.admission.concurrency_for(question.answers)
-        with model.in_use(), self.picker.answering(model), self.admission.admitted(concurrency, question.sender):
-            answers = CompletionGroup(model.client, self.admission, question, concurrency, model.score_cache)
+    async def _answers(self, request: GenerationRequest) -> AsyncIterator[CompletionGroup]:
+        model, concurrency = request.model, self.admission.concurrency_for(request.answers)
+        with model.in_use(), self.picker.answering(model), self.admission.admitted(concurrency, request.sender):
+            answers = CompletionGroup(model.client, self.admission, request, concurrency, model.score_cache)
             self._open[answers] = model
             try:
                 async with answers:
                     yield answers
             finally:
                 del self._open[answers]
-                for prompt in question.prompts:
+                for prompt in request.prompts:
                     release_files(prompt)
 
     def _interrupt_unstarted(self, retired: ServedModel) -> None:

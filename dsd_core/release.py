@@ -1,6 +1,6 @@
 """The release of DSD, and the protocol that it speaks."""
 
-RELEASE = "0.13.0"
+RELEASE = "0.14.0"
 """The version of pyproject.toml. It is not read from the package's metadata, which is stale in a checkout after `git pull`."""
 
 PROTOCOL_VERSION = 10

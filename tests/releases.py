@@ -16,7 +16,7 @@ from testbed.processes import spawn
 ROOT = Path(__file__).parents[1]
 RELEASES = (
     "4dd0394", "a4d195b", "4ee3588", "0d49802", "5111c3e3", "60bcc9ec", "187da2ea", "4234d094", "6cc9b577", "51a1bf0e",
-    "8752fe44", "71a823b3", "a438dea2",
+    "8752fe44", "71a823b3", "a438dea2", "5de97c0c",
 )  # fmt: skip
 """The released commits, oldest first."""
 PYTHON = (sys.executable, "-m")

@@ -68,7 +68,7 @@ def machines(pc):
 
 
 @pytest.mark.parametrize("released", RELEASES[-1:], indirect=True)
-def test_the_previous_releases_upgrade_keeps_its_swarm_and_chats(smollm2, released, home, lan):
+def test_the_previous_releases_upgrade_keeps_its_swarm_invitations_and_chats(smollm2, released, home, lan):
     origin, clone, programs = home / "origin", home / "clone", home / ".local/bin"
     shutil.copytree(released, origin, ignore=shutil.ignore_patterns("dsd.egg-info"))
     commit(origin)
@@ -81,6 +81,8 @@ def test_the_previous_releases_upgrade_keeps_its_swarm_and_chats(smollm2, releas
     for up in running:
         up.wait_for("^ready: ")
     assert "Paris" in output(second, "chat", stdin=f"{QUESTION}\n")
+    codes = {name: json.loads(first.dsd("invite", name, "--json").stdout)["join"] for name in ("ann", "bob")}
+    output(first, "revoke", "bob")
     before = machines(first)
     assert sorted(before) == ["first", "second"]
     for pc, up in zip(pcs, running, strict=True):
@@ -89,12 +91,18 @@ def test_the_previous_releases_upgrade_keeps_its_swarm_and_chats(smollm2, releas
 
     publish_this_release(origin)
     assert f"upgraded to DSD {RELEASE}" in run(home, programs / "dsd", "upgrade")
-    assert not list(home.glob(".local/lib/dsd/env/lib/*/site-packages/dsd_core/backends/**/*.py"))
+    [installed] = home.glob(".local/lib/dsd/env/lib/*/site-packages/dsd_client")
+    assert sorted(path.name for path in installed.glob("*.py")) == ["__init__.py", "__main__.py"]
 
     for up in [pc.up() for pc in pcs]:
         up.wait_for("^serving: .*(?i:smollm2)")
         up.wait_for("^ready: ")
     assert machines(first) == machines(second) == before
+    assert all(name in output(first, "invitations") for name in codes)
+    guest = new_pc(lan, "guest", programs)
+    guest.program = [programs / "dsd-client"]
+    assert "Paris" in output(guest, "chat", "--join", codes["ann"], stdin=f"{QUESTION}\n")
+    assert "revoked the invitation of bob" in guest.dsd("generate", "--join", codes["bob"], QUESTION).stderr
     output(second, "chat", "--resume", stdin="And of Italy?\n/save chat.json\n")
     messages = json.loads(Path(second.directory, "chat.json").read_text())["messages"]
     assert [message["content"] for message in messages if message["role"] == "user"] == [QUESTION, "And of Italy?"]

@@ -119,7 +119,7 @@ async def test_prompts_finish_one_after_another_with_the_same_tokens_as_alone(on
     monkeypatch.setattr(chunked_prefill, "prefill_budget", lambda *_: 8)
     monkeypatch.setattr(scheduler, "NEXT_CHUNK_SHARE", 1e6)
     prompts, order, record = [PROMPT[1:] * 18, PROMPT[:4] * 12], [], node.engine._record_pass
-    monkeypatch.setattr(node.engine, "_prompts", PrefillQueue())
+    vars(node.engine._prompts).update(vars(PrefillQueue()))  # The scheduler shares its queue, so it is reset in place.
     monkeypatch.setattr(node.engine, "_record_pass", lambda items, _: (order.append(items[0].waiting.tree), record(items, _)))
     async with open_raw([node], capacity=100) as long, open_raw([node]) as short:
         async with node.engine.held_up():

@@ -11,7 +11,7 @@ import struct
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, BinaryIO
 
 import numpy as np
 from numpy.typing import NDArray
@@ -78,21 +78,15 @@ def copy_of(message: Message) -> Message:
     return Message(message.kind, fields, [array.copy() for array in message.arrays])
 
 
-class _Error(NamedTuple):
-    error: str
-    message: str
-    remedies: Sequence[str] = ()
-
-
 def error_fields(error: DsdError) -> dict[str, Any]:
     text = ErrorText.of(error)
-    return _Error(type(error).__name__, text.cause, text.remedies)._asdict()
+    return {"error": type(error).__name__, "message": text.cause, "remedies": text.remedies}
 
 
 def error_of(fields: Mapping[str, Any]) -> DsdError:
-    name, message, remedies = _Error(**fields)
-    kind: type[DsdError] = RollbackRefused if name == RollbackRefused.__name__ else getattr(errors, name)
-    return kind(ErrorText(message, *remedies))
+    """Return the error that `error_fields` has described. There may be other fields, as in the event of a failed link."""
+    kind: type[DsdError] = RollbackRefused if fields["error"] == RollbackRefused.__name__ else getattr(errors, fields["error"])
+    return kind(ErrorText(fields["message"], *fields.get("remedies", ())))
 
 
 @lru_cache(maxsize=CACHED_LAYOUTS)

@@ -15,7 +15,7 @@ import pytest
 from dsd_core.errors import PeerLost, UsageError
 from dsd_core.system import piped_process
 from dsd_engine.llama_cpp.ipc import process
-from dsd_engine.llama_cpp.ipc.messages import Message, read, write
+from dsd_engine.llama_cpp.ipc.messages import Message, error_fields, error_of, read, write
 from dsd_engine.llama_cpp.ipc.process import WorkerProcess
 from dsd_engine.llama_cpp.native import library
 from testbed.processes import spawn
@@ -122,3 +122,9 @@ def test_a_process_bypasses_the_venvs_launcher_and_stays_in_the_venv(tmp_path, m
     with piped_process.spawn("whereabouts", stderr=subprocess.DEVNULL, defaults={}) as child:
         assert child.args[0] == sys._base_executable
         assert child.stdout.read().decode().strip() == f"{child.pid} {sys.prefix}"
+
+
+def test_an_error_is_read_from_an_event_with_other_fields() -> None:
+    sent = UsageError("the port is taken", "choose another")
+    received = error_of({"kind": "down", "link": 1, **error_fields(sent)})
+    assert (type(received), str(received)) == (UsageError, str(sent))

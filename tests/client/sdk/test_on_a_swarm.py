@@ -63,22 +63,22 @@ async def test_the_turns_of_a_history_and_the_rounds_of_its_tools_hit_the_prefix
         return 7
 
     history = History(system="the quick brown fox " * 30)
-    client._open_swarm.script[:] = [call("stock", item="lamp"), "seven " * 30, "good"]
+    client._connection.swarm.current.script[:] = [call("stock", item="lamp"), "seven " * 30, "good"]
     first = await client.chat("lamps?", history=history, tools=[stock], run_tools=True)
     second = await client.chat("thanks", history=history, tools=[stock], run_tools=True)
-    assert "[tool]7" in client._open_swarm.prompts[-1]
+    assert "[tool]7" in client._connection.swarm.current.prompts[-1]
     assert [message["role"] for message in history] == ["system", "user", "assistant", "tool", "assistant", "user", "assistant"]
     assert first.stats.cached_tokens > 0.8 * first.stats.prompt_tokens
     assert second.stats.cached_tokens >= first.stats.prompt_tokens + first.stats.new_tokens - 16
 
 
 async def test_a_history_outlasts_the_context_only_with_truncation_and_mostly_hits_the_prefix_cache(client):
-    context, history = await client._open_swarm.context_length(), History(system="Be brief.")
+    context, history = await client._connection.swarm.current.context_length(), History(system="Be brief.")
     sentence = "the quick brown fox "
     question = sentence * (context // 12 // len(client.target.tokenizer.encode(sentence)))
     answers = []
     for turn in range(30):
-        client._open_swarm.script[:] = ["good"]
+        client._connection.swarm.current.script[:] = ["good"]
         answers.append(await client.chat(f"{turn} {question}", history=history, truncation="auto", max_tokens=16))
     cuts = [answer for answer in answers if answer.dropped_messages]
     assert 2 <= len(cuts) <= 8
@@ -107,7 +107,7 @@ async def test_a_streamed_schema_has_a_partial_value_that_grows_into_the_whole(c
     assert all("billing and shipping".startswith(team) for team in teams)
     assert all(answer.value is None for answer in answers[:-1])
     assert (await client.chat("hi", schema=Literal[42], **options)).partial == 42
-    client._open_swarm.script[:] = ["[1]"]
+    client._connection.swarm.current.script[:] = ["[1]"]
     assert (await client.chat("hi")).partial is None
 
 
@@ -126,9 +126,9 @@ async def test_a_schema_may_be_any_type_that_pydantic_validates(client, schema, 
 
 
 async def test_the_model_sees_the_descriptions_of_a_list_of_models(client):
-    client._open_swarm.script[:] = ['[{"quantity": 2}]']
+    client._connection.swarm.current.script[:] = ['[{"quantity": 2}]']
     assert (await client.chat("hi", system="Extract.", schema=list[Order])).value == [Order(quantity=2)]
-    system = client._open_swarm.prompts[-1].partition("[user]")[0]
+    system = client._connection.swarm.current.prompts[-1].partition("[user]")[0]
     assert system.startswith("[system]Extract.\n\n")
     assert "How many were ordered" in system
 

@@ -1,6 +1,7 @@
 """The llama.cpp backend: runs spans and tokenizers of GGUF models on the unpatched library, in a worker process.
 
-Start at `span.py`, which runs a range of layers. Each part imports only from the lines below its own:
+Start at `span.py`, which runs a range of layers, and shows the way to `llama_decode`. Only `worker/` calls the library. The
+rest runs in its parent, which keeps the record of sessions. Each part imports only from the lines below its own:
 
     worker                                      the subprocess that holds the library
     drafter  projector  embeddings              the client's draft model, image encoder and embedding model

@@ -1,4 +1,7 @@
-"""A span's llama.cpp context as its parent sees it: the worker process, its weights, its size and its forward passes."""
+"""A span's llama.cpp context as its parent sees it: the worker process, its weights, its size and its forward passes.
+
+The `llama_context` itself is in `worker/context.py`. The worker replaces it at every resize.
+"""
 
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -50,9 +53,9 @@ class LlamaContext:
         file: SpanFile,
         device: str,
         options: MemoryOptions,
+        expert_cache: SpanExpertCache | None,
         *,
         is_deterministic: bool,
-        expert_cache: SpanExpertCache | None,
         on_lost: Callable[[], None],
     ) -> None:
         """`on_lost` is called when a request finds the worker dead, and its KV cache with it."""
@@ -66,6 +69,7 @@ class LlamaContext:
         self.loan = DrafterLoan.of(file, options)
         self.pass_limit = PassLimit(options.pass_rows)
         self.has_kv_rows = False
+        """Whether llama.cpp attends only to the cells of each row's sequence, and not to all cells in use."""
         self.can_roll_back = True
         """Whether nothing has ruled snapshots of recurrent states out. Once cleared it stays so, also for a new worker."""
         self.copy_seconds = 0.0

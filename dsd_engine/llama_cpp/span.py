@@ -1,11 +1,16 @@
 """A range of a GGUF model's layers, run by llama.cpp in a worker process.
 
-    LlamaSpan         runs batches of frames, and owns these parts, each of which uses only those below it:
+    LlamaSpan         runs batches of frames, and owns these parts, each of which imports only those below it:
         replayer      rebuilds recurrent states, in a hybrid only          kv_manager/replayer.py
         resizer       evicts prefixes and resizes the KV cache             kv_manager/resizer.py, by the rules of sizing/
         pool          holds the sessions and cached prefixes               kv_manager/pool.py
         manager       assigns tokens to sequences, by the kind of layers   kv_manager/full_attention.py and its two variants
         context       holds the worker, and runs each forward pass         context.py
+
+A session begins with `reserve`, and `compute` runs its frames. A frame is a prefill chunk, or a tree of tokens to verify. The
+frames of a batch share their forward passes, of which each is one call of `llama_decode`:
+
+    compute -> LlamaContext.run -> passes/forward_pass.py -> pipe (ipc/process.py) -> worker/context.py
 """
 
 import logging
@@ -94,14 +99,14 @@ class LlamaSpan(SwappingSpan):
         self._own_handler = own_handler
         self._is_interrupted = False
 
-        self.expert_cache = SpanExpertCache.of(options, self._clean)
+        self.expert_cache = SpanExpertCache.of(options, lambda: self.resizer.clean())
         self.context = LlamaContext(
-            file, device, options, is_deterministic=deterministic, expert_cache=self.expert_cache, on_lost=self._lose_sessions
+            file, device, options, self.expert_cache, is_deterministic=deterministic, on_lost=lambda: self.pool.lose_all()
         )
         self.draft_head = self.context.head
         self.manager = _manager_for(self.context)
-        self.pool = KvPool(self.context, self.manager, on_room=self._shrink)
-        self.resizer = Resizer(self.context, self.manager, self.pool, self.weight_bytes)
+        self.pool: KvPool = KvPool(self.context, self.manager, on_room=lambda: self.resizer.shrink())
+        self.resizer: Resizer = Resizer(self.context, self.manager, self.pool, self.weight_bytes)
         self.replayer: LlamaReplayer | None = None
         self.rewind_tokens = REWIND_TOKENS if file.window else None
         if isinstance(self.manager, RecurrentManager):
@@ -117,7 +122,7 @@ class LlamaSpan(SwappingSpan):
         The head may still be drafting after a yield, so the caller must not use the span before it resumes the iterator.
         Raises PeerLost or TimedOut if llama.cpp exits or hangs, which closes all sessions.
         """
-        return with_retries(batch, self._compute_together, self._clean)
+        return with_retries(batch, self._compute_together, self.resizer.clean)
 
     def _compute_together(self, batch: Sequence[TreeRows]) -> Iterator[Sequence[Output | DsdError]]:
         context = self.context
@@ -352,7 +357,7 @@ class LlamaSpan(SwappingSpan):
             raise PeerLost(INTERRUPTED)
 
     def _stop(self) -> None:
-        self._lose_sessions()
+        self.pool.lose_all()
         self.context.worker.close()
         self.context.loan.lend_beside(0)
 
@@ -394,17 +399,6 @@ class LlamaSpan(SwappingSpan):
         except BaseException:
             context.worker.close()
             raise
-
-    # -- the parts' calls upwards --------------------------------------------------------------------------------------
-
-    def _lose_sessions(self) -> None:
-        self.pool.lose_all()
-
-    def _shrink(self) -> None:
-        self.resizer.shrink()
-
-    def _clean(self) -> None:
-        self.resizer.clean()
 
 
 def _manager_for(context: LlamaContext) -> FullAttentionManager:

@@ -11,10 +11,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from dsd_engine.llama_cpp.ipc.requests import (
-    CELLS,
-    STATE,
-)
+from dsd_engine.llama_cpp.ipc.requests import CELLS, STATE
 from dsd_engine.llama_cpp.kv_cache.branches import sequence_through
 from dsd_engine.llama_cpp.kv_cache.session_kv import LlamaSessionCache
 from dsd_engine.model.prefix_archive import Block, SavedPrefix, block_ranges

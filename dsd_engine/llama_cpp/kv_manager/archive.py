@@ -7,14 +7,7 @@ from functools import partial
 
 from dsd_core.errors import DsdError, PeerLost
 from dsd_engine.llama_cpp.context import LlamaContext
-from dsd_engine.llama_cpp.ipc.requests import (
-    HELD,
-    Free,
-    PollBlocks,
-    ReadBlocks,
-    SaveBlocks,
-    WriteBlocks,
-)
+from dsd_engine.llama_cpp.ipc.requests import HELD, Free, PollBlocks, ReadBlocks, SaveBlocks, WriteBlocks
 from dsd_engine.llama_cpp.kv_cache.archive import PARENT_BLOCKS
 from dsd_engine.llama_cpp.kv_cache.session_kv import LlamaSessionCache, require_open
 from dsd_engine.llama_cpp.kv_manager.full_attention import FullAttentionManager
@@ -28,7 +21,8 @@ class LlamaArchive:
     """Implements `PrefixArchive`."""
 
     def __init__(self, context: LlamaContext, manager: FullAttentionManager, pool: KvPool) -> None:
-        name, options = manager.open_archive(), context.options
+        manager.open_archive()
+        name, options = manager.archive_format, context.options
         blocks = (name, context.worker.build, options.kv_cache_type, context.is_deterministic, manager.block_tokens)
         rotation = "" if options.rotates_kv else " unrotated"
         self.layout = f"{blocks} {context.device} {context.file.entry}{rotation}"

@@ -1,6 +1,6 @@
 """The operations on a KV cache that depend on the kind of its layers, here for layers that attend to all tokens."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 from dsd_engine.llama_cpp.context import LlamaContext
@@ -15,8 +15,6 @@ from dsd_engine.llama_cpp.sizing.full_attention import INITIAL_SEQUENCES, Sizing
 from dsd_engine.model.block_files import Bytes
 from dsd_engine.model.interface import SessionKvCache, TreeRows
 from dsd_engine.model.prefix_archive import BLOCK_TOKENS, SavedPrefix, block_ranges
-
-Release = Callable[[LlamaSessionCache], None]
 
 
 class Pool(Protocol):
@@ -36,7 +34,15 @@ class Pool(Protocol):
 
 
 class FullAttentionManager:
-    """Assigns the sessions' tokens to llama.cpp's sequences, and copies their cells. Any prefix of a session can be resumed."""
+    """Assigns the sessions' tokens to llama.cpp's sequences, and copies their cells. Any prefix of a session can be resumed.
+
+    The managers of the other kinds of layers extend it, and fill in the methods that do nothing here.
+    """
+
+    cache_class = LlamaSessionCache
+    sizing_class = Sizing
+    archive_format = "LlamaSpan"
+    """The name of the blocks' format. Prefixes on the disk carry it, so it must not change."""
 
     def __init__(self, context: LlamaContext) -> None:
         self._context = context
@@ -61,9 +67,6 @@ class FullAttentionManager:
         self._context.run(self.sequences.settle(), {})
 
     # -- sessions ------------------------------------------------------------------------------------------------------
-
-    def new_cache(self, branches: SessionTree, nbytes: int, release: Release) -> LlamaSessionCache:
-        return LlamaSessionCache(branches, nbytes, release)
 
     def admit(self, kv_cache: LlamaSessionCache, rows: TreeRows, pool: Pool) -> None:
         """Make room for a frame's rows. Raises OutOfCapacity or PeerLost."""
@@ -103,10 +106,9 @@ class FullAttentionManager:
 
     # -- the prefix cache on disk --------------------------------------------------------------------------------------
 
-    def open_archive(self) -> str:
-        """Use the disk's smaller blocks from now on. Return the name of their format, which stored prefixes carry."""
+    def open_archive(self) -> None:
+        """Use the disk's smaller blocks from now on."""
         self.block_tokens = swap_block_tokens(self._context.window, BLOCK_TOKENS)
-        return "LlamaSpan"
 
     def archived(self, kv_cache: LlamaSessionCache, line: Sequence[int]) -> Archived | None:
         """Describe the blocks of a path, or of all of a swapped-out prefix. Return None if they cannot be saved."""
@@ -121,14 +123,11 @@ class FullAttentionManager:
 
     # -- new contexts --------------------------------------------------------------------------------------------------
 
-    def sizing(self, common: Sizing) -> Sizing:
-        """Return the sizing of this kind of layers, given what all kinds have in common."""
-        return common
+    def allocate_empty(self, sizing: Sizing, pool: Pool) -> None:
+        size = sizing.empty_size()
+        self._context.resize(sizing, size, empty=True)
+        self.sequences = SequenceAllocator(size.sequences, saved_inputs=MAX_SAVED_INPUTS, window=self._context.window)
 
-    def allocate_empty(self, common: Sizing, cells: int, pool: Pool) -> None:
-        self._context.resize(common, CacheSize(cells, INITIAL_SEQUENCES), empty=True)
-        self.sequences = SequenceAllocator(INITIAL_SEQUENCES, saved_inputs=MAX_SAVED_INPUTS, window=self._context.window)
-
-    def resize(self, common: Sizing, size: CacheSize, pool: Pool) -> None:
+    def resize(self, sizing: Sizing, size: CacheSize, pool: Pool) -> None:
         """Reallocate the KV cache, and move its contents through host memory."""
-        self._context.resize(common, size, empty=False)
+        self._context.resize(sizing, size, empty=False)

@@ -127,7 +127,7 @@ class KvPool:
         return sum(prefix.capacity - prefix.shared_tokens for prefix in prefixes)
 
     def add(self, branches: SessionTree) -> LlamaSessionCache:
-        kv_cache = self._manager.new_cache(branches, self._manager.kv_bytes(branches.capacity), self._release)
+        kv_cache = self._manager.cache_class(branches, self._manager.kv_bytes(branches.capacity), self._release)
         self.resident.append(kv_cache)
         return kv_cache
 
@@ -305,7 +305,7 @@ class KvPool:
     def adopt(self, saved: SavedPrefix, number: int, parent_blocks: Sequence[Bytes]) -> LlamaSessionCache:
         """Return a swapped-out prefix for the blocks that the worker has read under the id `number`."""
         nbytes = sum(block.nbytes for block in saved.blocks)
-        kv_cache = self._manager.new_cache(SessionTree(saved.length), nbytes, self._release)
+        kv_cache = self._manager.cache_class(SessionTree(saved.length), nbytes, self._release)
         kv_cache.is_kept, kv_cache.stored = True, number
         kv_cache.block_sizes = [block.nbytes for block in saved.blocks[: len(saved.blocks) - len(parent_blocks)]]
         self.stored.append(kv_cache)

@@ -15,7 +15,7 @@ from dsd_engine.llama_cpp.kv_cache.branches import SessionTree
 from dsd_engine.llama_cpp.kv_cache.image_inputs import ImageInputs
 from dsd_engine.llama_cpp.kv_cache.occupancy import CacheSize
 from dsd_engine.llama_cpp.kv_cache.session_kv import LlamaSessionCache
-from dsd_engine.llama_cpp.kv_manager.full_attention import FullAttentionManager, Pool, Release
+from dsd_engine.llama_cpp.kv_manager.full_attention import FullAttentionManager, Pool
 from dsd_engine.llama_cpp.recurrent.archive import archived_tree, restored_tree
 from dsd_engine.llama_cpp.recurrent.checkpoints import Checkpoint
 from dsd_engine.llama_cpp.recurrent.planner import StatePlanner, state_tree
@@ -78,6 +78,10 @@ class RecurrentCache(LlamaSessionCache, ReplayingCache):
 class RecurrentManager(FullAttentionManager):
     """Goes back to a snapshot of a session's states, or else to an earlier state from which the tokens are replayed."""
 
+    cache_class = RecurrentCache
+    sizing_class = RecurrentSizing
+    archive_format = "RecurrentSpan"
+
     def __init__(self, context: LlamaContext) -> None:
         super().__init__(context)
         self.sequences: StatePlanner = self._new_planner()
@@ -93,9 +97,6 @@ class RecurrentManager(FullAttentionManager):
         if is_in_host(self._context.gpus) or not self._file.position_bytes:
             return free
         return free + self._input_bytes(max(0, free - self.kv_bytes(0)) // self._file.position_bytes)
-
-    def new_cache(self, branches: SessionTree, nbytes: int, release: Release) -> RecurrentCache:
-        return RecurrentCache(branches, nbytes, release)
 
     def admit(self, kv_cache: LlamaSessionCache, rows: TreeRows, pool: Pool) -> None:
         """Drop the oldest cached prefixes with images until the embeddings of the new rows fit."""
@@ -115,12 +116,11 @@ class RecurrentManager(FullAttentionManager):
 
     # -- prefix cache --------------------------------------------------------------------------------------------------
 
-    def open_archive(self) -> str:
+    def open_archive(self) -> None:
         # llama.cpp aborts if a part of an indexer's cache is copied.
         if self._file.family.shares_cells and not (self._context.window or self._context.has_indexer):
             self._state_block_tokens = BLOCK_TOKENS
         super().open_archive()
-        return "RecurrentSpan"
 
     def adopt(self, kv_cache: LlamaSessionCache, saved: SavedPrefix, parent_blocks: Sequence[Bytes]) -> None:
         kv_cache.branches = restored_tree(saved, parent_blocks, None if self._file.starts else self._file.hidden_size)
@@ -189,16 +189,12 @@ class RecurrentManager(FullAttentionManager):
 
     # -- new contexts --------------------------------------------------------------------------------------------------
 
-    def sizing(self, common: Sizing) -> RecurrentSizing:
-        return RecurrentSizing(**vars(common), can_roll_back=self._context.can_roll_back)
-
-    def allocate_empty(self, common: Sizing, cells: int, pool: Pool) -> None:
+    def allocate_empty(self, sizing: Sizing, pool: Pool) -> None:
         self.sequences = self._new_planner()
-        sizing = self.sizing(common)
-        self._move(sizing, CacheSize(cells, sizing.session_sequences), [])
+        self._move(sizing, sizing.empty_size(), [])
 
-    def resize(self, common: Sizing, size: CacheSize, pool: Pool) -> None:
-        self._move(self.sizing(common), size, pool.resident)
+    def resize(self, sizing: Sizing, size: CacheSize, pool: Pool) -> None:
+        self._move(sizing, size, pool.resident)
 
     def _move(self, sizing: Sizing, size: CacheSize, kv_caches: Sequence[LlamaSessionCache]) -> None:
         """Move the sessions to a new context one by one, since not every kind of cache loads into one of another size."""

@@ -11,6 +11,7 @@ from dsd_engine.llama_cpp.kv_manager.recurrent import RecurrentCache, RecurrentM
 from dsd_engine.llama_cpp.kv_manager.resizer import Resizer
 from dsd_engine.llama_cpp.passes.session_frame import SessionFrame
 from dsd_engine.llama_cpp.recurrent.planner import state_tree
+from dsd_engine.llama_cpp.sizing.recurrent import RecurrentSizing
 from dsd_engine.model.interface import SessionKvCache, TreeRows
 from dsd_engine.model.replay import to_replay
 
@@ -28,7 +29,8 @@ class LlamaReplayer:
     @property
     def rollback_rows(self) -> int:
         """The snapshots that a new session would get. Beside running ones, it may get fewer."""
-        sizing = self._manager.sizing(self._resizer.snapshot())
+        sizing = self._resizer.sizing
+        assert isinstance(sizing, RecurrentSizing), "the span is a hybrid"
         is_allocated = sizing.is_serving and (self._pool.has_sessions or not sizing.planned_snapshots)
         return sizing.size.snapshots if is_allocated else sizing.most_snapshots
 

@@ -28,6 +28,8 @@ CHEAP_EVICTION_SHARE = 1 / 8
 
 
 class Resizer:
+    """Decides which prefixes leave and when the KV cache is reallocated. Start at `ensure_capacity`."""
+
     def __init__(self, context: LlamaContext, manager: FullAttentionManager, pool: KvPool, weight_bytes: int) -> None:
         self._context = context
         self._manager = manager
@@ -43,12 +45,8 @@ class Resizer:
     @property
     def sizing(self) -> Sizing:
         """The sizing of this moment. A resize, an eviction or a reclaimed loan outdates it. Thread-safe."""
-        return self._manager.sizing(self.snapshot())
-
-    def snapshot(self) -> Sizing:
-        """Return the part of `sizing` that all kinds of layers have in common."""
         context = self._context
-        return Sizing(
+        return self._manager.sizing_class(
             file=context.file,
             options=context.options,
             memory=context.offload,
@@ -62,6 +60,7 @@ class Resizer:
             lent_from_bytes=context.loan.lent_from_bytes,
             is_deterministic=context.is_deterministic,
             has_kv_rows=context.has_kv_rows,
+            can_roll_back=context.can_roll_back,
             is_empty=not self._pool.resident,
             is_serving=self._is_serving,
         )
@@ -295,12 +294,12 @@ class Resizer:
                     pool.unshare(kv_cache, 0)
             if due := self._manager.sequences.take_due():  # The cells of closed sessions must not be copied.
                 context.run(Pass(due, []), {})
-            self._manager.resize(self.snapshot(), size, pool)
+            self._manager.resize(self.sizing, size, pool)
         self._manager.sequences.grow(size.sequences)
 
     def _allocate_empty(self) -> None:
         self._is_serving = False
-        self._manager.allocate_empty(self.snapshot(), self._initial_cells, self._pool)
+        self._manager.allocate_empty(self.sizing, self._pool)
         self._is_shrunk = True
 
 

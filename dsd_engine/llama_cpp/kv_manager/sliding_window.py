@@ -32,7 +32,7 @@ from dsd_engine.llama_cpp.kv_cache.occupancy import CacheSize
 from dsd_engine.llama_cpp.kv_cache.sequences import SequenceAllocator
 from dsd_engine.llama_cpp.kv_cache.session_kv import MAX_SAVED_INPUTS, LlamaSessionCache, first_position
 from dsd_engine.llama_cpp.kv_cache.window_cache import WindowCheckpoint, WindowedCache, windowed
-from dsd_engine.llama_cpp.kv_manager.full_attention import FullAttentionManager, Pool, Release
+from dsd_engine.llama_cpp.kv_manager.full_attention import FullAttentionManager, Pool
 from dsd_engine.llama_cpp.sizing.full_attention import INITIAL_SEQUENCES, Sizing
 from dsd_engine.llama_cpp.sizing.sliding_window import MAX_ROLLBACK_TOKENS, MAX_WINDOWS, WindowSizing, max_window_tokens
 from dsd_engine.model.block_files import Bytes, fits_in_host_memory
@@ -91,6 +91,10 @@ class WindowAllocator(SequenceAllocator):
 class SlidingWindowManager(FullAttentionManager):
     """Evicts old tokens from the sliding-window layers, and saves the windows at which a later prompt may diverge."""
 
+    cache_class = WindowedCache
+    sizing_class = WindowSizing
+    archive_format = "WindowedSpan"
+
     def __init__(self, context: LlamaContext) -> None:
         super().__init__(context)
         self._window = context.file.window
@@ -105,14 +109,7 @@ class SlidingWindowManager(FullAttentionManager):
     def kv_bytes(self, tokens: int) -> int:
         return super().kv_bytes(tokens) - max(0, tokens - self._max_tokens) * self._file.window_position_bytes
 
-    def new_cache(self, branches: SessionTree, nbytes: int, release: Release) -> WindowedCache:
-        return WindowedCache(branches, nbytes, release)
-
     # -- the prefix cache on disk --------------------------------------------------------------------------------------
-
-    def open_archive(self) -> str:
-        super().open_archive()
-        return "WindowedSpan"
 
     def adopt(self, kv_cache: LlamaSessionCache, saved: SavedPrefix, parent_blocks: Sequence[Bytes]) -> None:
         own = windowed(kv_cache)
@@ -238,19 +235,16 @@ class SlidingWindowManager(FullAttentionManager):
 
     # -- new contexts --------------------------------------------------------------------------------------------------
 
-    def sizing(self, common: Sizing) -> WindowSizing:
-        return WindowSizing(**vars(common), max_tokens=self._max_tokens)
-
-    def allocate_empty(self, common: Sizing, cells: int, pool: Pool) -> None:
+    def allocate_empty(self, sizing: Sizing, pool: Pool) -> None:
         self.sequences = WindowAllocator(self._window)
-        sizing, size = self.sizing(common), CacheSize(cells, INITIAL_SEQUENCES, self._max_tokens)
-        self._move(sizing, size if sizing.is_affordable(size, 0) else replace(size, window_cells=self._window), {}, pool)
+        self._move(sizing, sizing.empty_size(), {}, pool)
 
-    def resize(self, common: Sizing, size: CacheSize, pool: Pool) -> None:
+    def resize(self, sizing: Sizing, size: CacheSize, pool: Pool) -> None:
         """Reallocate the KV cache, and move each session's latest branch into it. Other branches are evicted."""
-        self._move(self.sizing(common), size, self._save_sessions(pool), pool)
+        self._move(sizing, size, self._save_sessions(pool), pool)
 
-    def _move(self, sizing: WindowSizing, size: CacheSize, saved: dict[SessionTree, int], pool: Pool) -> None:
+    def _move(self, sizing: Sizing, size: CacheSize, saved: dict[SessionTree, int], pool: Pool) -> None:
+        assert isinstance(sizing, WindowSizing), "it is of the manager's `sizing_class`"
         context, windows, usable = self._context, sizing.windows(size), self.sequences.usable
         size = replace(size, window_cells=windows * self._window or size.cells)
         try:

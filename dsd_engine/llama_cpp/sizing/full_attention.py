@@ -71,37 +71,27 @@ class Sizing:
     """The size beyond which the KV cache would take memory that a draft model may be using."""
     is_deterministic: bool = False
     has_kv_rows: bool = False
+    can_roll_back: bool = True
     is_empty: bool = True
     is_serving: bool = False
     """Whether a stage has asked for the KV cache. A draft model, which steps one row at a time, has no use for snapshots."""
 
-    # -- limits --------------------------------------------------------------------------------------------------------
+    # -- limits, which the other kinds of layers override --------------------------------------------------------------
+
+    max_sessions = MAX_SESSIONS
+    max_resident = INITIAL_SEQUENCES // MIN_SEQUENCES_PER_SESSION
+    """The most sessions and prefixes for which the KV cache grows instead of evicting a prefix."""
+    initial_sequences = INITIAL_SEQUENCES
+    resize_keeps_sharing = True
+    """Whether cells that sessions share are still shared after a resize."""
 
     @property
     def layout(self) -> MemoryLayout | None:
         return self.options.layout
 
     @property
-    def max_sessions(self) -> int:
-        return MAX_SESSIONS
-
-    @property
-    def max_resident(self) -> int:
-        """The most sessions and prefixes for which the KV cache grows instead of evicting a prefix."""
-        return INITIAL_SEQUENCES // MIN_SEQUENCES_PER_SESSION
-
-    @property
-    def initial_sequences(self) -> int:
-        return INITIAL_SEQUENCES
-
-    @property
     def planned_snapshots(self) -> int:
         return 0
-
-    @property
-    def resize_keeps_sharing(self) -> bool:
-        """Whether cells that sessions share are still shared after a resize. Sliding windows are moved session by session."""
-        return not self.file.window or self.file.family.is_recurrent
 
     @property
     def allocates_ahead(self) -> bool:
@@ -211,6 +201,10 @@ class Sizing:
         while cells > MIN_CELLS and not self.is_affordable(CacheSize(cells, self.initial_sequences), 0):
             cells //= 2
         return cells
+
+    def empty_size(self) -> CacheSize:
+        """Return the size of a KV cache without sessions or prefixes."""
+        return CacheSize(self.initial_cells, self.initial_sequences)
 
     def ample(self, needed: CacheSize, due: CacheSize, copied_bytes: int) -> CacheSize:
         """Return the size to allocate: the planned one, or else twice the present one, as far as memory allows."""

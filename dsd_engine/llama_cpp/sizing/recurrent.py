@@ -9,7 +9,7 @@ pipeline.
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import product
 
 from dsd_core.planning.memory.layout import MemoryLayout
@@ -31,21 +31,10 @@ def is_in_host(gpus: Sequence[Device]) -> bool:
     return not gpus or any(gpu.shares_host_memory for gpu in gpus)
 
 
-@dataclass(frozen=True, kw_only=True)
 class RecurrentSizing(Sizing):
-    can_roll_back: bool
-
-    @property
-    def max_sessions(self) -> int:
-        return MAX_SEQUENCES // STATES_PER_SESSION
-
-    @property
-    def max_resident(self) -> int:
-        return MAX_RESIDENT_WITH_STATE
-
-    @property
-    def initial_sequences(self) -> int:
-        return SEQUENCES_PER_SESSION
+    max_sessions = MAX_SEQUENCES // STATES_PER_SESSION
+    max_resident = MAX_RESIDENT_WITH_STATE
+    initial_sequences = SEQUENCES_PER_SESSION
 
     @property
     def session_sequences(self) -> int:
@@ -116,6 +105,9 @@ class RecurrentSizing(Sizing):
             return False
         keeps_states = self.file.family.shares_cells or self.needs(occupancy).sequences <= self.size.sequences
         return keeps_states and super().may_grow_for(occupancy)
+
+    def empty_size(self) -> CacheSize:
+        return CacheSize(self.initial_cells, self.session_sequences)
 
     def ample(self, needed: CacheSize, due: CacheSize, copied_bytes: int) -> CacheSize:
         if needed.cells <= self.planned_cells:

@@ -1,6 +1,6 @@
 """Decides how many cells the sliding-window layers get. llama.cpp sizes them as `n_seq_max` windows."""
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from dsd_engine.llama_cpp.kv_cache.occupancy import CacheSize, Occupancy
 from dsd_engine.llama_cpp.sizing.full_attention import MAX_RESIDENT_WITH_STATE, Sizing
@@ -20,14 +20,13 @@ def max_window_tokens(window: int) -> int:
     return max(window + MAX_ROLLBACK_TOKENS, MIN_WINDOWS * window)
 
 
-@dataclass(frozen=True, kw_only=True)
 class WindowSizing(Sizing):
-    max_tokens: int
-    """The span's `max_window_tokens`."""
+    max_resident = MAX_RESIDENT_WITH_STATE
+    resize_keeps_sharing = False  # Sliding windows are moved session by session.
 
     @property
-    def max_resident(self) -> int:
-        return MAX_RESIDENT_WITH_STATE
+    def max_tokens(self) -> int:
+        return max_window_tokens(self.file.window)
 
     def needs(self, occupancy: Occupancy) -> CacheSize:
         filled = sum(min(capacity, self.max_tokens) for capacity in occupancy.capacities)
@@ -48,6 +47,10 @@ class WindowSizing(Sizing):
         windows = self.windows(size)
         saved = size.cells - windows * self.file.window - self.pass_rows if windows else 0
         return super().cache_bytes(size) - saved * self.file.window_position_bytes
+
+    def empty_size(self) -> CacheSize:
+        size = replace(super().empty_size(), window_cells=self.max_tokens)
+        return size if self.is_affordable(size, 0) else replace(size, window_cells=self.file.window)
 
     def _with_headroom(self, size: CacheSize, sessions: int = 0) -> CacheSize:
         return replace(size, window_cells=max(sessions, -(-size.window_cells // self.max_tokens)) * self.max_tokens)

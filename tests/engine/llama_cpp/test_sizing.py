@@ -47,10 +47,9 @@ PLAIN = Sizing(
     pass_rows=512,
     initial_cells=INITIAL_CELLS,
 )
-WINDOWED = WindowSizing(**vars(replace(PLAIN, file=replace(FILE, window=WINDOW, window_position_bytes=800))), max_tokens=4608)
+WINDOWED = WindowSizing(**vars(replace(PLAIN, file=replace(FILE, window=WINDOW, window_position_bytes=800))))
 HYBRID = RecurrentSizing(
-    **vars(replace(PLAIN, file=replace(FILE, state_bytes=STATE_BYTES), size=CacheSize(INITIAL_CELLS, SEQUENCES_PER_SESSION))),
-    can_roll_back=True,
+    **vars(replace(PLAIN, file=replace(FILE, state_bytes=STATE_BYTES), size=CacheSize(INITIAL_CELLS, SEQUENCES_PER_SESSION)))
 )
 
 
@@ -135,3 +134,9 @@ def test_a_hybrid_gets_its_planned_snapshots_only_as_a_stage_that_can_roll_back(
 def test_a_hybrid_does_not_grow_for_a_cached_prefix_at_the_cost_of_its_snapshots():
     stage = replace(on_a_card(HYBRID, Memory(), snapshots=4), is_serving=True)
     assert [stage.may_grow_for(Occupancy([100] * count)) for count in (2, 3)] == [True, False]
+
+
+def test_an_empty_cache_has_a_whole_sessions_windows_unless_memory_is_short():
+    windowed = replace(WINDOWED, size=CacheSize(0, 0), allocated_bytes=0)
+    sizings = windowed, replace(windowed, memory=Memory(cache_bytes=0))
+    assert [each.empty_size().window_cells for each in sizings] == [WINDOWED.max_tokens, WINDOW]

@@ -86,8 +86,9 @@ def test_a_tree_gives_the_logits_of_its_branches_computed_separately(
     whole: Chain, sequences: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With two sequences, branches are evicted from the KV cache and recomputed."""
-    monkeypatch.setattr("dsd_engine.llama_cpp.kv_manager.full_attention.INITIAL_SEQUENCES", sequences)
+    monkeypatch.setattr("dsd_engine.llama_cpp.sizing.full_attention.Sizing.initial_sequences", sequences)
     whole.spans[0].resizer._allocate_empty()
+    assert whole.spans[0].context.size.sequences == sequences
     memories = whole.open()
     whole.compute(run_on(memories, 0, 3))
     [scores] = whole.compute(Frame(memories, TREE.nodes, TREE.parents, TREE.tokens))

@@ -4,7 +4,7 @@
                     `TokenRange`; is_batched: whether sessions share their steps
     head extend     session, positions, tokens; their taps, uint8 [rows, bytes]
     head step       steps: each session with its draft; kept: a range
-                    -> lengths: each session's number of arrays, which are the logits float32 [n] and their ids unless those are
+                    -> array_counts, and each session's arrays, which are the logits float32 [n] and their ids unless those are
                     0, 1, ...; or none
     head copy       source, session, length: starts a session with the first inputs of another
     head size       session -> cells, pending_bytes

@@ -14,11 +14,14 @@ SOURCE = "dsd_core", "dsd_engine", "dsd_node", "dsd_client", "dsd_launcher", "te
 PRONOUN = re.compile(r"(It|Its|They|Their|Them|What|Whatever|Who|Whoever|One that|Those|(This|That|These) (is|are|has|have))\b")
 """A docstring that opens so has no subject that a reader of the docstring alone could name."""
 SEQUENCES = ast.List, ast.Tuple, ast.JoinedStr, ast.ListComp
+TEXT_CALL = re.compile(r"format|join|encode")
 BOOLEAN_CALLS = "bool", "any", "all", "isinstance", "startswith", "endswith", "exists"
 BOOLEAN_NAME = re.compile(r"_*(is|has|are|was|may|can|needs|uses|with|without)_")
 
 
 def is_sequence(node: ast.expr) -> bool:
+    if isinstance(node, ast.Call) and isinstance(node.func, ast.Name | ast.Attribute):
+        return bool(TEXT_CALL.match(node.func.id if isinstance(node.func, ast.Name) else node.func.attr))
     return isinstance(node, SEQUENCES) or (isinstance(node, ast.Constant) and isinstance(node.value, str | bytes))
 
 
@@ -60,7 +63,14 @@ def test_the_source_keeps_the_rules(package):
 
 
 @pytest.mark.parametrize(
-    "planted", ['"""It precedes a check."""', '["q8_0"] * any(kinds)', '"s" * (count != 1)', 'self.is_far * f"{name} "']
+    "planted",
+    [
+        '"""It precedes a check."""',
+        '["q8_0"] * any(kinds)',
+        '"s" * (count != 1)',
+        'self.is_far * f"{name} "',
+        "encode_line(rest) * has_output(rest)",
+    ],
 )
 def test_a_planted_fault_is_found(planted):
     assert len(faults_of(planted)) == 1

@@ -335,7 +335,8 @@ def to_template_messages(messages: Sequence[Message], *, with_images: bool = Fal
         else:
             turn = {"role": "user", "content": RESULT_WITHOUT_CALL.format(message.text)}
         if with_images and message.has_images:
-            turn |= _text_and_images(message, RESULT_WITHOUT_CALL.format("") * (message.is_result and turn["role"] == "user"))
+            lacks_call = message.is_result and turn["role"] == "user"
+            turn |= _text_and_images(message, RESULT_WITHOUT_CALL.format("") if lacks_call else "")
         elif asked_for_pdf and message.has_images and turn["content"] == message.text:
             turn["content"] = text_of(message.content, is_result=message.is_result, image_reason=PAGES_AS_IMAGES)
         converted.append(turn)

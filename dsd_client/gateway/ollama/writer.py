@@ -51,7 +51,8 @@ class OllamaWriter:
                 return encode_line(body) if _has_output(body) else b""
             case Finished():  # Some clients read no output from the line that is done.
                 rest = self._body(event.output.last_parts, (), is_last=True)
-                return encode_line(rest) * _has_output(rest) + encode_line(self._empty() | self._ending(event))
+                ending = encode_line(self._empty() | self._ending(event))
+                return encode_line(rest) + ending if _has_output(rest) else ending
             case Prefilling():
                 return encode_line(self._empty() | {"dsd": {"prefilled_tokens": event.done, "prompt_tokens": event.total}})
             case Stalled():

@@ -185,7 +185,7 @@ class Client:
     ) -> ChatAnswer[Any, Result]:
         """Return the answer to a user's message, or to several messages in OpenAI's format.
 
-        It takes the arguments of `generate`, but `max_tokens` defaults to the rest of the context. These are its own:
+        It takes the arguments of `generate`, but `max_tokens` is at most the rest of the context, its default. Its own are:
 
         - `system` is the system prompt, and replaces that of `history`.
         - `history` is a `History`, or any list of earlier messages. It gets this turn appended, unless the request fails or is

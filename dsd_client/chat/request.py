@@ -153,9 +153,10 @@ async def prepare_chat(
         whole = await _history_of(client, request.messages, request, caller)
         history, prepared = await _fit_messages(client, whole, request, max_new_tokens, allow_oversized=allow_oversized)
         prepared.dropped["images"] = _count_images(request.messages) - history.image_count
-    structure = await _output_structure(client, history, request)
-    settings = await asyncio.to_thread(lambda: history.settings)
-    marks = structure.form.marks(client.target.tokenizer)
+    # Both render the template. They share one trip to a thread, since every trip adds to TTFT.
+    form, settings = await asyncio.to_thread(lambda: (_output_format(history, request), history.settings))
+    structure = await _output_structure(client, form, history, request)
+    marks = form.marks(client.target.tokenizer)
     return replace(prepared, structure=structure, stop=history.stop, marks=marks, settings=settings)
 
 
@@ -223,21 +224,25 @@ def _count_images(messages: Sequence[Message]) -> int:
     return sum(has_image(part) for message in messages if isinstance(message.content, list) for part in message.content)
 
 
-async def _output_structure(client: SwarmClient, history: ChatHistory, request: ChatRequest) -> OutputStructure:
-    """Return the format of the completion of `history`'s last prompt, with the grammar that enforces it."""
-    target, choice, variables = client.target, request.tools, history.variables
-    answer = replace_surrogates(request.schema)
-    form = await asyncio.to_thread(lambda: history.output_format)  # Detecting a format renders the template.
-    form = replace(form, is_json=answer is not None)
-    own = await asyncio.to_thread(detect_tool_format, target.tokenizer) if choice.told or choice.tools else None
-    calls = own.calls if own else TAGGED
-    if choice.tools:
+def _output_format(history: ChatHistory, request: ChatRequest) -> OutputFormat:
+    """Return the format of the completion of `history`'s last prompt."""
+    target, variables = history.target, history.variables
+    form = replace(history.output_format, is_json=request.schema is not None)
+    if request.tools.tools:
+        own = detect_tool_format(target.tokenizer)
         # A model that was only told about a format muses about its tags.
-        form = replace(form, calls=calls, call_ends_reasoning=own is not None)
-    # A switch does not end a begun thought.
-    if history.ending is not Ending.CONTINUED or (form.is_thinking and BUDGET in variables):
-        bounds = variables, target.tokenizer, target.end_tokens, target.shape.max_positions
-        form = await asyncio.to_thread(with_budget, form, *bounds)
+        form = replace(form, calls=own.calls if own else TAGGED, call_ends_reasoning=own is not None)
+    if history.ending is Ending.CONTINUED and not (form.is_thinking and BUDGET in variables):
+        return form  # A switch does not end a begun thought.
+    return with_budget(form, variables, target.tokenizer, target.end_tokens, target.shape.max_positions)
+
+
+async def _output_structure(
+    client: SwarmClient, form: OutputFormat, history: ChatHistory, request: ChatRequest
+) -> OutputStructure:
+    """Return `form` together with the grammar that enforces it."""
+    target, choice = client.target, request.tools
+    answer = replace_surrogates(request.schema)
     grammar: str | None
     schemas: Mapping[str, Schema] = {}
     if choice.tools:
@@ -245,10 +250,11 @@ async def _output_structure(client: SwarmClient, history: ChatHistory, request: 
     elif answer is not None:
         grammar = await _grammar_of_answer(client, form, answer)
     elif choice.told:
-        grammar = no_call_grammar(form, tag_ids(target.tokenizer), calls)
+        own = await asyncio.to_thread(detect_tool_format, target.tokenizer)
+        grammar = no_call_grammar(form, tag_ids(target.tokenizer), own.calls if own else TAGGED)
     else:
         grammar = completion_grammar(form, tag_ids(target.tokenizer)) if form.budget else None
-    reserves_answer = keeps_reserve(variables, ignore_eos=request.ignore_eos)
+    reserves_answer = keeps_reserve(history.variables, ignore_eos=request.ignore_eos)
     return OutputStructure(form, schemas, answer, grammar=grammar, reserves_answer=reserves_answer)
 
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from dsd_client.swarm.capacity import KvCacheTooSmall, prompt_too_long
 from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.conversation_options import MAX_NEW_TOKENS
-from dsd_core.errors import OutOfCapacity
+from dsd_core.errors import OutOfCapacity, PromptTooLong
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,9 +38,13 @@ async def first_reservation(
     """Return `max_new_tokens` as far as the model allows, or the client's default if only the context would end the answer.
 
     Stages that lack the capacity may lower it to `min_new_tokens`. That defaults to `max_new_tokens`, or else MAX_NEW_TOKENS.
+    Raises PromptTooLong if the prompt fills the model's own context.
     """
+    max_positions = client.target.shape.max_positions
+    if prompt_tokens >= max_positions:
+        raise PromptTooLong.of(prompt_tokens, await client.context_length())
     if max_new_tokens is not None:
-        max_new_tokens = min(max_new_tokens, max(1, client.target.shape.max_positions - prompt_tokens))
+        max_new_tokens = min(max_new_tokens, max_positions - prompt_tokens)
     enough = min_new_tokens or max_new_tokens or MAX_NEW_TOKENS
     if max_new_tokens is not None and max_new_tokens <= enough:
         return Reservation(max_new_tokens, max_new_tokens)

@@ -1,7 +1,7 @@
 """The SDK, the gateway and the terminal run their turns alike, and the terminal keeps its session."""
 
 import asyncio
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import httpx
 import pytest
@@ -9,7 +9,10 @@ from click.testing import CliRunner
 
 from dsd_client import Client
 from dsd_client.__main__ import cli
+from dsd_client.chat.history import ChatHistory
+from dsd_client.chat.request import ChatRequest, prepare_chat
 from dsd_client.chat.reservation import Reservation
+from dsd_client.chat_store.saved_chats import OpenChat
 from dsd_client.chat_store.store import ChatStore
 from dsd_client.swarm.capacity import KvCacheTooSmall
 from dsd_client.swarm.client import SwarmClient
@@ -41,12 +44,12 @@ def sessions(monkeypatch):
 
 @pytest.fixture
 def terminal(reasoning_swarm, tmp_path):
-    async def run(script, *more):
+    async def run(script, *more, exit_code=0):
         """Return the statistics of each saved answer."""
         addresses, model = reasoning_swarm
         options = [*(f"--join={each}" for each in addresses), f"--model={model}", f"--data-dir={tmp_path}", "--drafter=none"]
         done = await asyncio.to_thread(CliRunner().invoke, cli, ["chat", *options, "--logit-bias=0:-100", *more], input=script)
-        assert done.exit_code == 0, done.stderr
+        assert done.exit_code == exit_code, done.stderr
         store = ChatStore(tmp_path)
         return [turn.answer.stats for turn in store.read(store.headers()[0].id).turns]
 
@@ -88,6 +91,31 @@ async def test_a_request_is_retried_once_with_all_the_kv_cache_that_there_is(ask
 async def test_a_token_limit_beyond_the_models_context_is_lowered(ask, sessions):
     await ask([{"role": "user", "content": "1" * (POSITIONS - 50)}], max_tokens=200)
     assert sessions == [POSITIONS]
+
+
+@pytest.mark.faults("sessions")
+@pytest.mark.parametrize("max_tokens", [None, 200])
+async def test_a_prompt_that_fills_the_models_context_is_refused_for_its_own_length(reasoning_swarm, sessions, max_tokens):
+    async with Client(*reasoning_swarm, "none") as client:
+        with pytest.raises(PromptTooLong, match=rf"length is {POSITIONS} tokens, but the prompt has \d+; shorten it$"):
+            await client.chat("1" * POSITIONS, max_tokens=max_tokens)
+    assert not sessions
+
+
+@pytest.mark.faults("sessions")
+async def test_preparing_a_kept_history_takes_one_trip_to_a_thread(reasoner, monkeypatch):
+    history = ChatHistory(reasoner.target)
+    history.prompt("1")
+    monkeypatch.setattr(asyncio, "to_thread", to_thread := AsyncMock(wraps=asyncio.to_thread))
+    await prepare_chat(reasoner, ChatRequest(history, truncation="reasoning"))
+    assert to_thread.await_count == 1
+
+
+@pytest.mark.faults("commands")
+async def test_the_terminal_saves_an_answer_that_is_interrupted_in_its_first_chunk(terminal, monkeypatch):
+    monkeypatch.setattr(OpenChat, "extend", Mock(side_effect=KeyboardInterrupt))
+    [stats] = await terminal("1\n", "--max-new-tokens=8", "--reasoning=off", exit_code=1)
+    assert stats["new_tokens"] > 0
 
 
 @pytest.mark.faults("commands")

@@ -17,12 +17,7 @@ from dsd_client.cli.commands.chat.repl import Repl, Turn
 from dsd_client.cli.commands.chat.slash_commands import NAMES
 from dsd_client.cli.commands.options import GenerationOptions
 from dsd_client.cli.commands.prompt_text import is_typed, piped_lines
-from dsd_client.cli.terminal.keyboard import (
-    EditorKeyboard,
-    Keyboard,
-    LineKeyboard,
-    ScriptKeyboard,
-)
+from dsd_client.cli.terminal.keyboard import EditorKeyboard, Keyboard, LineKeyboard, ScriptKeyboard
 from dsd_client.cli.terminal.screen import PlainScreen, Screen, TerminalScreen
 from dsd_client.cli.terminal.spinner import SPINNER
 from dsd_client.sdk.event_loop_thread import EventLoopThread

@@ -18,15 +18,9 @@ from dsd_client.cli.commands.chat.attachments import Attachments, NextAttachment
 from dsd_client.cli.commands.chat.context import cut_answer_notice, offer_truncation, too_long_notice
 from dsd_client.cli.commands.chat.files import show_last_turn
 from dsd_client.cli.commands.chat.models import absolute_name
-from dsd_client.cli.commands.chat.reasoning import (
-    CLOSED_NOTICE,
-    DROPPED_NOTICE,
-    missing_answer_notice,
-)
+from dsd_client.cli.commands.chat.reasoning import CLOSED_NOTICE, DROPPED_NOTICE, missing_answer_notice
 from dsd_client.cli.commands.options import GenerationOptions
-from dsd_client.cli.terminal.keyboard import (
-    Keyboard,
-)
+from dsd_client.cli.terminal.keyboard import Keyboard
 from dsd_client.cli.terminal.prefill_line import PrefillLine
 from dsd_client.cli.terminal.screen import Screen
 from dsd_client.processing.output.output_parser import OutputPart, reasoning_in, text_in
@@ -243,9 +237,9 @@ class Conversation:
                         case TurnStarted():
                             answer.started = event
                         case TurnDelta():
+                            answer.route = event.chunk.route  # First, so that Ctrl-C saves whatever has been shown.
                             show(event.chunk, event.parts)
                             self.current.extend(text_in(event.parts), reasoning_in(event.parts))
-                            answer.route = event.chunk.route
                         case TurnFinished():
                             show(Chunk((), answer.route), event.output.last_parts)
                             answer.output = event.output

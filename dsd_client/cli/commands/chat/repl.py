@@ -12,20 +12,12 @@ from dsd_client.cli.commands.chat.attachments import Attachments, NextAttachment
 from dsd_client.cli.commands.chat.conversation import Conversation
 from dsd_client.cli.commands.chat.files import ChatList, export, short_title, show_last_turn
 from dsd_client.cli.commands.chat.guests import run_guests
-from dsd_client.cli.commands.chat.reasoning import (
-    DEFAULT,
-    describe_reasoning,
-)
+from dsd_client.cli.commands.chat.reasoning import DEFAULT, describe_reasoning
 from dsd_client.cli.commands.chat.settings import apply_set
 from dsd_client.cli.commands.chat.slash_commands import HELP, NAMES, split_command
 from dsd_client.cli.commands.generate import summary
 from dsd_client.cli.terminal.colors import strip_controls
-from dsd_client.cli.terminal.keyboard import (
-    NEW_LINE_KEY,
-    QUOTES,
-    Keyboard,
-    unquoted,
-)
+from dsd_client.cli.terminal.keyboard import NEW_LINE_KEY, QUOTES, Keyboard, unquoted
 from dsd_client.cli.terminal.screen import Screen
 from dsd_client.cli.terminal.typed_paths import typed_path
 from dsd_core.errors import DsdError, UsageError

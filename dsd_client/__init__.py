@@ -14,29 +14,27 @@ Start at `sdk/client.py`. Everything but the errors is imported lazily to keep `
 
 from typing import TYPE_CHECKING, Any
 
-from dsd_core.errors import (
-    AddressInUse,
-    DsdError,
-    InvalidSpan,
-    InvalidWeights,
-    ModelNotFound,
-    ModelUnavailable,
-    NoPeers,
-    NotCovered,
-    OutOfCapacity,
-    PeerLost,
-    PluginFailed,
-    ProcessFailed,
-    PromptTooLong,
-    ProtocolError,
-    Refused,
-    StorageFull,
-    TimedOut,
-    UnsoundLibrary,
-    UnsupportedModel,
-    UsageError,
-    VocabularyMismatch,
-)
+from dsd_core.errors import AddressInUse as AddressInUse
+from dsd_core.errors import DsdError as DsdError
+from dsd_core.errors import InvalidSpan as InvalidSpan
+from dsd_core.errors import InvalidWeights as InvalidWeights
+from dsd_core.errors import ModelNotFound as ModelNotFound
+from dsd_core.errors import ModelUnavailable as ModelUnavailable
+from dsd_core.errors import NoPeers as NoPeers
+from dsd_core.errors import NotCovered as NotCovered
+from dsd_core.errors import OutOfCapacity as OutOfCapacity
+from dsd_core.errors import PeerLost as PeerLost
+from dsd_core.errors import PluginFailed as PluginFailed
+from dsd_core.errors import ProcessFailed as ProcessFailed
+from dsd_core.errors import PromptTooLong as PromptTooLong
+from dsd_core.errors import ProtocolError as ProtocolError
+from dsd_core.errors import Refused as Refused
+from dsd_core.errors import StorageFull as StorageFull
+from dsd_core.errors import TimedOut as TimedOut
+from dsd_core.errors import UnsoundLibrary as UnsoundLibrary
+from dsd_core.errors import UnsupportedModel as UnsupportedModel
+from dsd_core.errors import UsageError as UsageError
+from dsd_core.errors import VocabularyMismatch as VocabularyMismatch
 from dsd_core.release import RELEASE
 
 __version__ = RELEASE
@@ -85,117 +83,29 @@ if TYPE_CHECKING:
     from dsd_core.speculation.ids import TokenId as TokenId
     from dsd_core.speculation.sampling.sampling import SamplingParams as SamplingParams
 
-_HOMES = {
-    "Call": "dsd_client.sdk.chat_answer",
-    "CallDelta": "dsd_client.sdk.chat_answer",
-    "ChatAnswer": "dsd_client.sdk.chat_answer",
-    "ChatChunk": "dsd_client.sdk.chat_answer",
-    "RankedDocument": "dsd_client.embeddings.results",
-    "image_part": "dsd_client.processing.images.files",
-    "ContentPart": "dsd_client.processing.message_types",
-    "Message": "dsd_client.processing.message_types",
-    "Tool": "dsd_client.processing.message_types",
-    "ToolCall": "dsd_client.processing.message_types",
-    "ToolDefinition": "dsd_client.processing.message_types",
-    "PeerView": "dsd_client.swarm.peers.peer_view",
-    "Chunk": "dsd_client.processing.results",
-    "PromptScores": "dsd_client.processing.results",
-    "PromptToken": "dsd_client.processing.results",
-    "Result": "dsd_client.processing.results",
-    "Stats": "dsd_client.processing.results",
-    "Token": "dsd_client.processing.results",
-    "Usage": "dsd_client.processing.results",
-    "ReasoningEffort": "dsd_client.sdk.tool_loop",
-    "Client": "dsd_client.sdk.client",
-    "History": "dsd_client.sdk.history",
-    "ChatStream": "dsd_client.sdk.streams",
-    "CompletionStream": "dsd_client.sdk.streams",
-    "Stream": "dsd_client.sdk.streams",
-    "SyncChatStream": "dsd_client.sdk.sync_client",
-    "SyncClient": "dsd_client.sdk.sync_client",
-    "SyncCompletionStream": "dsd_client.sdk.sync_client",
-    "SyncStream": "dsd_client.sdk.sync_client",
-    "SamplingParams": "dsd_core.speculation.sampling.sampling",
-    "FinishReason": "dsd_core.speculation.events",
-    "Origin": "dsd_core.speculation.events",
-    "AcceptanceRule": "dsd_core.speculation.acceptance.protocols",
-    "ImportanceSignal": "dsd_core.speculation.acceptance.protocols",
-    "VerifiedDraft": "dsd_core.speculation.acceptance.protocols",
-    "Fate": "dsd_core.speculation.acceptance.fates",
-    "Drafter": "dsd_core.speculation.drafting.contexts",
-    "Contexts": "dsd_core.speculation.drafting.contexts",
-    "DraftedToken": "dsd_core.speculation.events",
-    "Candidate": "dsd_core.speculation.frames",
-    "TokenId": "dsd_core.speculation.ids",
-    "DraftRecord": "dsd_client.processing.results",
+_LAZY_EXPORTS = {
+    "dsd_client.embeddings.results": ["RankedDocument"],
+    "dsd_client.processing.images.files": ["image_part"],
+    "dsd_client.processing.message_types": ["ContentPart", "Message", "Tool", "ToolCall", "ToolDefinition"],
+    "dsd_client.processing.results": [
+        "Chunk", "DraftRecord", "PromptScores", "PromptToken", "Result", "Stats", "Token", "Usage",
+    ],
+    "dsd_client.sdk.chat_answer": ["Call", "CallDelta", "ChatAnswer", "ChatChunk"],
+    "dsd_client.sdk.client": ["Client"],
+    "dsd_client.sdk.history": ["History"],
+    "dsd_client.sdk.streams": ["ChatStream", "CompletionStream", "Stream"],
+    "dsd_client.sdk.sync_client": ["SyncChatStream", "SyncClient", "SyncCompletionStream", "SyncStream"],
+    "dsd_client.sdk.tool_loop": ["ReasoningEffort"],
+    "dsd_client.swarm.peers.peer_view": ["PeerView"],
+    "dsd_core.speculation.acceptance.fates": ["Fate"],
+    "dsd_core.speculation.acceptance.protocols": ["AcceptanceRule", "ImportanceSignal", "VerifiedDraft"],
+    "dsd_core.speculation.drafting.contexts": ["Contexts", "Drafter"],
+    "dsd_core.speculation.events": ["DraftedToken", "FinishReason", "Origin"],
+    "dsd_core.speculation.frames": ["Candidate"],
+    "dsd_core.speculation.ids": ["TokenId"],
+    "dsd_core.speculation.sampling.sampling": ["SamplingParams"],
 }
-
-__all__ = [
-    "AcceptanceRule",
-    "AddressInUse",
-    "Call",
-    "CallDelta",
-    "Candidate",
-    "ChatAnswer",
-    "ChatChunk",
-    "ChatStream",
-    "Chunk",
-    "Client",
-    "CompletionStream",
-    "ContentPart",
-    "Contexts",
-    "DraftRecord",
-    "DraftedToken",
-    "Drafter",
-    "DsdError",
-    "Fate",
-    "FinishReason",
-    "History",
-    "ImportanceSignal",
-    "InvalidSpan",
-    "InvalidWeights",
-    "Message",
-    "ModelNotFound",
-    "ModelUnavailable",
-    "NoPeers",
-    "NotCovered",
-    "Origin",
-    "OutOfCapacity",
-    "PeerLost",
-    "PeerView",
-    "PluginFailed",
-    "ProcessFailed",
-    "PromptScores",
-    "PromptToken",
-    "PromptTooLong",
-    "ProtocolError",
-    "RankedDocument",
-    "ReasoningEffort",
-    "Refused",
-    "Result",
-    "SamplingParams",
-    "Stats",
-    "StorageFull",
-    "Stream",
-    "SyncChatStream",
-    "SyncClient",
-    "SyncCompletionStream",
-    "SyncStream",
-    "TimedOut",
-    "Token",
-    "TokenId",
-    "Tool",
-    "ToolCall",
-    "ToolDefinition",
-    "UnsoundLibrary",
-    "UnsupportedModel",
-    "Usage",
-    "UsageError",
-    "VerifiedDraft",
-    "VocabularyMismatch",
-    "__version__",
-    "image_part",
-]
+_HOMES = {name: module for module, names in _LAZY_EXPORTS.items() for name in names}
 
 
 def _load(name: str) -> Any:
@@ -206,5 +116,7 @@ def _load(name: str) -> Any:
     return getattr(import_module(_HOMES[name]), name)
 
 
-if not TYPE_CHECKING:  # A type checker that saw it would accept any name.
+if not TYPE_CHECKING:  # A type checker would accept any name with `__getattr__`, and cannot read a computed `__all__`.
     __getattr__ = _load
+    _ERRORS = [name for name, value in list(globals().items()) if isinstance(value, type) and issubclass(value, DsdError)]
+    __all__ = sorted([*_ERRORS, *_HOMES, "__version__"])

@@ -3,7 +3,6 @@
 `dsd` and `dsd-client` both find the swarm of this machine here. docs/FORMATS.md lists the files.
 """
 
-import json
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -21,7 +20,7 @@ from dsd_core.network.private_json import MAX_FILE_BYTES, read_json
 from dsd_core.network.seeds import Seeds
 from dsd_core.system import data_dirs
 from dsd_core.system.file_lock import lock_file
-from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, decode, describe_fault
+from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, decode, parse_json
 
 SETUP_VERSION = 1
 """The format of setup.json."""
@@ -201,10 +200,7 @@ def _migrated(stored: dict[str, Any]) -> dict[str, Any]:
 
 def _parse_setup(text: str) -> Setup:
     """Raise ValueError with the key and the reason. No value is quoted, since it may be a secret."""
-    try:
-        stored = json.loads(text)
-    except (ValueError, RecursionError) as error:
-        raise ValueError(describe_fault(error)) from None
+    stored = parse_json(text)
     if not isinstance(stored, dict):
         raise ValueError("it must be a JSON object")
     stored = _migrated(stored)

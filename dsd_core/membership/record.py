@@ -274,6 +274,11 @@ class PeerRecord:
         return handle_of(self.peer)
 
     @property
+    def is_active_target(self) -> bool:
+        """Whether the peer serves layers of a target model, or is about to. A draining peer does not count."""
+        return self.role is Role.TARGET and self.state is not State.DRAINING
+
+    @property
     def is_second(self) -> bool:
         """Whether the peer is a machine's second node, whose model is never the swarm's own. No stranger can claim that."""
         return bool(self.swarm and self.machine.voucher)

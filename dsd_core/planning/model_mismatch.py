@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from dsd_core.membership.orders import Order
-from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
+from dsd_core.membership.record import PeerRecord, Role, is_same_model
 from dsd_core.planning.needs import wanted_model
 
 MAX_NAME_CHARACTERS = 100
@@ -50,7 +50,7 @@ def find_mismatch(own: PeerRecord, peers: Sequence[PeerRecord], *, names_model: 
     """
     if own.role is not Role.TARGET or own.is_second:
         return None
-    targets = [record for record in peers if record.role is Role.TARGET and record.state is not State.DRAINING]
+    targets = [record for record in peers if record.is_active_target]
     allies = [own, *(record for record in targets if is_same_model(record.holding, own.holding))]
     is_useless = not covers([record.holding.span for record in allies], own.holding.num_layers)
     others = [record for record in targets if not is_same_model(record.holding, own.holding)]
@@ -98,8 +98,7 @@ def why_not_following(own: PeerRecord, order: Order, *, names_layers: bool) -> s
 
 
 def _is_behind(own: PeerRecord, order: Order) -> bool:
-    is_stage = own.role is Role.TARGET and own.state is not State.DRAINING
-    return is_stage and order.proposed is None and not is_same_model(own.holding, order.current)
+    return own.is_active_target and order.proposed is None and not is_same_model(own.holding, order.current)
 
 
 def _hosts_choice(order: Order) -> str:

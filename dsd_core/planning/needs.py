@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from dsd_core.membership.orders import OrderedModel
-from dsd_core.membership.record import Holding, PeerRecord, Role, State, is_same_model
+from dsd_core.membership.record import Holding, PeerRecord, State, is_same_model
 from dsd_core.planning.partition.flow import HeldSpan
 from dsd_core.planning.partition.placement import LayerClaim, uncovered_layers
 
@@ -66,7 +66,7 @@ def second_models(records: Sequence[PeerRecord]) -> list[SwarmModel]:
 def _models_of(records: Iterable[PeerRecord]) -> list[SwarmModel]:
     """Peers without a fingerprint are counted with the most common fingerprint of their manifest."""
     by_manifest: defaultdict[str, list[Holding]] = defaultdict(list)
-    for record in filter(_is_active_target, records):
+    for record in (each for each in records if each.is_active_target):
         by_manifest[record.holding.manifest_hash].append(record.holding)
     groups: defaultdict[tuple[str, str], list[Holding]] = defaultdict(list)
     for manifest_hash, holdings in by_manifest.items():
@@ -98,7 +98,7 @@ def _is_covered(model: SwarmModel, records: Sequence[PeerRecord]) -> bool:
 def claims(records: Iterable[PeerRecord], manifest_hash: str, num_layers: int) -> list[LayerClaim]:
     """Return the span and throughput of each peer that serves or is loading the model, except draining peers."""
     matching = [
-        record for record in records if _is_active_target(record) and _matches_model(record.holding, manifest_hash, num_layers)
+        record for record in records if record.is_active_target and _matches_model(record.holding, manifest_hash, num_layers)
     ]
     usual = layer_seconds(matching)
     found = []
@@ -113,10 +113,6 @@ def layer_seconds(records: Iterable[PeerRecord]) -> float:
     """Return the median seconds per frame and layer over the peers that have measured it, or else DEFAULT_LAYER_SECONDS."""
     measured = [_stated_seconds(record) / len(record.holding.span) for record in records if _stated_seconds(record)]
     return median(measured) if measured else DEFAULT_LAYER_SECONDS
-
-
-def _is_active_target(record: PeerRecord) -> bool:
-    return record.role is Role.TARGET and record.state is not State.DRAINING
 
 
 def _matches_model(holding: Holding, manifest_hash: str, num_layers: int) -> bool:

@@ -1,4 +1,4 @@
-"""The event loops that DSD creates."""
+"""The event loops that DSD creates, and their clock."""
 
 import asyncio
 import sys
@@ -12,3 +12,8 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
         return EventLoop()
     else:
         return asyncio.new_event_loop()
+
+
+def loop_time() -> float:
+    """Return the running event loop's monotonic time, in seconds."""
+    return asyncio.get_running_loop().time()

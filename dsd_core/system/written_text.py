@@ -7,6 +7,7 @@ ends, and may otherwise be garbled.
 import json
 import re
 from pathlib import Path
+from typing import Any
 
 SAVE_AS_UTF_8 = "save it as UTF-8"
 ENCODINGS = ("utf_8", "utf_16", "utf_32")
@@ -32,6 +33,14 @@ def decode(content: bytes, *code_pages: str) -> str:
 def read_text(path: Path) -> str:
     """Return a file's text, as `decode` does. Raises OSError or NotText."""
     return decode(path.read_bytes())
+
+
+def parse_json(text: str) -> Any:
+    """Parse JSON that a person may have edited. Raises ValueError with the words of `describe_fault`."""
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise ValueError(describe_fault(error)) from None
 
 
 def _why_not_text(content: bytes) -> str:

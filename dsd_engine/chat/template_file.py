@@ -4,7 +4,7 @@ import json
 import re
 from contextlib import suppress
 
-from dsd_core.system.written_text import describe_fault
+from dsd_core.system.written_text import parse_json
 
 KEY = "chat_template"
 _TAG = re.compile(r"\{\{.*?\}\}|\{%.*?%\}|\{#.*?#\}", re.DOTALL)
@@ -31,10 +31,7 @@ def template_in(text: str) -> str:
 
 def _in_json(text: str) -> str:
     """Read a chat_template.json or a tokenizer_config.json, which may have a list of named templates."""
-    try:
-        stored = json.loads(text)
-    except (ValueError, RecursionError) as error:
-        raise ValueError(describe_fault(error)) from None
+    stored = parse_json(text)
     found = stored.get(KEY) if isinstance(stored, dict) else stored
     if isinstance(found, list) and len(found) > 1:
         raise ValueError("it is JSON with several templates, of which a model can be given only one")

@@ -107,7 +107,7 @@ def left_out(model: Model) -> list[str]:
 def pinnable(name: str) -> HubName | None:
     """Parse the name of a hub model whose revision can move. Returns None for a local model or an explicit commit."""
     hub = _hub_name(name)
-    is_local = name.partition(":")[0] in toy_model.DIRECTORIES or (hub is not None and os.path.exists(hub.repository_id))
+    is_local = toy_model.is_embedded(name) or (hub is not None and os.path.exists(hub.repository_id))
     return None if hub is None or is_local or is_commit(hub.revision) else hub
 
 

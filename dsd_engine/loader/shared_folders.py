@@ -29,7 +29,7 @@ from dsd_engine.weights.sharing.peer_repository import PeerAdapter, PeerReposito
 def shared_folders(model: Model) -> dict[str, Repository]:
     """Return, by their roles, the folders of a model that its peers need and that no hub has."""
     found: dict[str, Repository] = {}
-    if isinstance(model, StoredModel) and not _is_embedded(model):
+    if isinstance(model, StoredModel) and not toy_model.is_embedded(model.name):
         found = {CHECKPOINT: model.repository} | ({ADAPTER: model.adapter.repository} if model.adapter else {})
     elif (converted := _converted(model)) and converted.adapter and converted.adapter.base.commit:
         found = {ADAPTER: converted.adapter.repository}
@@ -43,7 +43,7 @@ def received_folders(model: Model) -> list[PeerRepository]:
 
 def is_converted_here(model: Model) -> bool:
     """Return whether a model is converted from local folders alone."""
-    return _converted(model) is not None and not (model.revision or _is_embedded(model) or shared_folders(model))
+    return _converted(model) is not None and not (model.revision or toy_model.is_embedded(model.name) or shared_folders(model))
 
 
 def folders_to_offer(model: Model) -> list[OwnFiles]:
@@ -89,11 +89,6 @@ def open_folders(name: str, shared: SharedModel) -> Model:
 def _converted(model: Model) -> ConvertedFile | None:
     file = model.weights.file if isinstance(model, GgufModel) else None
     return file if isinstance(file, ConvertedFile) else None
-
-
-def _is_embedded(model: Model) -> bool:
-    """Return whether every machine has the model, as part of DSD."""
-    return model.name.partition(":")[0] in toy_model.DIRECTORIES
 
 
 def _name_of(base: Repository, quantisation: str = "") -> HubName:

@@ -171,7 +171,8 @@ def llama_cpp_has_gpu() -> bool:
 
 def drafter_for(target: Model) -> str:
     """Like `find_drafter`, for a caller that has no tokenizer. Raises DsdError."""
-    return "" if _is_toy(target) else find_drafter(target, vocabulary_of(target))
+    # The toy model's drafter comes with DSD, and its tokenizer may take seconds to import.
+    return "" if toy_model.is_embedded(target.name) else find_drafter(target, vocabulary_of(target))
 
 
 def choose_among_known(name: str, num_layers: int, hidden_size: int, vocabulary: Mapping[str, int]) -> Sibling | None:
@@ -189,11 +190,6 @@ def _size_ratio(num_layers: int, hidden_size: int, drafter: Sibling | LargerSibl
 def _sibling_in_family(name: str, vocabulary: Mapping[str, int]) -> Sibling | None:
     family = (each for each in SIBLINGS if vocabulary.get(each.marker[0]) == each.marker[1] and each.keyword in name.lower())
     return next(family, None)
-
-
-def _is_toy(target: Model) -> bool:
-    """The toy model's drafter comes with DSD, and its tokenizer may take seconds to import."""
-    return target.name.partition(":")[0] in toy_model.DIRECTORIES
 
 
 def _name_of(target: Model) -> str:
@@ -220,7 +216,7 @@ def drafter_size(target: Model, choice: str) -> DrafterSize:
 
     A named drafter may be missing, or share too few tokens with the target. The node reports that when it fetches one.
     """
-    if choice == AUTO and _is_toy(target):
+    if choice == AUTO and toy_model.is_embedded(target.name):
         return NO_DRAFTER
     try:
         vocabulary = vocabulary_of(target)

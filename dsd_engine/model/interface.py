@@ -88,7 +88,7 @@ class TreeRows:
     sampling: SampleRequest | None = None
     """Lets the last span return samples instead of logits. Read its output with `samples_of`."""
     images: PlacedImages | None = None
-    """The frame's images, which only a span with `image_support` is given (`images.py`)."""
+    """The frame's images, which only a span with `image_support` is given."""
     late: LateInputs | None = None
     """The inputs that have yet to come over a link. Only a span with links is given such rows."""
     feeds: LinkedSession | None = None

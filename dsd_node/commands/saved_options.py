@@ -3,7 +3,6 @@
 They are in `options.json` in the data directory: `version` 1, and `options` with a string or a boolean for each flag.
 """
 
-import json
 import logging
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -20,7 +19,7 @@ from dsd_core.errors import StorageFull, UsageError
 from dsd_core.network import private_file
 from dsd_core.network.private_json import MAX_FILE_BYTES, write_json
 from dsd_core.system.shell import command_line
-from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, decode, describe_fault
+from dsd_core.system.written_text import SAVE_AS_UTF_8, NotText, decode, parse_json
 from dsd_node.commands.model_options import name_with_options
 from dsd_node.commands.node_options import node_config
 from dsd_node.commands.option_table import NODE_OPTIONS, OptionKind, flags_of
@@ -174,10 +173,7 @@ def read_options(data_dir: Path) -> Options:
 
 
 def _parse(text: str) -> Options:
-    try:
-        stored = json.loads(text)
-    except (ValueError, RecursionError) as error:
-        raise ValueError(describe_fault(error)) from None
+    stored = parse_json(text)
     if not isinstance(stored, dict) or stored.keys() != {"version", "options"} or not isinstance(stored["options"], dict):
         raise ValueError("it must have a version and options")
     if stored["version"] != VERSION:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 
 from dsd_core.activations.choice import LAN_ROUND_TRIP
 from dsd_core.errors import DsdError, UsageError
-from dsd_core.membership.record import REQUEST_SHARE, Holding, PeerRecord, Role, State
+from dsd_core.membership.record import REQUEST_SHARE, Holding, PeerRecord
 from dsd_core.membership.resources import Resources
 from dsd_core.planning.memory.hardware import Gpu, Hardware
 from dsd_core.planning.partition.forecast import LAN_ROUND_TRIP_SECONDS
@@ -55,7 +55,7 @@ class SwarmMachine:
 
 def machines_in(records: Sequence[PeerRecord], own_peer: str | None = None) -> list[SwarmMachine]:
     """Describe the nodes that serve layers and state their memory. Without a founder, any of them counts for another model."""
-    targets = (record for record in records if record.role is Role.TARGET and record.state is not State.DRAINING)
+    targets = (record for record in records if record.is_active_target)
     nodes = sorted((each for each in targets if each.machine.memory_bytes and not each.is_second), key=lambda each: each.peer)
     names = dict(zip((record.handle for record in nodes), _distinct(list(map(machine_name, nodes))), strict=True))
     has_founder = any(record.switch is not None for record in nodes)

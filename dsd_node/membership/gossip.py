@@ -46,6 +46,7 @@ from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
 from dsd_core.network.transport import Secure
 from dsd_core.release import PROTOCOL_VERSION, RELEASE
+from dsd_core.system.event_loop import loop_time
 from dsd_core.system.tasks import TaskSet, cancel_all
 from dsd_core.wire.records import MAX_ROUND_TRIPS, signed_from_wire
 from dsd_core.wire.v1 import peer_pb2
@@ -100,17 +101,17 @@ class Gossiper:
     @property
     def records(self) -> list[SignedRecord]:
         """The records of all members that are believed to be alive, including this node."""
-        return self._membership.records(_now())
+        return self._membership.records(loop_time())
 
     @property
     def suspected(self) -> list[SignedRecord]:
         """The records of members that are suspected to have failed, but may still refute it."""
-        return self._membership.suspected(_now())
+        return self._membership.suspected(loop_time())
 
     @property
     def last_records(self) -> list[ForwardedRecord]:
         """The last record of each member that has left or is suspected, with the seconds since then. The latest is first."""
-        return self._membership.departures.recent(_now())
+        return self._membership.departures.recent(loop_time())
 
     @property
     def departed(self) -> list[Departure]:
@@ -125,7 +126,7 @@ class Gossiper:
     @property
     def has_arrivals(self) -> bool:
         """Whether a peer is starting that has no record yet."""
-        return self._membership.has_arrivals(_now())
+        return self._membership.has_arrivals(loop_time())
 
     @property
     def is_calm(self) -> bool:
@@ -196,7 +197,7 @@ class Gossiper:
 
     async def answer(self, gossip: Gossip, sender: Sender | None = None) -> Gossip:
         """Merge a peer's gossip and return the reply. A bad signature raises ProtocolError, and nothing is merged."""
-        *actions, reply = self._membership.step(GossipReceived(await self._verified(gossip), sender), _now())
+        *actions, reply = self._membership.step(GossipReceived(await self._verified(gossip), sender), loop_time())
         for action in actions:
             self._perform(action)
         self.list_version.update(self._membership.changes)
@@ -222,9 +223,9 @@ class Gossiper:
         old = own.record
         if old.sharing != self.sharing(old.holding):
             return True
-        if _now() - self._reviewed_at < self._config.round_seconds * max(REVIEW_ROUNDS, len(self._membership.table)):
+        if loop_time() - self._reviewed_at < self._config.round_seconds * max(REVIEW_ROUNDS, len(self._membership.table)):
             return False
-        self._reviewed_at, new = _now(), self._record(self._own_record(), old.ttl_seconds)
+        self._reviewed_at, new = loop_time(), self._record(self._own_record(), old.ttl_seconds)
         return is_worth_publishing(old, new, is_calm=self.is_calm)
 
     def expel_revoked(self) -> None:
@@ -243,7 +244,7 @@ class Gossiper:
     # -- actions of the state machine ----------------------------------------------------------------------------------
 
     def _handle(self, event: Event) -> None:
-        for action in self._membership.step(event, _now()):
+        for action in self._membership.step(event, loop_time()):
             self._perform(action)
         self.list_version.update(self._membership.changes)
 
@@ -373,7 +374,7 @@ class Gossiper:
 
     def _is_new(self, signed: SignedRecord) -> bool:
         try:
-            self._membership.table.check(signed, _now())
+            self._membership.table.check(signed, loop_time())
         except DsdError as refusal:
             log.debug("%s", refusal)
             return False
@@ -384,7 +385,3 @@ class Gossiper:
         self.list_version.close()
         await cancel_all(self._tasks)
         await self.calls.close()
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

@@ -1,6 +1,5 @@
 """The RPCs of the gossip protocol: their channels, the choice of a path to each peer, and the measured round trips."""
 
-import asyncio
 import logging
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -22,6 +21,7 @@ from dsd_core.network.rpc.stubs import peer_stub
 from dsd_core.network.status import errors_of
 from dsd_core.network.transport import Secure
 from dsd_core.planning.routes.round_trips import RoundTrips
+from dsd_core.system.event_loop import loop_time
 from dsd_core.wire.gossip import request_to_wire, response_from_wire
 from dsd_core.wire.v1 import peer_pb2
 from dsd_node.membership.own_links import OwnLinks
@@ -106,7 +106,7 @@ class GossipCalls:
 
     async def exchange(self, peer: PeerId, addresses: tuple[Address, ...], gossip: Gossip) -> Gossip:
         """Exchange gossip over the shortest path, and measure its round-trip time. Raises DsdError."""
-        deadline = _now() + self.seconds
+        deadline = loop_time() + self.seconds
         shared = await self.channel(peer, addresses, self.seconds)
         if self._access.roll_call.is_waiting:
             await self._exchange_revocations(shared, peer)
@@ -120,14 +120,14 @@ class GossipCalls:
         except (PeerLost, TimedOut):
             self._transport.links.doubt(peer, shared.address)
             await self._pool(peer).hang_up(peer, (shared.address,))
-        shared = await self.channel(peer, addresses, max(0.0, deadline - _now()))
-        return await self._call_on(shared, peer, gossip, max(0.0, deadline - _now()))
+        shared = await self.channel(peer, addresses, max(0.0, deadline - loop_time()))
+        return await self._call_on(shared, peer, gossip, max(0.0, deadline - loop_time()))
 
     async def _call_on(self, shared: SharedChannel, peer: PeerId, gossip: Gossip, seconds: float) -> Gossip:
         request = request_to_wire(gossip)
         try:
             with shared as channel, errors_of(f"the peer at {shared.address}"):
-                asked_at = _now()
+                asked_at = loop_time()
                 answer = await peer_stub(channel).Exchange(request, timeout=seconds)
         except Refused as refusal:
             if self._access.anchor and not refusal.is_impostor:  # This node may be the revoked one.
@@ -136,7 +136,7 @@ class GossipCalls:
                 self._founders_refusals += 1
                 log.log(logging.WARNING if self._founders_refusals == QUIET_REFUSALS + 1 else logging.DEBUG, AWAITS_MEMBERS)
             raise
-        self.round_trips.add(handle_of(peer), _now() - asked_at)
+        self.round_trips.add(handle_of(peer), loop_time() - asked_at)
         self.on_exchanged(request.ByteSize() + answer.ByteSize())
         self._access.hear_of_host(peer, answer.host)
         is_comparable = self._access.anchor is not None and answer.HasField("revocations_sequence")
@@ -192,7 +192,3 @@ class GossipCalls:
     async def close(self) -> None:
         await self._channels.close()
         await self._to_successor.close()
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

@@ -10,7 +10,7 @@ from dsd_core.errors import DsdError
 from dsd_core.membership.ids import Handle, PeerId, handle_of
 from dsd_core.membership.names import clean_name
 from dsd_core.membership.orders import OrderedModel
-from dsd_core.membership.record import PeerRecord, PlacementInfo, Role, State, is_same_model
+from dsd_core.membership.record import PeerRecord, PlacementInfo, is_same_model
 from dsd_core.membership.releases import incompatible_with_missing_layers
 from dsd_core.membership.traffic import Traffic
 from dsd_core.network.banned_peers import BannedPeers
@@ -280,7 +280,7 @@ class ServingPlan:
     def members(self, records: Iterable[PeerRecord]) -> list[SpanHolder]:
         """Describe the nodes with which this one can form a pipeline."""
         shape = self.source.shape
-        targets = (record for record in records if record.role is Role.TARGET and record.state is not State.DRAINING)
+        targets = (record for record in records if record.is_active_target)
         same = (record for record in targets if is_same_model(record.holding, shape) and record.peer not in self.banned)
         kind = shape.num_layers, self.runtime.dtype.value
         return members_of(record for record in same if (record.holding.num_layers, record.holding.dtype) == kind)

@@ -6,6 +6,7 @@ import math
 from dsd_client.gateway.gateway import Gateway
 from dsd_client.swarm.client import SwarmClient
 from dsd_core.errors import DsdError, Refused, TimedOut
+from dsd_core.system.event_loop import loop_time
 
 FRESH_SECONDS = 5.0
 """Seconds for which the result of a readiness probe is cached."""
@@ -33,7 +34,7 @@ class Readiness:
         """Probe the swarm if necessary, and raise the DsdError that prevents it from generating, if any."""
         client = self._gateway.client  # NotReady is never cached
         async with self._probing:
-            if self._metrics.last_token_at is None and _now() >= self._probed_at + FRESH_SECONDS:
+            if self._metrics.last_token_at is None and loop_time() >= self._probed_at + FRESH_SECONDS:
                 await self._probe(client)
         if self._failure is not None and self._metrics.last_token_at is None:
             raise self._failure
@@ -47,19 +48,15 @@ class Readiness:
             self._failure = error
         except TimeoutError:
             self._failure = TimedOut(f"the swarm did not answer in {PROBE_SECONDS:.0f} s", "it may be overloaded")
-        self._probed_at = _now()
+        self._probed_at = loop_time()
 
 
 async def _require_healthy_soon(client: SwarmClient) -> None:
-    deadline = _now() + REFUSAL_SECONDS
+    deadline = loop_time() + REFUSAL_SECONDS
     while True:
         try:
             return await client.require_healthy()
         except Refused:
-            if _now() >= deadline:
+            if loop_time() >= deadline:
                 raise
         await asyncio.sleep(RETRY_SECONDS)
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

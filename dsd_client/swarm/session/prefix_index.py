@@ -5,7 +5,6 @@ identity and a tag. The tag differs for each caller and stage, so a stage cannot
 which a stage encrypts the prefixes on its disk. That of a saved chat also depends on the chat's own secret.
 """
 
-import asyncio
 import hashlib
 import hmac
 import secrets
@@ -28,6 +27,7 @@ from dsd_core.speculation.ids import TokenId
 from dsd_core.speculation.prefix import as_array, common_prefix
 from dsd_core.speculation.prefix_hashes import GENERATION_PROMPT_TOKENS
 from dsd_core.speculation.prefix_tree import PrefixTree
+from dsd_core.system.event_loop import loop_time
 from dsd_core.wire.chats import chat_label
 from dsd_engine.model.swapping import LONG_PREFIX_TOKENS
 
@@ -121,7 +121,7 @@ class PrefixIndex:
         prompt_tokens = max((length for text, length in common.items() if length == len(text.tokens)), default=len(new))
         # Stages discard the last answer of a long prefix for a turn that leaves it out.
         replaced = [text for text, length in common.items() if length == len(text.tokens) or length >= LONG_PREFIX_TOKENS]
-        order, now = self._callers.order, _now()
+        order, now = self._callers.order, loop_time()
         reuse = max([self._callers.history.recorded_reuse(self._caller, new), *(order.usage(text).reuse for text in replaced)])
         self._drop(replaced)
         if len(order) >= MAX_INDEXED_PREFIXES and (victim := order.victim_for_entry(now, self._caller)):
@@ -145,7 +145,7 @@ class PrefixIndex:
             earlier = [sent for sent in history.similar(self._caller, tokens, COMPARED_PROMPTS) if sent.at <= began]
             miss = explain_miss(tokens, cached_tokens, pipeline, earlier, _checkpointing(stages, boundaries), settings)
         seconds = self._lifetime(on_disk=all(stage.description.has_disk_cache for stage in stages))
-        history.record(self._caller, tokens, _now(), seconds, pipeline=pipeline, settings=settings, chat=self._chat_name)
+        history.record(self._caller, tokens, loop_time(), seconds, pipeline=pipeline, settings=settings, chat=self._chat_name)
         return miss
 
     def known(self, prompt: Sequence[TokenId]) -> dict[PipelinePeers, int]:
@@ -176,7 +176,7 @@ class PrefixIndex:
 
     def _may_reach(self, entry: _CachedPrefix) -> bool:
         """Return whether a request can use an entry. Another chat's is out of reach once only the disks have it."""
-        return entry.chat == self._chat_name or _now() - self._callers.order.usage(entry).used_at < PREFIX_TTL_SECONDS
+        return entry.chat == self._chat_name or loop_time() - self._callers.order.usage(entry).used_at < PREFIX_TTL_SECONDS
 
     def _lifetime(self, *, on_disk: bool) -> float:
         return DISK_TTL_SECONDS if on_disk and self._uses_disks else PREFIX_TTL_SECONDS
@@ -185,8 +185,8 @@ class PrefixIndex:
         return self._callers.trees.get(self._caller, {}).get(pipeline) or PrefixTree()
 
     def _expire(self) -> None:
-        self._drop(expired(self._callers.expiries, _now()))
-        self._callers.history.expire(_now())
+        self._drop(expired(self._callers.expiries, loop_time()))
+        self._callers.history.expire(loop_time())
 
     def _drop(self, texts: Sequence[_CachedPrefix]) -> None:
         for text in texts:
@@ -206,7 +206,3 @@ def _checkpointing(stages: Sequence[Stage], boundaries: Sequence[int]) -> Checkp
     descriptions = [stage.description for stage in stages]
     rewinds = [each.rewind_tokens for each in descriptions if each.HasField("rewind_tokens")]
     return Checkpointing(min(rewinds), boundaries[0] if boundaries else 0) if rewinds else None
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Sequence, Set
 
-from dsd_core.membership.record import PeerRecord, Role, State, is_same_model
+from dsd_core.membership.record import PeerRecord, is_same_model
 from dsd_core.planning.absence import is_worth_waiting
 from dsd_core.planning.partition.absent_stages import REBOOT_SECONDS, AbsentStages
 from dsd_core.planning.partition.disjoint import DisjointPipelines
@@ -21,7 +21,7 @@ HAND_OVER_SECONDS = 45.0
 
 def can_do_without(records: Iterable[PeerRecord], peer: str) -> bool:
     """Return whether the other nodes can hold the model of `peer`, perhaps after moving. It is true if `peer` holds none."""
-    active = [record for record in records if record.role is Role.TARGET and record.state is not State.DRAINING]
+    active = [record for record in records if record.is_active_target]
     held = next((record.holding for record in active if record.peer == peer), None)
     if held is None:
         return True

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence, Set
 
 from dsd_core.membership.ids import Handle
-from dsd_core.membership.record import PeerRecord, Role, State
+from dsd_core.membership.record import PeerRecord
 from dsd_core.planning.partition.disjoint import DisjointPipelines
 from dsd_core.planning.partition.members import SpanHolder, members_of
 from dsd_core.planning.routes.nearby import records_near
@@ -71,7 +71,7 @@ def _layouts(records: Sequence[PeerRecord]) -> list[DisjointPipelines]:
     models: defaultdict[object, list[PeerRecord]] = defaultdict(list)
     for record in records:
         holding = record.holding
-        if record.role is Role.TARGET and record.state is not State.DRAINING:
+        if record.is_active_target:
             models[holding.manifest_hash, holding.fingerprint, holding.dtype, holding.num_layers].append(record)
     by_size = sorted(models.values(), key=len, reverse=True)
     return [DisjointPipelines.of(members_of(holders), holders[0].holding.num_layers) for holders in by_size]

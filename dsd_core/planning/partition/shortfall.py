@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from dsd_core.membership.record import ModelIdentity, PeerRecord, Role, State, is_same_model
+from dsd_core.membership.record import ModelIdentity, PeerRecord, is_same_model
 from dsd_core.planning.partition.gaps import can_split
 from dsd_core.planning.partition.members import SpanHolder, Speed, members_of
 from dsd_core.planning.partition.placement import uncovered_layers
@@ -19,7 +19,7 @@ def missing_memory(records: Iterable[PeerRecord], model: ModelIdentity) -> int |
     The result is 0 if the present machines suffice, perhaps after loading or moving. It is None if no node states the model's
     size. For a swarm of eight this takes up to 0.1 s.
     """
-    targets = (record for record in records if record.role is Role.TARGET and record.state is not State.DRAINING)
+    targets = (record for record in records if record.is_active_target)
     held = [record for record in targets if is_same_model(record.holding, model) and record.holding.num_layers <= MAX_LAYERS]
     if not held:
         return None

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from dsd_core.membership.orders import Order, SwitchInfo
-from dsd_core.membership.record import ModelIdentity, PeerRecord, PlacementInfo, Role, State, is_same_model
+from dsd_core.membership.record import ModelIdentity, PeerRecord, PlacementInfo, State, is_same_model
 from dsd_core.planning.memory.model_parts import ModelSize
 from dsd_core.planning.needs import DEFAULT_LAYER_SECONDS
 from dsd_core.planning.partition.members import SpanHolder, members_of
@@ -17,12 +17,12 @@ ANSWER_ROUNDS = 120.0
 
 def holders(records: Iterable[PeerRecord], model: ModelIdentity) -> list[PeerRecord]:
     """Return the nodes that serve or load `model`."""
-    return [record for record in records if _is_active(record) and is_same_model(record.holding, model)]
+    return [record for record in records if record.is_active_target and is_same_model(record.holding, model)]
 
 
 def followers_to_move(records: Iterable[PeerRecord], model: ModelIdentity) -> list[PeerRecord]:
     """Return the nodes that follow the founder's orders, and hold another model than `model`."""
-    following = (record for record in records if _is_active(record) and record.switch is not None)
+    following = (record for record in records if record.is_active_target and record.switch is not None)
     return [record for record in following if not is_same_model(record.holding, model)]
 
 
@@ -76,7 +76,3 @@ def layers_held(members: Iterable[SpanHolder], num_layers: int) -> int:
         reaches.remove(widest)
         end += widest[end]
     return min(end, num_layers)
-
-
-def _is_active(record: PeerRecord) -> bool:
-    return record.role is Role.TARGET and record.state is not State.DRAINING

@@ -21,3 +21,8 @@ HEAD_NAME: Final = "dsd-embedded-eagle3"
 def name_of(model: str) -> str:
     """Return the embedded model's name if `model` is its directory, and otherwise `model` unchanged."""
     return next((name for name, directory in DIRECTORIES.items() if model == str(directory)), model)
+
+
+def is_embedded(name: str) -> bool:
+    """Return whether a model's name, with or without a quantisation, is that of a model that comes with DSD."""
+    return name.partition(":")[0] in DIRECTORIES

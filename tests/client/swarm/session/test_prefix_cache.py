@@ -123,7 +123,7 @@ async def test_the_index_drops_the_tokens_of_an_expired_prefix(monkeypatch: pyte
     index, pipeline, now = prefix_index.PrefixIndex(b"secret"), ("stage",), asyncio.get_running_loop().time()
     index.remember(pipeline, [1, 2, 3])
     index.remember(pipeline, [4, 5, 6], on_disk=True)
-    monkeypatch.setattr(prefix_index, "_now", lambda: now + prefix_index.PREFIX_TTL_SECONDS + 60)
+    monkeypatch.setattr(prefix_index, "loop_time", lambda: now + prefix_index.PREFIX_TTL_SECONDS + 60)
     assert [index.known([1, 2, 3, 0]), index.known([4, 5, 6, 0])] == [{}, {pipeline: 3}]
     assert len(index._callers.order) == 1
 

@@ -151,7 +151,7 @@ async def test_the_client_expects_another_chats_prefix_only_while_memory_may_hav
     first, second = index.of("", keys.of("first")), index.of("", keys.of("second"))
     first.remember(pipeline, PROMPTS["secret"], on_disk=True)
     assert second.known(PROMPTS["other"]) == {pipeline: len(SYSTEM)}
-    monkeypatch.setattr(prefix_index, "_now", lambda: now + prefix_index.PREFIX_TTL_SECONDS + 60)
+    monkeypatch.setattr(prefix_index, "loop_time", lambda: now + prefix_index.PREFIX_TTL_SECONDS + 60)
     assert (first.known(PROMPTS["secret"]), second.known(PROMPTS["other"])) == ({pipeline: WHOLE}, {})
     index.forget_chats({keys.of("first").name})
     assert first.known(PROMPTS["secret"]) == {}

@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from dsd_engine.weights.toy_model.word_problems import LIMIT, DataSplit, draw, drill, prompt
+from dsd_engine.weights.toy_model.word_problems import LIMIT, DataSplit, draw, equation_text, prompt
 
 _CALCULATOR: Final = re.compile(r"<<.*?>>")
 _STANDARD_LIBRARY: Final = Path(sysconfig.get_path("stdlib"))
@@ -80,3 +80,19 @@ def _function(lines: list[str], node: ast.FunctionDef | ast.AsyncFunctionDef) ->
     head = "\n".join(text.split("\n")[:num_head])
     if len(node.body) > 1 and len(text) <= _MAX_CHARACTERS:
         yield Document(head, text[len(head) :])
+
+
+def drill(rng: Random, most: int = LIMIT, num_lines: int = 6) -> str:
+    """Generate lines of plain arithmetic, such as `12 + 7 = 19`, with no quantity above `most`."""
+    return "\n".join(equation_text(*_draw_equation(rng, most)) for _ in range(num_lines))
+
+
+def _draw_equation(rng: Random, most: int) -> tuple[int, str, int, int]:
+    operator = rng.choice("+-*/")
+    if operator in "+-":
+        total = rng.randint(2, most)
+        part = rng.randint(1, total - 1)
+        return (part, "+", total - part, total) if operator == "+" else (total, "-", part, total - part)
+    factor = rng.randint(2, 10)
+    other = rng.randint(1, max(1, most // factor))
+    return (other, "*", factor, other * factor) if operator == "*" else (other * factor, "/", factor, other)

@@ -9,7 +9,7 @@ import torch
 from tokenizers import Tokenizer
 from transformers import Qwen3Config, Qwen3ForCausalLM
 
-from dsd_engine.weights.hub.checksums import write_checksums
+from testbed.checksums import write_checksums
 from testbed.training.vocabulary import END_ID, VOCAB_SIZE, save_tokenizer
 
 MAX_POSITIONS: Final = 4096

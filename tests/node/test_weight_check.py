@@ -11,6 +11,7 @@ from dsd_engine.loader.damage import find_damage
 from dsd_engine.pytorch.model import resolve
 from dsd_engine.weights.hub import checksums
 from dsd_node.weight_check import WeightCheck
+from testbed.checksums import write_checksums
 
 
 async def test_a_flood_of_reports_causes_one_check():
@@ -30,7 +31,7 @@ def test_damage_that_leaves_the_stamp_unchanged_is_found_and_then_refused_at_a_s
     monkeypatch.setattr(checksums, "MIN_REMEMBERED_BYTES", 0)
     monkeypatch.setattr(checksums, "STAMP_RESOLUTION_SECONDS", -1.0)
     directory = shutil.copytree(target.directory, tmp_path / "model")
-    checksums.write_checksums(directory)
+    write_checksums(directory)
     model, path = resolve(str(directory)), min(directory.glob("*.safetensors"))
     published = checksums.sha256_of(path)
     checksums.require_intact(path, published)

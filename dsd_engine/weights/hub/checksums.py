@@ -64,12 +64,6 @@ def _lines(text: str) -> Iterator[tuple[str, str]]:
         yield name, match["sum"].lower()
 
 
-def write_checksums(directory: Path) -> None:
-    """Write a SHA256SUMS file for the safetensors files in a directory."""
-    sums = [f"{sha256_of(path)}  {path.name}\n" for path in sorted(directory.glob("*.safetensors"))]
-    (directory / CHECKSUMS).write_text("".join(sums), "utf-8")
-
-
 def blob_checksum(path: Path) -> str | None:
     """Return the SHA-256 of a file in the hub cache from its blob's name, or None. Only large files are named that way.
 

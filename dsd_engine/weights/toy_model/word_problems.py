@@ -174,11 +174,6 @@ def is_correct(problem: Problem, text: str) -> bool:
     return final_number(text) == problem.answer
 
 
-def drill(rng: Random, most: int = LIMIT, num_lines: int = 6) -> str:
-    """Generate lines of plain arithmetic, such as `12 + 7 = 19`, with no quantity above `most`."""
-    return "\n".join(_equation(*_draw_equation(rng, most)) for _ in range(num_lines))
-
-
 def _draw_cast(rng: Random) -> Cast:
     name, friend = rng.sample(_SHE + _HE, 2)
     return Cast(name, "she", friend) if name in _SHE else Cast(name, "he", friend)
@@ -197,18 +192,7 @@ def _draw_order(rng: Random, num_steps: int) -> tuple[str, ...]:
             return (opening, *middles, closing)
 
 
-def _draw_equation(rng: Random, most: int) -> tuple[int, str, int, int]:
-    operator = rng.choice("+-*/")
-    if operator in "+-":
-        total = rng.randint(2, most)
-        part = rng.randint(1, total - 1)
-        return (part, "+", total - part, total) if operator == "+" else (total, "-", part, total - part)
-    factor = rng.randint(2, 10)
-    other = rng.randint(1, max(1, most // factor))
-    return (other, "*", factor, other * factor) if operator == "*" else (other * factor, "/", factor, other)
-
-
-def _equation(left: int, operator: str, right: int, result: int) -> str:
+def equation_text(left: int, operator: str, right: int, result: int) -> str:
     return f"{left} {operator} {right} = {result}"
 
 
@@ -333,7 +317,7 @@ class _Plot:
         self.sentences.append(sentence.format(n=count, **self._words()))
 
     def _phrase(self, step: Step) -> str:
-        equation = _equation(step.left, step.operator, step.right, step.result)
+        equation = equation_text(step.left, step.operator, step.right, step.result)
         opener, end = self.rng.choice(step.openers), self.rng.choice(_ENDS)
         sentence = f"{opener}{equation}{end}".replace("{unit}", step.unit).format(**self._words())
         return sentence[0].upper() + sentence[1:]

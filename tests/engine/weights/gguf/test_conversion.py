@@ -25,8 +25,8 @@ from dsd_engine.model.interface import Output, TreeRows, compute_alone
 from dsd_engine.weights.floats import to_floats
 from dsd_engine.weights.gguf.conversion.numbers import F16, F32, Q8_0, to_type
 from dsd_engine.weights.gguf.conversion.tokenizer import PRE_TOKENIZERS
-from dsd_engine.weights.hub.checksums import write_checksums
 from dsd_engine.weights.hub.safetensors_header import read_header
+from testbed.checksums import write_checksums
 from testbed.processes import spawn
 from tests.conftest import END, LAYERS, TEXT, TinyModel, build_model, save
 from tests.engine.llama_cpp.tiny_models import PROCESSOR

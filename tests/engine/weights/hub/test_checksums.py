@@ -13,7 +13,8 @@ from dsd_engine.pytorch.model import resolve
 from dsd_engine.pytorch.span import Span
 from dsd_engine.weights import toy_model
 from dsd_engine.weights.hub import checksums
-from dsd_engine.weights.hub.checksums import CHECKSUMS, blob_checksum, listed_checksum, require_intact, write_checksums
+from dsd_engine.weights.hub.checksums import CHECKSUMS, blob_checksum, listed_checksum, require_intact
+from testbed.checksums import write_checksums
 from tests.conftest import TinyModel
 
 WEIGHTS = "model.safetensors"

@@ -10,12 +10,12 @@ from dsd_engine.weights.toy_model.word_problems import (
     DataSplit,
     Problem,
     draw,
-    drill,
     final_number,
     is_correct,
     problems,
     side,
 )
+from testbed.training.corpus import drill
 
 _EQUATION = re.compile(r"(\d+) ([-+*/]) (\d+) = (\d+)")
 

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from dsd_core.model_settings import ModelSettings
 from dsd_core.planning.memory.model_parts import ModelParts, ModelSize
 from dsd_core.speculation.frames import Frame, Verdict
-from dsd_core.speculation.images import PlacedImages
+from dsd_core.speculation.images import ImageSupport, PlacedImages
 from dsd_core.speculation.stage_tree import Placement
 from dsd_core.wire.hidden import DType, HiddenStates
 from dsd_engine.model.cpu_cores import CoreTimes
@@ -215,6 +215,11 @@ def interrupt(span: Span) -> None:
     """Make the span's running and later calls fail, from any thread. A backend that cannot do that need not define it."""
     if method := getattr(span, "interrupt", None):
         method()
+
+
+def image_support_of(span: Span) -> ImageSupport | None:
+    """Return the images that a span takes in `TreeRows.images`. Backends that take none need not define the attribute."""
+    return getattr(span, "image_support", None)
 
 
 def graph_status(of: "Runtime | Span") -> str:

@@ -11,8 +11,7 @@ from dsd_core.wire.images import image_support_to_wire
 from dsd_core.wire.v1 import stage_pb2
 from dsd_engine.grammar import RELEASE
 from dsd_engine.model.draft_head import head_of, passes_taps
-from dsd_engine.model.images import image_support_of
-from dsd_engine.model.interface import Model
+from dsd_engine.model.interface import Model, image_support_of
 from dsd_engine.model.replay import replayer_of, rewind_tokens_of
 from dsd_engine.weights.hub.weights_id import weights_id_to_wire
 from dsd_node.stage.scheduler import Scheduler

@@ -15,8 +15,7 @@ from dsd_core.wire.codec import rule_from_wire
 from dsd_core.wire.images import images_from_wire
 from dsd_core.wire.records import MAX_ADDRESSES, MAX_RELAYS
 from dsd_core.wire.v1 import stage_pb2
-from dsd_engine.model.images import image_support_of
-from dsd_engine.model.interface import Span
+from dsd_engine.model.interface import Span, image_support_of
 from dsd_node.stage.chunk_sizes import Route
 from dsd_node.stage.session_options import Ring, SessionOptions
 from dsd_node.stage.session_taps import SessionTaps

@@ -12,8 +12,7 @@ from dsd_core.wire.activations import Activations, compress, decompress
 from dsd_core.wire.hidden import DType, HiddenStates
 from dsd_core.wire.images import image_rows_from_wire, image_values
 from dsd_core.wire.v1 import stage_pb2
-from dsd_engine.model.images import image_support_of
-from dsd_engine.model.interface import Span
+from dsd_engine.model.interface import Span, image_support_of
 
 MAX_INLINE_VALUES = 1 << 15
 """The largest tensor that is converted on the event loop. Up to here, handing it to a thread costs about as much."""

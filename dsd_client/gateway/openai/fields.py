@@ -16,7 +16,6 @@ from dsd_client.chat.request import ToolChoice
 from dsd_client.gateway.protocol.bounds import require_bounded
 from dsd_client.gateway.protocol.extension import DsdOptions, overrides
 from dsd_client.gateway.protocol.inference import MAX_STOPS, Chat, InferenceRequest, Infill, RawPrompts
-from dsd_client.gateway.protocol.numbers import NumericBody
 from dsd_client.gateway.protocol.prompt_options import with_current_reasoning
 from dsd_client.gateway.protocol.unsupported import is_reasoning_disabled, refusal, refuse_unsupported, refused
 from dsd_client.processing.reasoning_effort import reasoning_variables
@@ -134,6 +133,18 @@ class ThinkingSwitch(Body):
 
     type: Literal["enabled", "adaptive", "auto", "disabled"]
     budget_tokens: ReasoningBudget | None = None
+
+
+class NumericBody(Body):
+    """A request body whose integer fields also take a whole number with a fraction, as sliders and typed clients send it.
+
+    JSON Schema counts `40.0` as an integer.
+    """
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _read_whole_number(cls, value: Any) -> Any:
+        return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
 class GenerationFields(NumericBody):

@@ -10,7 +10,7 @@ from dsd_core.network import private_file
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
 from dsd_core.speculation.drafting.cache_file import from_bytes
 from dsd_node.serving_history import read_pin
-from tests.core.speculation.drafting.test_cache_file import remembered
+from tests.core.speculation.drafting.test_cache_file import saved_cache
 from tests.stored_formats.test_0d49802 import NAME, PEER
 
 pytestmark = pytest.mark.quick
@@ -37,7 +37,7 @@ def test_the_pinned_revision_is_read(directory):
 
 
 def test_a_draft_cache_file_opens():
-    assert list(from_bytes((FROZEN / "draft.memory").read_bytes(), "ours", 500, "it")) == list(remembered(500)[0])
+    assert list(from_bytes((FROZEN / "draft.memory").read_bytes(), "ours", 500, "it")) == list(saved_cache(500)[0])
 
 
 def test_bans_strikes_and_the_input_history_are_kept(directory):

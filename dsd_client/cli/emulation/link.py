@@ -14,7 +14,7 @@ import struct
 from collections import deque
 from collections.abc import Callable, Iterator
 from enum import Enum
-from typing import cast
+from typing import Self, cast
 
 from dsd_core.address import Address
 from dsd_core.system.tasks import TaskSet, cancel_all
@@ -46,7 +46,7 @@ class EmulatedLink:
         self._dialling = TaskSet()
         self._server: asyncio.Server | None = None
 
-    async def __aenter__(self) -> "EmulatedLink":
+    async def __aenter__(self) -> Self:
         await self.open()
         return self
 

@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from dsd_client.chat import request
-from dsd_client.gateway.app import create_app
+from dsd_client.gateway.app import AppState, create_app
 from dsd_client.gateway.protocol.inference import MAX_TOOLS
 from tests.client.chat.many_tools import realistic_tools
 from tests.faults.clients.isolated_gateway import API_KEY, scripted_gateway
@@ -28,7 +28,7 @@ async def test_the_last_of_many_tools_is_called(is_qwen: bool, tmp_path: Path, p
     # The prompt has only the tools' names. Their descriptions would take minutes to prefill.
     template = template.replace("tool | tojson", "tool.function.name")
     async with scripted_gateway([step], tmp_path, template) as gateway:
-        transport = httpx.ASGITransport(create_app(gateway.state))
+        transport = httpx.ASGITransport(create_app(AppState(gateway.gateway)))
         async with httpx.AsyncClient(transport=transport, base_url="http://localhost", headers={"x-api-key": API_KEY}) as http:
 
             async def ask(count: int) -> None:

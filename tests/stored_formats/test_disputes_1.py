@@ -4,8 +4,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from dsd_client.peers.disputes import FILE, Disputes
 
+from dsd_client.swarm.peers.disputes import FILE, Disputes
 from tests.stored_formats.test_187da2ea import private_copy
 
 pytestmark = pytest.mark.quick

@@ -3,9 +3,9 @@
 from pathlib import Path
 
 import pytest
-from dsd_client.session.prefix_index import PrefixIndex
-from dsd_client.terminal.keyboard import _file_history
 
+from dsd_client.cli.terminal.keyboard import _file_history
+from dsd_client.swarm.session.prefix_index import PrefixIndex
 from dsd_core.network import private_file
 from dsd_core.network.banned_peers import BannedPeers, StruckPeers
 from dsd_core.speculation.drafting.cache_file import from_bytes

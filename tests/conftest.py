@@ -450,7 +450,7 @@ def dial(node: InProcessNode, transport: Transport = CALLER) -> grpc.aio.Channel
 
 @asynccontextmanager
 async def time_limit(seconds: float) -> AsyncIterator[None]:
-    """Like `asyncio.timeout`, but it counts short ticks, so the time in which a busy host runs other processes is left out."""
+    """Limit the time by counting short ticks, which leaves out the time in which a busy host runs other processes."""
     loop = asyncio.get_running_loop()
 
     def tick(seconds_left: float) -> None:

@@ -50,7 +50,7 @@ class FaultySwarm(LocalSwarm):
 
 
 class LinkedFaultySwarm(FaultySwarm):
-    """The same, each node behind a link: whoever dials it goes through that. The first node is the seed of the others."""
+    """A swarm in which each node is dialled through a link. The first node is the seed of the others."""
 
     def __init__(self, model: str, make_link: Callable[[], FaultyLink] = FaultyLink) -> None:
         super().__init__(model)
@@ -100,7 +100,7 @@ class Reader:
     client: SwarmClient
     pace_seconds: float = 0.0
     route: tuple[str, ...] = field(default=())
-    """Of the answer that is being read; empty between answers."""
+    """The route of the answer that is being read; empty between answers."""
 
     async def read(
         self, tokens: int, *, fault: Callable[[], Awaitable[None]] | None = None, at_token: int = 0, **options: object

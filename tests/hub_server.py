@@ -35,7 +35,7 @@ class Hub:
     error: tuple[int, str] | None = None
     """A status, and the hub's name for it."""
     listing_error: tuple[int, str] | None = None
-    """The same where only the list of files is asked for."""
+    """The error where only the list of files is asked for."""
     offers_xet: bool = False
     """Files are said to be in a storage of Xet, which is this server too, and has none."""
     asked_by_xet: list[str] = field(default_factory=list)
@@ -49,7 +49,7 @@ def cut(connection: socket.socket) -> None:
 
 
 def reset(connection: socket.socket) -> None:
-    """The same, rudely."""
+    """Close a connection with a reset."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     raise Torn
 
@@ -57,7 +57,7 @@ def reset(connection: socket.socket) -> None:
 class Handler(BaseHTTPRequestHandler):
     hub: Hub
     amid: Callable[[socket.socket], None] | None = None
-    """Of the answer that is being sent."""
+    """The fault that interrupts the answer that is being sent."""
 
     def do_HEAD(self) -> None:
         self.answer(with_body=False)

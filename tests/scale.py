@@ -8,5 +8,5 @@ IS_NIGHT = _SIZES[_SIZE] == "night"
 
 
 def count(*sizes: int) -> int:
-    """Of these, from small to large, the one for this run; the last also for every larger run."""
+    """Return this run's size from `sizes`, which ascend. The last also serves every larger run."""
     return sizes[min(_SIZE, len(sizes) - 1)]

@@ -18,7 +18,7 @@ IMPURE = {
     "signal", "socket", "socketserver", "ssl", "subprocess", "sys", "tempfile", "threading", "time", "urllib",
     "uuid",
 }
-"""Of the standard library: clocks, chance, threads, the outside world, and ways around this test."""
+"""The impure modules of the standard library: clocks, chance, threads, the outside world, and ways around this test."""
 CORE = (
     "dsd_core.speculation", "dsd_core.membership", "dsd_core.planning", "dsd_core.errors", "dsd_core.address", "dsd_core.sizes",
     "dsd_core.system.caller_errors", "dsd_core.activations", "dsd_core.prefix_cache", "dsd_core.release",

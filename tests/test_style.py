@@ -11,7 +11,9 @@ pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = "dsd_core", "dsd_engine", "dsd_node", "dsd_client", "dsd_launcher", "testbed", "benchmarks", "examples", "tests"
-PRONOUN = re.compile(r"(It|Its|They|Their|Them|What|Whatever|Who|Whoever|One that|Those|(This|That|These) (is|are|has|have))\b")
+PRONOUNS = "It|Its|They|Their|Them|What|Whatever|Who|Whoever|One that|That|Those|(This|These) (is|are|has|have)"
+FRAGMENTS = "Also|As|Like|Of|The same|Such that"
+NO_SUBJECT = re.compile(rf"({PRONOUNS}|{FRAGMENTS})\b")
 """A docstring that opens so has no subject that a reader of the docstring alone could name."""
 SEQUENCES = ast.List, ast.Tuple, ast.JoinedStr, ast.ListComp
 TEXT_CALL = re.compile(r"format|join|encode")
@@ -43,8 +45,8 @@ def faults_of(source: str) -> list[str]:
     faults = []
     for node in ast.walk(ast.parse(source)):
         match node:
-            case ast.Expr(value=ast.Constant(value=str(docstring))) if PRONOUN.match(docstring):
-                faults.append(f"{node.lineno}: a docstring opens with a pronoun")
+            case ast.Expr(value=ast.Constant(value=str(docstring))) if NO_SUBJECT.match(docstring):
+                faults.append(f"{node.lineno}: a docstring opens with a pronoun or a fragment")
             case ast.BinOp(op=ast.Mult(), left=left, right=right):
                 if (is_sequence(left) and looks_boolean(right)) or (is_sequence(right) and looks_boolean(left)):
                     faults.append(f"{node.lineno}: a list or text is multiplied by a boolean")

@@ -1,4 +1,4 @@
-"""The same chat in the format of each HTTP API."""
+"""One chat in the format of each HTTP API."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

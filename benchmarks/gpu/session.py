@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from dsd_engine.model.interface import Output, Span, TreeRows, max_pass_rows
 
 Frame = Sequence[TreeRows]
-"""The same new tokens for each stage."""
+"""A frame's new tokens, repeated for each stage."""
 
 
 class Session:

@@ -102,7 +102,7 @@ class Sandbox(ImmutableSandboxedEnvironment):
         return super().is_safe_attribute(obj, attr, value)
 
     def is_safe_callable(self, obj: Any) -> bool:
-        """Also bound a list whose `append` a template has kept in a variable."""
+        """Check a callable as Jinja does, and bound a list whose `append` a template has kept in a variable."""
         owner = obj.__self__ if isinstance(obj, BuiltinMethodType) else None
         return not (type(owner) is list and len(owner) >= MAX_RANGE) and super().is_safe_callable(obj)
 

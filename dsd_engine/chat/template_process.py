@@ -56,7 +56,7 @@ class TemplateProcess:
         """The limit for which the template is not run again."""
 
     def render(self, template: str, messages: Sequence[Message], **options: Any) -> str:
-        """Like `sandbox.render`. Also raises UnsupportedModel if the template exceeds a limit."""
+        """Render as `sandbox.render` does. Raises UnsupportedModel if the template exceeds a limit."""
         request = _encode({"template": template, "messages": messages, "options": options})
         is_small = len(request) <= SMALL_REQUEST_BYTES
         with nullcontext() if is_small else self._large_turn:

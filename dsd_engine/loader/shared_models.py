@@ -197,7 +197,7 @@ def require_same_weights(own: Model, founders: Model, on_progress: Callable[[flo
 
 
 def with_any_head(model: Model, runtime: Runtime, name: str | None, *, is_patient: bool = False) -> Runtime | None:
-    """Like `with_draft_head`, but without a name the founder's head comes before the model's own."""
+    """Add a head as `with_draft_head` does, but without a name prefer the founder's head to the model's own."""
     if name is None and isinstance(model, GgufModel) and isinstance(runtime, GgufRuntime):
         head = _founders_head(model, waits=True)
         if head is not None:
@@ -206,7 +206,7 @@ def with_any_head(model: Model, runtime: Runtime, name: str | None, *, is_patien
 
 
 def with_expected_head(model: Model, runtime: Runtime, name: str | None, *, is_patient: bool = False) -> Runtime | None:
-    """Like `with_any_head`, but for planning, which does not wait while the founder is hashing."""
+    """Add a head as `with_any_head` does, but for planning, which does not wait while the founder is hashing."""
     if not (isinstance(model, GgufModel) and isinstance(runtime, GgufRuntime)):
         return None
     if (head := _expected_head(model, name, runtime.cutter, is_patient=is_patient)) is None:

@@ -170,7 +170,7 @@ def llama_cpp_has_gpu() -> bool:
 
 
 def drafter_for(target: Model) -> str:
-    """Like `find_drafter`, for a caller that has no tokenizer. Raises DsdError."""
+    """Return the result of `find_drafter` for a caller that has no tokenizer. Raises DsdError."""
     # The toy model's drafter comes with DSD, and its tokenizer may take seconds to import.
     return "" if toy_model.is_embedded(target.name) else find_drafter(target, vocabulary_of(target))
 

@@ -88,7 +88,7 @@ class ModelDrafter:
         return tuple(belief.candidates(count) if belief else () for belief in self._beliefs(contexts))
 
     def predict(self, contexts: Contexts) -> Sequence[Shortlist | None]:
-        """Like `guess`, but return each context's whole shortlist."""
+        """Return each context's whole shortlist, where `guess` returns its choice."""
         return [belief.shortlist if belief else None for belief in self._beliefs(contexts)]
 
     def _beliefs(self, contexts: Contexts) -> Sequence[Belief | None]:

@@ -328,7 +328,7 @@ class Runtime(Protocol):
         """Return what a machine without any of the weights downloads for a span, with the runtime's draft head."""
 
     def is_stored(self, layers: range) -> bool:
-        """Like `is_at_hand`, but it also searches the span files that DSD has stored."""
+        """Return whether the layers are at hand, or in the span files that DSD has stored."""
 
     def load(self, layers: range, progress: Progress | None = None) -> Span:
         """Download and load only the weights that `layers` need.

@@ -40,7 +40,7 @@ class Remedy:
 
 @dataclass(frozen=True, slots=True)
 class SmallerFile:
-    """The same model with fewer bits per weight, and the way to the context with it."""
+    """A file of the model with fewer bits per weight, and the way to the context with it."""
 
     name: str
     """The file's name as `dsd use` takes it, with the present model's settings."""

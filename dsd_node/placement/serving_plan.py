@@ -53,9 +53,9 @@ class SecondModel:
     shape: ModelShape
     device: str
     memory: int
-    """That node's budget for weights and KV cache, in bytes."""
+    """The second node's budget for weights and KV cache, in bytes."""
     reserved: int
-    """That budget plus what its process takes of the device."""
+    """The second node's budget plus what its process takes of the device."""
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from benchmarks.features.rows import ROWS
 pytestmark = [pytest.mark.faults("benchmarks"), pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")]
 
 SLOW = "embed", "rerank", "plan"
-"""These download a model, or the header of one."""
+"""The features that download a model, or the header of one."""
 
 
 def table(printed):

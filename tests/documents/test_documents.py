@@ -218,7 +218,7 @@ def nodes(starts: list[list[str]]) -> Iterator[None]:
 PORTS = dict(zip(("4100", "4101", "9100", "4318"), (str(free_port()) for _ in range(4)), strict=True))
 """This run's port for each port in the documents."""
 FIRST_MODEL = "smollm2"
-"""Of the swarm that docs/COMMANDS.md starts by hand."""
+"""The model of the swarm that docs/COMMANDS.md starts by hand."""
 HUB = "Qwen/"
 """A command that names such a model needs a hub, so it is only parsed."""
 OWN_FILES = ("model.gguf", "my.memory")

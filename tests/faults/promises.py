@@ -11,9 +11,9 @@ from dsd_core.wire.v1 import stage_pb2
 KILLED_SECONDS = 1.0
 """The longest stall of an answer whose stage is killed."""
 SILENT_SECONDS = 7.0
-"""The same for a stage that is frozen or cut off."""
+"""The longest stall for a stage that is frozen or cut off."""
 BLOCKED_SECONDS = MIN_ROUND_TIMEOUT_SECONDS + 1.0
-"""The same for a stage whose event loop is blocked: the deadline of a short round, and a second."""
+"""The longest stall for a stage whose event loop is blocked: the deadline of a short round, and a second."""
 PARTITION_SECONDS, BACK_SECONDS = 30.0, 10.0
 """After a partition of the first length, a node serves again within the second."""
 REFUSAL_SECONDS = 0.1

@@ -30,7 +30,7 @@ PACE_SECONDS = 0.17
 FAULTS = count(4, 4, 20)
 """Four hit the first and the last stage, each with and without a standby lane."""
 QUICK_SECONDS, SLOW_SECONDS = 0.005, 0.04
-"""Of a hop after a fault. A first stage that is mute still passes frames on: nobody need notice until a ping has
+"""A hop's delays. A first stage that is mute still passes frames on: nobody need notice until a ping has
 no answer, six seconds later, and the answer must last so long."""
 
 

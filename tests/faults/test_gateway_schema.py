@@ -10,7 +10,7 @@ from tests.client.gateway.fuzzing import GATEWAY_DRAWS, MORE_OPERATIONS, OPERATI
 from tests.scale import count
 
 CASES = {"POST": count(100, 100, 500), "GET": count(200, 200, 1000), "DELETE": count(200, 200, 1000)}
-"""Of each mode: a POST has two of them."""
+"""The number of cases for each mode. A POST has two modes."""
 pytestmark = [GATEWAY_DRAWS, pytest.mark.faults("openapi")]
 
 

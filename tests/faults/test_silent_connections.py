@@ -23,7 +23,7 @@ from tests.swarm_client import swarm_client
 pytestmark = pytest.mark.faults("load")
 
 CONNECTIONS = 2000
-"""Of each kind."""
+"""The number of connections of each kind."""
 TOKENS = 16
 LIMIT_SECONDS = dict(SERVER_OPTIONS)["grpc.server_handshake_timeout_ms"] / 1000
 LATE_SECONDS = 1.0

@@ -66,7 +66,7 @@ async def start_node(hub: Hub, home: Path, *, max_file_bytes: int | None = None)
 
 
 async def assert_serves(hub: Hub, home: Path, target: TinyModel) -> None:
-    """The same command as before, and the text is that of sound weights."""
+    """Assert that the earlier command now gives the text of sound weights."""
     async with start_node(hub, home) as node:
         assert node.stdout is not None
         async with asyncio.timeout(DEADLINE_SECONDS):

@@ -77,7 +77,7 @@ RECORD = peer_pb2.PeerRecord(
 
 
 def read_frame(message: stage_pb2.Frame) -> tuple[Frame, HiddenStates | None]:
-    """As a stage does: check, register, place."""
+    """Check, register and place a frame, as a stage does."""
     frame = frame_from_wire(message, vocab_size=VOCAB)
     hidden = None
     if message.HasField("hidden"):

@@ -20,7 +20,7 @@ COMPARED_SCHEMAS = count(5, 60, 300)
 """So many schemas run in every mode, and the others only in the first."""
 LARGEST = 1e300
 SHARE_ENDED = 0.8
-"""Of the answers: the tests' model is random, and would write a text for ever."""
+"""The share of answers that must end. The tests' model is random, and would write a text for ever."""
 
 
 def finite(number: str) -> float:

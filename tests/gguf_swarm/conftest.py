@@ -20,7 +20,7 @@ pytest.importorskip("xllamacpp", reason="llama.cpp is not installed")
 
 @pytest.fixture(scope="session")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Of the models, and of the span files that are cut from them."""
+    """Yield the folder of the models, and of the span files that are cut from them."""
     folder = tmp_path_factory.mktemp("twins")
     root, usual = span_files.root, span_files.root()
     with pytest.MonkeyPatch.context() as patch:

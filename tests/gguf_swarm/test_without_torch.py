@@ -58,7 +58,7 @@ def first_line(process: subprocess.Popen[str]) -> str:
 
 
 def completion(port: int, model: str) -> str:
-    """Of the gateway."""
+    """Return a completion from the gateway."""
     question = json.dumps({"model": model, "prompt": PROMPT, "max_tokens": 8}).encode()
     url, headers = f"http://127.0.0.1:{port}/v1/completions", {"content-type": "application/json"}
     with urllib.request.urlopen(urllib.request.Request(url, question, headers), timeout=SECONDS) as answer:

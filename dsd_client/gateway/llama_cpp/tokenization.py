@@ -59,7 +59,7 @@ class DetokenizeRequest(Body):
 class Piece(TypedDict):
     id: int
     piece: str | list[int]
-    """As in llama.cpp, the bytes of a token with a part of a character."""
+    """The token's text, or as in llama.cpp its bytes if it has only a part of a character."""
 
 
 class Tokenized(TypedDict):

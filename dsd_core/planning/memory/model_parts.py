@@ -104,7 +104,7 @@ class ModelParts:
     kv_conversion: float = 0.0
     """The further bytes that a GPU moves in a pass for each byte of a quantised KV cache that it attends to; 0 for f16."""
     quantised: "ModelParts | None" = None
-    """The same model with a q8_0 KV cache, if the planner may choose that."""
+    """The model with a q8_0 KV cache, if the planner may choose that."""
 
     @property
     def inseparable_layers(self) -> int:

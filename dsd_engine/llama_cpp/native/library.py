@@ -38,7 +38,7 @@ SUFFIX = {"win32": ".dll", "darwin": ".dylib"}.get(sys.platform, ".so")
 SOURCE_PACKAGE = "llama-cpp-python==0.3.38"
 """The package that compiles llama.cpp 1.0, of which there is no wheel."""
 SOURCE_LIBRARY = Path("llama_cpp", "lib", LIBRARY_NAME)
-"""That package's library, relative to site-packages."""
+"""The compiled package's library, relative to site-packages."""
 UNSUPPORTED = "which is not a supported release"
 """The end of the cause for which a library of another version or layout is refused."""
 OMP_PAUSE_SOFT = 1

@@ -30,7 +30,7 @@ _MERGE = r"""
     {%- set chat.turns = (chat.turns[:-1] if follows else chat.turns) + [{'Role': message.role, 'Content': content}] %}
 {%- endfor %}
 """.strip()
-"""Like Ollama, this joins consecutive messages of one role."""
+"""The Jinja text that joins consecutive messages of one role, as Ollama does."""
 _WHOLE_CHAT = r"""
 {%- set system = chat.turns | selectattr('Role', 'eq', 'system') | map(attribute='Content') | join('\n\n') %}
 {{- go({'Messages': chat.turns, 'System': system, 'Response': ''}) }}"""

@@ -45,7 +45,7 @@ RELATIVE_BIAS, BIAS_BYTES = "attention.relative_length", 12
 """The key of models that bias attention by distance, and their compute buffer for each head, row and cached token. Two
 float32 copies of the bias are live at once, and gaps in llama.cpp's allocator may take as much as another."""
 DISTANCE_BYTES = 8
-"""Such a model's int32 distances for each row and cached token, for its global and for its sliding layers."""
+"""The bytes of a relative bias's int32 distances for each row and cached token, in the global and the sliding layers."""
 SELECTION_BYTES = {
     "deepseek41": 22, "mistral-large4": 6, "deepseek32": 4, "glm-dsa": 4, "hy_v4": 4, "glm5-next": 14, "qwen4exp": 11,
 }  # fmt: skip

@@ -32,7 +32,7 @@ MIN_SHARED_FRACTION = 0.01
 def provide(
     directory: Path, span: range, cut: Cut, weights: Weights, progress: Callable[[int, int], None]
 ) -> tuple[Path, Lease]:
-    """Like `span_files.provide`, but the path may be that of a linked file. The lease covers all that it refers to."""
+    """Provide a span as `span_files.provide` does, possibly by a linked file. The lease covers all that it refers to."""
     whole = span_files.path_of(directory, span, weights)
     wanted = {piece.source: piece.nbytes for piece in cut.tensors.values() if piece.source}
     places = {source: weights.places[source] for source in wanted if isinstance(weights.places[source].file, LocalFile)}

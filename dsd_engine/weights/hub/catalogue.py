@@ -18,7 +18,7 @@ class Entry:
     disk_gigabytes: float = 0.0
     """The part of the file that is a lookup table, which llama.cpp reads from the disk row by row."""
     smaller_quantisation: str = ""
-    """That of a smaller file in its repository, which the advice for a longer context may name; or ""."""
+    """The quantisation of a smaller file in its repository, which the advice for a longer context may name; or ""."""
 
     @property
     def loaded_bytes(self) -> int:

@@ -16,7 +16,7 @@ from dsd_engine.weights.hub.repository import one_line
 NetworkError: type[Exception] = errors.HTTPError  # type: ignore[attr-defined]
 """The base exception of the HTTP library that the installed huggingface_hub uses."""
 httpx: Any = importlib.import_module(NetworkError.__module__.partition(".")[0])
-"""That library: httpx, or httpx2."""
+"""The HTTP library of huggingface_hub: httpx, or httpx2."""
 
 
 class Obstacle(httpx.ConnectError):  # type: ignore[misc]

@@ -72,7 +72,7 @@ class Listing:
 
     @classmethod
     def find_optional(cls, repository_id: str, *, is_patient: bool = False) -> Self:
-        """Like `find` for the main branch, but the cache answers first. Unless `is_patient`, the hub gets one short attempt."""
+        """List the main branch, from the cache if possible. Unless `is_patient`, the hub gets one short attempt."""
         return cls.remembered(repository_id, "main") or cls._ask(repository_id, "main", is_patient=is_patient)
 
     def require_hub(self, *, is_patient: bool = False) -> None:

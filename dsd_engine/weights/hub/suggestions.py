@@ -23,7 +23,7 @@ def suggest_name(name: str, known: Iterable[str], otherwise: str) -> str:
 
 
 def suggest_local_name(name: str, known: Iterable[str], otherwise: str) -> str:
-    """Like `suggest_name`, for `ollama:` and `lmstudio:` names. Their common prefix and tag would make any two similar."""
+    """Suggest an `ollama:` or `lmstudio:` name. Their common prefix and tag would make any two similar."""
 
     def bare(full: str) -> str:
         return full.partition(":")[2].removesuffix(":latest").lower()

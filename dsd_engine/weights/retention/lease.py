@@ -40,7 +40,7 @@ class Lease:
 
     @classmethod
     def take_to_read(cls, path: Path, *, alone: bool) -> "Lease":
-        """Like `take`, but also where this process may not write. Others may, so an existing file is still locked."""
+        """Take a lease, even where this process may not write. Others may, so an existing file is still locked."""
         try:
             return cls.take(path, alone=alone)
         except OSError as error:

@@ -10,7 +10,7 @@ THREE_EFFORTS = (
     "{% if effort not in ('low', 'medium', 'xhigh') %}{{ raise_exception('no such effort') }}{% endif %}"
     "{% if enable_thinking is not false %}Effort: {{ effort }}.{% endif %}" + SWITCHED
 )
-"""Like Qwen3.8's, it has a switch, reasons most by default, and keeps the reasoning of earlier turns."""
+"""A template that, like Qwen3.8's, has a switch, reasons most by default, and keeps the reasoning of earlier turns."""
 ANY_EFFORT = "Effort: {{ reasoning_effort | default('medium') }}." + TURNS + "<think>"
 ALWAYS = TURNS + "<think>"
 UNKNOWN_TAGS = "{% for m in messages %}{{ m.reasoning_content }}{{ m.content }}{% endfor %}<ponder>"

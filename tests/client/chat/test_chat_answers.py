@@ -30,7 +30,7 @@ COUNT = {"type": "function", "function": {"name": "count", "parameters": Shells.
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def client(quiet: None, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[SwarmClient]:
-    """Of a model whose context is long enough for tools."""
+    """Yield a client of a model whose context is long enough for tools."""
     tokenizer = build_tokenizer()
     model = build_model("qwen3", len(tokenizer), max_position_embeddings=4096)
     roomy = save(model, tokenizer, tmp_path_factory.mktemp("chat") / "tiny")

@@ -47,7 +47,7 @@ def bytes_in_words() -> Tokenizer:
 
 
 def _sentence_pieces() -> Tokenizer:
-    """As sentencepiece has them: words that begin with a space, and bytes for what is in no word."""
+    """Return SentencePiece's tokens: words that begin with a space, and bytes for what is in no word."""
     alphabet = ["▁", *map(chr, range(33, 127))]
     pieces = [*(f"<0x{byte:02X}>" for byte in range(256)), *alphabet]
     merges = [("▁", letter) for letter in "abcdefghijklmnopqrstuvwxyz<"]
@@ -57,14 +57,14 @@ def _sentence_pieces() -> Tokenizer:
 
 
 def a_space_before_each_part() -> Tokenizer:
-    """As of the first Llama."""
+    """Return a tokenizer like the first Llama's."""
     tokenizer = _sentence_pieces()
     tokenizer.normalizer = normalizers.Sequence([normalizers.Prepend("▁"), normalizers.Replace(" ", "▁")])
     return tokenizer
 
 
 def a_space_before_the_text() -> Tokenizer:
-    """As of the first Mistral."""
+    """Return a tokenizer like the first Mistral's."""
     tokenizer = _sentence_pieces()
     tokenizer.pre_tokenizer = pre_tokenizers.Metaspace(prepend_scheme="first", split=False)
     return tokenizer

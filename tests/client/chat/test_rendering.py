@@ -136,7 +136,7 @@ def test_a_long_chat_is_rendered_once_and_as_after_a_whole_trial(name, monkeypat
 
 
 def test_results_that_come_after_further_turns_keep_a_long_chats_calls_native():
-    """Like Gemma 4's, this template shows a result only directly behind its call."""
+    """This template, like Gemma 4's, shows a result only directly behind its call."""
     source, messages = template(shows="m.role != 'tool' or messages[loop.index0 - 1].tool_calls"), []
     for step in range(20):
         *called, result = calling(f"f{step % 10}")

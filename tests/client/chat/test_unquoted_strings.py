@@ -97,7 +97,7 @@ def test_unquoted_strings_obey_the_same_formats_and_patterns_as_json(form: CallF
 
 
 def schemas(chance: random.Random) -> Iterator[dict[str, Any]]:
-    """Of values: texts with limits, and what else they may be joined with."""
+    """Yield schemas of values: texts with limits, and what else they may be joined with."""
     while True:
         text = chance.choice(LIMITED)
         other = chance.choice([{"type": "null"}, {"type": "integer"}, {"type": "boolean"}, {"enum": [1, 2.5, True]}])

@@ -14,7 +14,7 @@ from dsd_core.network import private_file
 from tests.client.chat_store.sample_chats import on_disk, saved_chats
 
 FIRST_FORMAT = Path(__file__).parent / "talks" / "version-1.json"
-"""As the first release that kept chats wrote it, without a checksum. It is never written anew."""
+"""A chat as the first release that kept chats wrote it, without a checksum. It is never written anew."""
 STORED_FORMATS = Path(__file__).parents[2] / "stored_formats"
 RELEASED = [FIRST_FORMAT, STORED_FORMATS / "documents" / "chat.json", *sorted(STORED_FORMATS.glob("*/home/client/talks/*"))]
 

@@ -21,7 +21,7 @@ TEMPLATE = (
     "{% if m.role == 'assistant' %}<think>{{ m.reasoning_content | trim }}\n</think>{% endif %}{{ m.content }}"
     "{% endfor %}{% if add_generation_prompt %}[assistant]<think>{% endif %}"
 )
-"""Like Qwen3.8's, it begins with the effort, keeps reasoning, and writes a line break before the closing tag."""
+"""A template that, like Qwen3.8's, begins with the effort, keeps reasoning, and writes a line break before the closing tag."""
 HI = [{"role": "user", "content": "Hi"}]
 CHAT, LIMIT = "/v1/chat/completions", 128
 OLLAMA = {"think": True, "options": {"num_predict": LIMIT}}

@@ -17,7 +17,7 @@ HALF = "\N{REPLACEMENT CHARACTER}"
 
 
 def byte_fallback() -> PreTrainedTokenizerFast:
-    """As SentencePiece models have it: words with a space in front, and a token for each byte."""
+    """Return a SentencePiece tokenizer: words with a space in front, and a token for each byte."""
     words = ["<unk>", "▁the", "▁fox", "x", "▁"]
     vocabulary = {word: index for index, word in enumerate(words)} | {f"<0x{byte:02X}>": 5 + byte for byte in range(256)}
     tokenizer = Tokenizer(models.BPE(vocabulary, [], byte_fallback=True, unk_token="<unk>"))

@@ -166,7 +166,7 @@ class Home:
             self.unserved_rounds += not self._used.has_pipeline
 
     def run_quickly(self, rounds: int) -> None:
-        """Like `run`, but skip SKIPPED_ROUNDS whenever all nodes have seen the latest records. Timers may fire that late."""
+        """Run, but skip SKIPPED_ROUNDS whenever all nodes have seen the latest records. Timers may fire that late."""
         until = self.now + rounds
         while self.now < until:
             self.run(1)

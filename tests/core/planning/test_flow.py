@@ -19,7 +19,7 @@ def flow(*held: tuple[int, int, float]) -> Flow:
 
 
 def narrowest_cut(held: list[HeldSpan]) -> float:
-    """Of all ways to part the first boundary from the last, the least that goes across (it equals the greatest flow)."""
+    """Return the minimum cut between the first boundary and the last, which equals the maximum flow."""
     inner = range(1, LAYERS)
     sides = [{0, *some} for count in range(LAYERS) for some in itertools.combinations(inner, count)]
     return min(sum(one.rate for one in held if one.span.start in side and one.span.stop not in side) for side in sides)

@@ -53,7 +53,7 @@ def test_a_short_profile_gives_the_time_and_context_of_every_span():
 
 
 def test_uneven_figures_of_long_spans_make_no_span_seem_to_spill():
-    """As on a 16 GB card with a mixture: 27 layers spill for a long context, 28 do without it, and long spans alternate."""
+    """On a 16 GB card with a mixture, 27 layers spill for a long context, 28 do without it, and long spans alternate."""
 
     def estimate(span):
         length = len(span)

@@ -106,7 +106,7 @@ class Weather:
     jitter: float = 0.0
     stage_seconds: float = 0.005
     draft_seconds: float = 0.002
-    """Of one token."""
+    """The time to draft one token."""
     late_draft: float = 0.0
     """Chance that the drafter takes as long as several round trips."""
     silent_draft: float = 0.0
@@ -174,7 +174,7 @@ class Stage:
         self._paths: dict[int, Tokens] = {0: ()}
         self._tokens: dict[int, int] = {}
         self._slots: dict[int, int] = {}
-        """Of live nodes."""
+        """The slots of the live nodes."""
         self._live = {0}
         self._pruned: set[int] = set()
 
@@ -288,7 +288,7 @@ class World:
         self.now = 0.0
         self.log: list[tuple[float, Event, list[Action]]] = []
         self.origins = Counter[Origin]()
-        """Of all tokens that were committed."""
+        """The origins of all committed tokens."""
         self.lanes_opened = 0
         self.lanes_lost = 0
         self.lanes_drained = 0

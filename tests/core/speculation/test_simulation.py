@@ -20,7 +20,7 @@ from tests.scale import count
 pytestmark = pytest.mark.scaled("core")
 
 SEEDS = count(30, 250, 1_000)
-"""Of each of ten blocks."""
+"""The number of seeds in each of ten blocks."""
 REPLICA_SEEDS = count(30, 1_000)
 CAPACITY = 64
 ROUND_SECONDS = 5.0

@@ -56,7 +56,7 @@ def test_at_least_five_transcripts_are_found() -> None:
 
 
 def replay(lines: list[str]) -> Iterator[str]:
-    """The same transcript, with the actions of today."""
+    """Yield the transcript with today's actions."""
     session = None
     for line in lines:
         if line.startswith("<"):

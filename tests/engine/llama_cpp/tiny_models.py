@@ -25,7 +25,7 @@ from dsd_engine.weights.gguf.format import TensorShape, Value, encode, lay_out
 VOCABULARY, WIDTH, INNER, HEADS, KEY_HEADS, HEAD_DIM = 96, 64, 96, 4, 2, 16
 LAYERS = 4
 WINDOW = 8
-"""Of the sliding layers, where there are any: shorter than the contexts of the tests."""
+"""The window of any sliding layers, which is shorter than the contexts of the tests."""
 PROCESSOR = Device("cpu", "", CPU, 0, 0, 0)
 METADATA: Mapping[str, Value] = {
     "block_count": LAYERS,

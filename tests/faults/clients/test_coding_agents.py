@@ -36,7 +36,7 @@ feedback.enabled = false
 features.apps = false
 features.plugins = false
 """
-"""These only keep Codex from contacting its makers."""
+"""These settings only keep Codex from contacting its makers."""
 CODEX_CONFIG = f"""{CODEX_OFFLINE}
 model = "{{model}}"
 model_provider = "dsd"

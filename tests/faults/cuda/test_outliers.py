@@ -1,4 +1,4 @@
-"""As on Vulkan, a mixture's logits differ widely from the CPU's only where rounding has decided a near tie."""
+"""On CUDA too, a mixture's logits differ widely from the CPU's only where rounding has decided a near tie."""
 
 import pytest
 

@@ -30,7 +30,7 @@ def gpus(backend, tmp_path):
 
 
 def test_a_span_on_the_second_card_leaves_the_first_one_alone(backend, miniature, tmp_path):
-    """That holds only without weights in pinned memory, which llama.cpp assigns to the first card."""
+    """The first card is spared only without weights in pinned memory, which llama.cpp assigns to the first card."""
     with Cards(tmp_path / "cards", backend, count=2, is_dry=True).entered() as cards:
         miniature.runtime("cuda:1").load(range(4)).close()
     counts = cards.take_counts()

@@ -21,7 +21,7 @@ GO_TEMPLATE = (
     '{{ if gt (len (slice $.Messages $i)) 1 }}<|im_end|>\n{{ else if ne .Role "assistant" }}<|im_end|>\n'
     "<|im_start|>assistant\n{{ end }}{{ end }}{{ end }}"
 )
-"""The same format for Ollama."""
+"""The chat template in Ollama's syntax."""
 
 
 def write_chat_model(path):

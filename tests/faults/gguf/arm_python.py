@@ -15,7 +15,7 @@ from tests.faults.builds import built_once
 ROOT = Path(__file__).parents[3]
 QEMU = "qemu-aarch64"
 PROCESSOR = "cortex-a72"
-"""That of a Raspberry Pi 4. It has only the instructions that every Arm64 processor has."""
+"""The processor of a Raspberry Pi 4. It has only the instructions that every Arm64 processor has."""
 PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"
 """This process's version, so that it can write the bytecode. Emulated, that would take minutes."""
 GLIBC_MINOR = 34

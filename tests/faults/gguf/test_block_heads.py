@@ -22,7 +22,7 @@ from tests.engine.llama_cpp.heads.tiny_heads import (
 
 PROMPT = TEXT[:20]
 TOLERANCE = 0.05
-"""Of logits, which spread by about 4. The head's KV cache has 16 bits."""
+"""The tolerance of logits that spread by about 4. The head's KV cache has 16 bits."""
 
 
 @pytest.fixture

@@ -38,7 +38,7 @@ STORIES = [
 ]  # fmt: skip
 NEW = count(24, 64)
 CHANGED_BY_ROUNDING = 0.05
-"""Of Q8_0's choices after the same tokens, at most so many are others than in F32."""
+"""The largest share of Q8_0's choices after the same tokens that differ from F32's."""
 
 
 @pytest.fixture(scope="module")

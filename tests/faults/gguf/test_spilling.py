@@ -21,7 +21,7 @@ TOY = "dsd-embedded:Q8_0"
 F16_TOLERANCE = 0.02
 """With quantised weights, a CPU also quantises the activations, which explains ten times as much."""
 F16_KV_CACHE = Sizing(options=MemoryOptions().with_kv_setting("f16"))
-"""That of the CPU's logits. On these budgets the planner would choose q8_0, which changes them."""
+"""The KV cache type of the CPU's logits. On these budgets the planner would choose q8_0, which changes them."""
 
 
 @pytest.fixture(scope="module")

@@ -30,7 +30,7 @@ def interrupt_once(*_):
 
 
 def live_in_worker(options, seed):
-    """Like `live`, but end with the parent, however it dies. A pool's worker would go on to the next seed."""
+    """Run `live`, but end with the parent, however it dies. A pool's worker would go on to the next seed."""
     signal.signal(signal.SIGTERM, interrupt_once)
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
     try:

@@ -103,7 +103,7 @@ class Qwen4ExpConfig(Qwen35Config):
         return np.frombuffer(tensor.file.sample(tensor.stored.start, tensor.stored.nbytes), "<u8")
 
     def _fused(self, tensors: Tensors) -> Iterator[tuple[str, Source]]:
-        """Also join the shards of the n-gram table and the MTP layer's two projections, and split the indexer's."""
+        """Fuse the tensors, with the n-gram table's shards and the MTP layer's two projections, and split the indexer's."""
         constants = {self._ngrams + name for name in HASH_CONSTANTS}
         sources = dict(super()._fused({name: tensor for name, tensor in tensors.items() if name not in constants}))
         if shards := [name for name in sources if name.startswith(f"{self._ngrams}ngram_embedding.")]:

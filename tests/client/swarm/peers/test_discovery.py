@@ -176,7 +176,7 @@ async def test_a_seed_that_serves_another_model_still_leads_to_the_right_peers(
 
 
 def named(members: Members, model: TinyModel, layers: range = range(LAYERS)) -> Holding:
-    """As a node says it that was started with the model's directory."""
+    """Return the holding of a node that was started with the model's directory."""
     return replace(members.holding(layers), model=str(model))
 
 

@@ -23,7 +23,7 @@ PROMPT = [5, 6, 7, 40, 41]
 TOKENS = 40
 ANSWERS = count(2, 5, 20)
 LONGEST_SECONDS = 0.05
-"""That anything is held back; more than a round takes."""
+"""The longest time for which anything is held back. A round takes less."""
 
 Deliver = Callable[[LaneEvent], None]
 

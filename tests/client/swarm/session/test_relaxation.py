@@ -200,7 +200,7 @@ async def test_acceptance_is_exact_when_a_stage_sends_no_statistics(
 
 @pytest.mark.faults("sessions")
 async def test_only_an_answer_wholly_without_statistics_is_called_exact(client, prompt, monkeypatch):
-    """As if the conversation failed over after its first tokens, from a stage that sent no statistics."""
+    """The conversation seems to fail over after its first tokens, from a stage that sent no statistics."""
     left, make_token = [0], AnswerStream._token
 
     def without_statistics(self, committed, text):
@@ -317,7 +317,7 @@ def test_an_advertised_round_trip_is_capped_by_the_route_through_the_client(stat
 async def two_chains(
     target: TinyModel, drafter: TinyModel, new_swarm: InProcessSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[SwarmClient]:
-    """Like `client`, it keeps drafting on a busy machine, where that does not pay."""
+    """Yield a client that, like `client`, keeps drafting on a busy machine, where that does not pay."""
     monkeypatch.setattr(guard, "MAX_DEFICIT", 1e9)
     for _ in range(2):
         await new_swarm.start(target, range(2))

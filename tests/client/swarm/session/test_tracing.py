@@ -54,7 +54,7 @@ def said(span: ReadableSpan) -> dict[str, Any]:
 
 @pytest.fixture
 def heard(monkeypatch: pytest.MonkeyPatch) -> Heard:
-    """As if the program around the SDK had set OpenTelemetry up."""
+    """Set OpenTelemetry up, as the program around the SDK would."""
     heard = Heard()
     monkeypatch.setattr(trace, "get_tracer", heard.get_tracer)
     return heard

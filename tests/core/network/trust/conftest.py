@@ -103,7 +103,7 @@ def posing_as(certificate: bytes) -> bytes:
 
 
 def tls_context(protocol: int, leaf: Leaf, directory: Path) -> ssl.SSLContext:
-    """Of a library that does as it is told: it shows any leaf, and believes every other."""
+    """Return the TLS context of a library that shows any leaf, and believes every other."""
     (directory / "leaf.pem").write_bytes(leaf.key + leaf.certificate)
     context = ssl.SSLContext(protocol)
     context.check_hostname = False

@@ -22,7 +22,7 @@ def misses(usual: float, behind: float, *, seed: int, forgives: bool, tokens: in
 
 
 def share(usual: float, behind: float) -> float:
-    """Of the round trips of an exact text, those that are taken where drafts may be forgiven. Over many texts."""
+    """Return the mean share of an exact text's round trips that are taken where drafts may be forgiven."""
     lax, exact = (sum(misses(usual, behind, seed=seed, forgives=how)[0] for seed in range(100)) for how in (True, False))
     return lax / exact
 

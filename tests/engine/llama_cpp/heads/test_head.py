@@ -23,7 +23,7 @@ from tests.engine.llama_cpp.heads.tiny_heads import (
 )
 
 TOLERANCE = 0.05
-"""Of logits, which spread by about 4. A head's KV cache has 16 bits, and its kernels depend on the batch size."""
+"""The tolerance of logits that spread by about 4. A head's KV cache has 16 bits, and its kernels depend on the batch size."""
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from huggingface_hub import close_session, constants, hf_api
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
 REPOSITORY = "someone/small-GGUF"
 CHECKPOINT = "someone/small"
-"""The same repository, by a name that does not suggest GGUF."""
+"""The repository under a name that does not suggest GGUF."""
 
 
 @dataclass

@@ -74,7 +74,7 @@ class Tiny:
     without: str = r"(?<!probs_b\.)bias|rope_f"
     """Tensors that the loader would take, and that these models do not have."""
     deviation: float = 0.0
-    """Of scores, where a span is not equal to the whole model bit for bit."""
+    """The deviation of the scores, where a span is not equal to the whole model bit for bit."""
     is_fp8: bool = False
     is_q4_0: bool = False
     """Whether the layers' matrices are in Q4_0. They are then all zero."""
@@ -366,7 +366,7 @@ def make(library: Library, name: str, path: Path, *, chat: bool = False, hollow:
 
 
 def _weights(name: str, shape: tuple[int, ...], random: np.random.Generator, gain: float = 1.5) -> np.ndarray[Any, Any]:
-    """Such that scores depend on everything, and nothing drowns."""
+    """Return weights with which the scores depend on everything, and nothing drowns."""
     weights = random.standard_normal(shape[::-1], np.float32)
     if "tid2eid" in name:  # the experts of each token id
         return np.argsort(random.random((shape[1], 4)))[:, : shape[0]].astype(np.int32)

@@ -7,10 +7,10 @@ from itertools import pairwise
 
 import pytest
 
+from dsd_client.chat.turn import TurnDelta
 from dsd_client.gateway.engine import generation
 from dsd_client.gateway.openai_responses import writer
 from dsd_client.gateway.openai_responses.requests import ResponseRequest
-from dsd_client.processing.output.output_parser import OutputParser
 from dsd_client.processing.output.tool_calls.parser import partial_arguments
 from tests.client.gateway.scripted import AT_ONCE, KEY, call
 
@@ -174,14 +174,14 @@ async def test_keep_alive_events_arrive_while_a_stage_is_busy(scripted, monkeypa
 
 async def test_keep_alive_events_arrive_while_tokens_yield_nothing_to_write(scripted, monkeypatch):
     monkeypatch.setattr(generation, "KEEP_ALIVE_SECONDS", 0.05)
-    read, silences = OutputParser.read, []
+    parse, silences = TurnDelta.parse, []
 
-    def slowly(parser, *tokens):
-        if not (parts := read(parser, *tokens)):
+    def slowly(chunk, parser):
+        if not (delta := parse(chunk, parser)).parts:
             silences.append(time.sleep(0.03))  # Meanwhile further tokens queue up, so the gateway never waits for one.
-        return parts
+        return delta
 
-    monkeypatch.setattr(OutputParser, "read", slowly)
+    monkeypatch.setattr(TurnDelta, "parse", slowly)
     scripted.will_write("a" + "\n" * 12 + "b")  # Newlines are held back, since a call may follow.
     events = await scripted.events(PATH, input="hi", tools=[LIST], **AT_ONCE)
     kinds = [event["type"] for event in events]

@@ -71,7 +71,7 @@ async def test_a_timeout_at_a_former_address_raises_no_suspicion(monkeypatch):
             gossiper._membership.table.admit(signed_by(ALICE, addresses=(MOVED,)), 0.0, asyncio.get_running_loop().time())
         raise PeerLost("no answer")
 
-    monkeypatch.setattr(gossiper, "_call", time_out)
+    monkeypatch.setattr(gossiper.calls, "exchange", time_out)
     await gossiper._exchange(Exchange(ALICE.peer_id, (LAN,), Gossip()))
     assert (len(gossiper.records), gossiper.suspected) == (1, [])
     await gossiper._exchange(Exchange(ALICE.peer_id, (MOVED,), Gossip()))

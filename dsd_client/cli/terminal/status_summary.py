@@ -74,7 +74,7 @@ def _rows(found: Survey, records: Sequence[PeerRecord]) -> list[tuple[str, ...]]
 
 def _state_without_layers(record: PeerRecord) -> str:
     if record.is_incompatible:
-        return "set aside"
+        return "incompatible"
     return "paused" if record.is_paused else "relay"
 
 

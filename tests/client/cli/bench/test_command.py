@@ -12,6 +12,7 @@ from dsd_client.__main__ import cli
 from dsd_client.cli.commands import bench
 from dsd_client.processing.results import Stats
 from dsd_client.processing.target_model import TargetModel
+from dsd_client.processing.token_cache import TokenCache
 from dsd_client.swarm.open_request import OpenRequest
 from dsd_core.cli.settings import settable
 from dsd_core.errors import DsdError, UsageError
@@ -29,6 +30,7 @@ def swarm(monkeypatch, tmp_path):
     target = TargetModel.load(toy_model.TARGET_NAME)
     client = MagicMock(target=target, context_length=AsyncMock(return_value=512), has_draft_head=AsyncMock(return_value=False))
     client.__aenter__.return_value = client
+    client.token_cache.return_value = TokenCache()
 
     @asynccontextmanager
     async def open_request(prompt, **options):

@@ -94,7 +94,8 @@ class ImageFramer:
                 self._waiting = part
             else:
                 embeddings = self._images.rows_at(positions[chunk.start : chunk.stop])
-                yield replace(frame, nodes=part, keep=min(frame.keep, part[-1].id)), embeddings
+                grant = frame.grant if chunk.stop == len(rows) else None  # A run begins after the frame's last row.
+                yield replace(frame, nodes=part, keep=min(frame.keep, part[-1].id), grant=grant), embeddings
 
     def _locate(self, rows: Sequence[FrameRow]) -> None:
         end = self._images.places[-1].stop

@@ -375,12 +375,11 @@ from dsd_client import SyncClient
 with SyncClient(sys.argv[2:], sys.argv[1]) as client:
     client.chat([{"role": "user", "content": "Hi"}], max_new_tokens=2)
     print([name for name in sys.modules if name.startswith("PIL") or "cpp.projector" in name or "mtmd" in name])
-    print(client.takes_images(), client.images.projector()._worker, "PIL" in sys.modules)
+    images = client._client._connection.swarm.current.images
+    print(client.takes_images(), images.projector()._worker, "PIL" in sys.modules)
 """
 
 
 async def test_a_client_that_sends_no_image_loads_neither_pillow_nor_the_projector(rig):
     command = sys.executable, "-c", TEXT_ONLY, str(rig.model), *rig.swarm.addresses
-    package = "dsd_engine.llama_cpp.projector"
-    file_locks = [package, f"{package}.loan"]  # Every span imports them, to recall its GPU memory from a projector.
-    assert (await run_to_end(*command)).stdout.splitlines() == [str(file_locks), "True None False"]
+    assert (await run_to_end(*command)).stdout.splitlines() == ["[]", "True None False"]

@@ -9,7 +9,7 @@ import pytest
 
 from dsd_client.processing.images.prompt import ImageLayout, ImagePrompt, PromptImage
 from dsd_client.swarm.session.image_frames import ImageFramer, SessionImages
-from dsd_core.speculation.frames import Frame, FrameRow
+from dsd_core.speculation.frames import Frame, FrameRow, Grant
 from dsd_core.speculation.images import Image, is_image_token
 from dsd_core.wire import images as wire
 
@@ -31,9 +31,12 @@ async def test_every_row_is_sent_once_with_its_embedding_and_a_non_causal_image_
     ids = [position + 1 + gap * (position >= cached) for position in range(len(prompt))]
     nodes = tuple(FrameRow(ids[at], ids[at - 1] if at else 0, prompt[at], False) for at in range(cached, len(prompt)))
     framer, parts = ImageFramer(images), [nodes[start : start + chunk] for start in range(0, len(nodes), chunk)]
-    sent = [each for part in parts for each in framer.frames(Frame(part, keep=part[-1].id))]
+    grant = Grant(nodes[-1].id, 8)
+    frames = [Frame(part, keep=part[-1].id, grant=grant if part is parts[-1] else None) for part in parts]
+    sent = [each for frame in frames for each in framer.frames(frame)]
 
     assert tuple(row for frame, _ in sent for row in frame.nodes) == nodes
+    assert [frame.grant for frame, _ in sent] == [*[None] * (len(sent) - 1), grant]
     expected = {place.start + row: number for place, numbers in value.items() for row, number in enumerate(numbers)}
     for frame, embeddings in sent:
         positions = [ids.index(row.id) for row in frame.nodes]

@@ -107,6 +107,8 @@ async def test_the_prefix_cache_tells_two_images_apart(stages):
 async def test_a_prefix_with_images_continues_from_the_disk(models, family, tmp_path, monkeypatch):
     """The second session starts inside the text, so a recurrent span replays the first image from its saved rows."""
     monkeypatch.setattr(disk_cache, "MIN_TOKENS", 1)
+    # The prompt is shorter than a hashed block, by which the store finds the entries that are worth decrypting.
+    monkeypatch.setattr("dsd_node.stage.disk.store._most_usable", lambda header, *_: header.length)
     monkeypatch.setattr(checkpoints, "PROMPT_TAIL", LENGTH - 4)
     model = models(family)
     prompt, machines = model.prompts["main"], Machines(model, model.halves, tmp_path)

@@ -47,7 +47,7 @@ class KeptSession:
         await self._cleanup.aclose()
 
     async def reserve(self, chat: PreparedPrompt, options: ConversationOptions, max_new_tokens: int | None) -> Reservation:
-        """Return what the open session has free if that is enough, or else a reservation with room for later turns too."""
+        """Return what the open session has free if that is enough, or else a reservation that covers later turns too."""
         prompt_tokens = len(chat.prompt)
         fixed = options, tiles_of(chat.prompt)
         if fixed != self._fixed:

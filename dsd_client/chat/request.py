@@ -141,7 +141,7 @@ async def prepare_chat(
     client: SwarmClient, request: ChatRequest, *, max_new_tokens: int | None = None, caller: str = "",
     allow_oversized: bool = False,
 ) -> PreparedPrompt:  # fmt: skip
-    """Render a chat, fit it into the context with room for `max_new_tokens`, tokenize it, and build its grammar.
+    """Render a chat, fit it and `max_new_tokens` into the context, tokenize it, and build its grammar.
 
     Messages in the `caller`'s token cache are not tokenized again. Raises InvalidRequest with the field at fault, or a
     DsdError. Unless `allow_oversized`, a prompt far beyond the context raises PromptTooLong before all of it is tokenized.

@@ -232,7 +232,7 @@ class LlamaSpan(SwappingSpan):
         return copied
 
     def _make_room_from(self, kv_cache: SessionKvCache, kept: int, tokens: int, *, replaces_source: bool) -> LlamaSessionCache:
-        """Make room for a session that starts with `kept` tokens of a KV cache. Return that cache, which may be evicted."""
+        """Free capacity for a session that starts with `kept` tokens of a KV cache. Return that cache, which may be evicted."""
         self.manager.require_start(kv_cache, kept)
         source = require_open(kv_cache)
         self.pool.finish_swap_in(source)

@@ -69,7 +69,7 @@ class FullAttentionManager:
     # -- sessions ------------------------------------------------------------------------------------------------------
 
     def admit(self, kv_cache: LlamaSessionCache, rows: TreeRows, pool: Pool) -> None:
-        """Make room for a frame's rows. Raises OutOfCapacity or PeerLost."""
+        """Allocate KV cache for a frame's rows. Raises OutOfCapacity or PeerLost."""
 
     def can_keep(self, kv_cache: SessionKvCache, length: int) -> bool:
         return True

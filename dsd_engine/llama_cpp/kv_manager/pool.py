@@ -48,7 +48,7 @@ def _is_cheaper_to_drop(prefix: SessionKvCache) -> bool:
 
 
 class KvPool:
-    """Knows what the KV cache holds. Its callers make room before they add to it."""
+    """Knows what the KV cache holds. Its callers free capacity before they add to it."""
 
     def __init__(self, context: LlamaContext, manager: FullAttentionManager, on_room: Callable[[], None]) -> None:
         """`on_room` is called when a session has ended or a resident prefix is closed, so that the KV cache may shrink."""

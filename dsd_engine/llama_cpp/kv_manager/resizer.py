@@ -1,4 +1,4 @@
-"""Makes room in a span's KV cache by evicting cached prefixes or by resizing it, to the sizes that `../sizing/` chooses.
+"""Frees a span's KV capacity by evicting cached prefixes or resizing the cache, to the sizes that `../sizing/` chooses.
 
 If a GPU's cache must be resized and the host has no memory for the copy, its contents are prefilled again.
 """

@@ -22,10 +22,15 @@ def longest_entry(folder, node):
     return max(lengths)
 
 
-def _copy_unless_deleted(source, destination):
-    """A running node deletes the prefix that it has just replaced, perhaps after its directory was listed."""
-    with suppress(FileNotFoundError):
-        shutil.copy2(source, destination)
+def _snapshot(directory, destination):
+    """Copy a directory as it was at one moment. A copy during which a node replaces an entry may lack both versions."""
+    while True:
+        paths = set(directory.rglob("*"))
+        with suppress(shutil.Error):
+            shutil.copytree(directory, destination)
+            if set(directory.rglob("*")) == paths:
+                return
+        shutil.rmtree(destination)
 
 
 class Machines:
@@ -63,7 +68,7 @@ class Machines:
         """Return machines with what is on the disks now."""
         folder = self._folder / "power-cut"
         for directory in (*self._folder.glob("node-*"), self._folder / "client"):
-            shutil.copytree(directory, folder / directory.name, copy_function=_copy_unless_deleted)
+            _snapshot(directory, folder / directory.name)
         return Machines(self.model, self._spans, folder, **self._runtime_options)
 
     async def evict(self):

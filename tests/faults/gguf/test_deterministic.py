@@ -34,7 +34,11 @@ async def test_logprobs_are_bit_identical_across_modes_prefix_cache_batching_and
         together = await asyncio.gather(*(client.generate(prompt, max_new_tokens=NEW, logprobs=2, **mode) for mode in modes))
         assert [bits(result) for result in together] == [expected] * 2
         assert any(result.stats.accepted for result in together)
-        assert any(result.stats.cached_tokens for result in together)
+
+        # A busy host may have sent both to the replica that lacked the prefix. Then both replicas have it now.
+        again = await client.generate(prompt, max_new_tokens=NEW, logprobs=2)
+        assert bits(again) == expected
+        assert any(result.stats.cached_tokens for result in (*together, again))
 
         async with client.conversation(positions=200, speculation="off", logprobs=2) as answers:
             routes = []

@@ -269,7 +269,9 @@ async def test_reasoning_is_switched_off_and_bounded(gateway_of, name, monkeypat
             assert body["usage"]["completion_tokens_details"]["reasoning_tokens"] in at_budget(most, thought), fields
             assert body["choices"][0]["message"]["content"], fields
         thinking = {"type": "enabled", "budget_tokens": 5}
-        events = await gateway.events("/v1/messages", messages=ASKED["messages"], thinking=thinking, max_tokens=16, seed=0)
+        # A random draw may be a second closing tag, which rightly turns the text before it into reasoning.
+        fields = {"messages": ASKED["messages"], "thinking": thinking, "max_tokens": 16, "temperature": 0}
+        events = await gateway.events("/v1/messages", **fields)
         assert [event["content_block"]["type"] for event in events if "content_block" in event] == ["thinking", "text"]
         thought = "".join(event.get("delta", {}).get("thinking", "") for event in events)
         assert events[-2]["usage"]["output_tokens_details"]["thinking_tokens"] in at_budget(5, thought)

@@ -5,6 +5,8 @@ tokens by rolling back and advancing, at a microsecond per step. A stage that ta
 Paths that are `History` objects share their beginning, so a move costs the same however long the completion is.
 """
 
+import json
+import re
 import sys
 from collections.abc import Sequence
 from copy import copy
@@ -30,6 +32,8 @@ LEVELS_PER_STACK_MIB = 256
 """A rule or a bracket within another takes up to 3 KiB of the stack, as measured on x86-64 Linux."""
 NO_EXTENSION = "NoExtension"
 """The start of llguidance's error for a mask without any token."""
+TOKEN_BY_ID = re.compile(r"<\[\s*(\d{1,9})\s*(?:-\s*\1\s*)?\]>")
+"""Matches a Lark terminal that names exactly one token by its id."""
 
 
 class DeadEnd(UsageError):
@@ -51,6 +55,8 @@ class Matcher:
         self._satisfied = vocabulary.eos_token
         """The token that llguidance allows to signal that the completion may end."""
         self._vocabulary = vocabulary
+        self._irreversible = _text_tokens_named_by_id(grammar, vocabulary)
+        """llguidance 1.11 rolls such a token back by the wrong number of bytes if it was forced (its pull request 364)."""
         stack_bytes = _stack_mib(grammar.text) << 20
         self._matcher = on_large_stack(lambda: LLMatcher(vocabulary, grammar.text, log_level=0, limits=LIMITS), stack_bytes)
         self._path = History()
@@ -149,14 +155,23 @@ class Matcher:
         wanted = History.of(path)
         kept = min(self._consumed, wanted.common_prefix(self._path))
         if kept < self._consumed:
-            self._matcher.rollback(self._consumed - kept)
-        new = wanted[kept:].tolist()
+            self._roll_back(kept)
+        new = wanted[self._consumed :].tolist()
         if ends := self._ends.intersection(new):
             del new[min(map(new.index, ends)) :]
         taken = self._matcher.try_consume_tokens(new) if new else 0
-        self._path, self._consumed = wanted, kept + taken
+        self._path = wanted
+        self._consumed += taken
         self._raise_on_error()  # Running out of fuel must not pass for an illegal draft, below which any token is allowed.
         return self._consumed == len(wanted)
+
+    def _roll_back(self, kept: int) -> None:
+        """Return to the first `kept` consumed tokens, or to the start if one of the others cannot be rolled back."""
+        if self._irreversible.isdisjoint(self._path[kept : self._consumed].tolist()):
+            self._matcher.rollback(self._consumed - kept)
+            self._consumed = kept
+        else:
+            self._reset()
 
     def _raise_on_error(self) -> None:
         if self._matcher.is_error():
@@ -168,6 +183,13 @@ class Matcher:
 
     def _reset(self) -> None:
         self._matcher, self._path, self._consumed = self._at_start.deep_copy(), History(), 0
+
+
+def _text_tokens_named_by_id(grammar: Grammar, vocabulary: LLTokenizer) -> frozenset[int]:
+    """Return the tokens that are not special and that a grammar's rules name by id, as a caller's own grammar may."""
+    rules = " ".join(str(part.get("lark_grammar")) for part in json.loads(grammar.text)["grammars"])
+    named = set(map(int, TOKEN_BY_ID.findall(rules)))
+    return frozenset(token for token in named if token < vocabulary.vocab_size and not vocabulary.is_special_token(token))
 
 
 def _stack_mib(text: str) -> int:

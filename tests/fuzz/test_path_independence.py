@@ -40,7 +40,7 @@ def tokenizer_of(family, tags):
     """Return a tokenizer whose tags of reasoning and calls are "text", "added" or "special" tokens, and its vocabulary."""
     tokenizer = build_tokenizer() if family == "bpe" else build_sentencepiece(legacy=False)
     forms = [OutputFormat(calls=calls) for calls in CALL_FORMATS] + [OutputFormat(each, text=each.content) for each in THOUGHTS]
-    names = {name for form in forms for name in form.tags if TAG.fullmatch(name)}
+    names = {name for form in forms for tag in form.tags for name in TAG.findall(tag)}
     if tags != "text":
         names -= {"</function>", "</parameter>", "</atem:parameter>", "</invoke>"}
         tokenizer.add_tokens([AddedToken(name, normalized=False, special=tags == "special") for name in sorted(names)])

@@ -64,6 +64,17 @@ def test_allowed_tokens_depend_only_on_the_path() -> None:
         assert here is None or fresh is None or here.tolist() == fresh.tolist()
 
 
+@pytest.mark.parametrize("terminal", ["<[{0}]>", "<[{0}-{0}]>"])
+def test_a_rejected_draft_leaves_no_trace_among_text_tokens_that_are_named_by_id(terminal):
+    script = tokens("the answer is here")
+    rules = "start: " + " ".join(map(terminal.format, script))
+    text = json.dumps({"grammars": [{"lark_grammar": rules}]}).replace("<", "\\u003c")
+    found = Matcher(VOCABULARY, Grammar(text, ENDS))
+    for length in (*range(len(script)), *reversed(range(len(script)))):
+        assert allowed_ids(found, script[:length]).tolist() == [script[length]]
+        assert found.valid_length(script) == len(script)
+
+
 @pytest.mark.parametrize("ends", [(0,), (0, 9), (WIDTH - 1,)])
 @pytest.mark.parametrize("schema", [PERSON, {"type": "integer"}, {"enum": ["a", "b"]}], ids=["person", "integer", "enum"])
 def test_a_draft_is_allowed_exactly_if_the_mask_has_it(schema, ends):

@@ -25,9 +25,10 @@ MAX_DOWNLOAD_BYTES = 23.9e9
 GENERATE = f"""
 import asyncio, json, sys
 from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 
 async def main():
-    async with Client(sys.argv[1:], "qwen3.6-35b", "recall", memory_of_answers=False) as client:
+    async with SwarmClient(ClientConfig(sys.argv[1:], "qwen3.6-35b", "recall", memory_of_answers=False)) as client:
         prompt = list(range(20_000, 20_000 + {PROMPT_TOKENS}))
         stats = (await client.generate(prompt, max_new_tokens=100, temperature=0, speculation="blocking", lookahead=2)).stats
     print(json.dumps(dict(drafts=stats.drafts, drafted=stats.drafted, frames=stats.frames, rejections=stats.rejections)))

@@ -14,8 +14,9 @@ from tests.faults.nat.programs import wait_until
 ASK = """
 import asyncio, json, sys
 from dsd_client.swarm.client import SwarmClient
+from dsd_client.swarm.config import ClientConfig
 async def main(code, model):
-    async with Client([code], model, audit=None) as client:
+    async with SwarmClient(ClientConfig([code], model, audit=None)) as client:
         result = await client.generate(list(range(40, 100)), max_new_tokens=40, speculation="off")
         print(json.dumps([list(result.token_ids), result.stats.late_frames]))
 asyncio.run(main(*sys.argv[1:]))

@@ -39,6 +39,7 @@ from dsd_core.speculation.sampling.sampling import SamplingParams
 from dsd_core.speculation.sampling.target import ChoiceRule, verdict
 from dsd_core.wire.v1 import peer_pb2_grpc, prefixes_pb2_grpc, stage_pb2_grpc
 from dsd_engine.llama_cpp.native import installed_build
+from dsd_engine.llama_cpp.trials import device_speeds
 from dsd_engine.loader.find import find_model
 from dsd_engine.model.interface import Model, Runtime, SessionKvCache, Span
 from dsd_node.limits.quotas import Limits, Quotas
@@ -114,6 +115,12 @@ def forget_leased_library() -> Iterator[None]:
     """A process keeps the llama.cpp build that it first finds, so one test's stand-in would reach the later tests."""
     yield
     installed_build.leased_library.cache_clear()
+
+
+@pytest.fixture(autouse=True)
+def forget_device_speeds() -> None:
+    """A process times each kind of device once, so one test's timings would change the plans of later tests."""
+    device_speeds._measured.clear()
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,6 @@ from contextlib import closing
 import pytest
 
 from dsd_core.system.tasks import in_background
-from dsd_engine.llama_cpp.trials import device_speeds
 from dsd_node.placement.serving_plan import plan_serving
 from dsd_node.placement.speed_test import measure_speed_beside
 from testbed.emulation.virtual_gpu.card import GIB
@@ -22,11 +21,6 @@ CLAIM = re.compile(r"downloading layers (\d+:\d+)")
 
 def plan_of(model):
     return plan_serving(str(model), "auto", "auto", None, ())
-
-
-@pytest.fixture(autouse=True)
-def untimed_devices(monkeypatch):
-    monkeypatch.setattr(device_speeds, "_measured", {})
 
 
 async def test_after_a_tiny_model_the_fast_card_takes_all_of_a_model_that_fits_it(rig):

@@ -5,7 +5,6 @@ from functools import cache
 import pytest
 
 from dsd_engine.llama_cpp.native import library
-from dsd_engine.llama_cpp.trials import device_speeds
 from dsd_engine.loader.find import find_model
 from dsd_engine.model.memory_options import MemoryOptions
 from dsd_engine.model.output_error import TOLERANCE, relative_error
@@ -36,7 +35,6 @@ def build(request, tmp_path_factory):
 def software_gpu(build, monkeypatch):
     for name, value in (driver_environment() | {library.VARIABLE: str(build)}).items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr(device_speeds, "_measured", {})
 
 
 @pytest.fixture

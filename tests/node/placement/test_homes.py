@@ -15,7 +15,6 @@ from dsd_engine.llama_cpp.planning.machine import MachineMemory
 from dsd_engine.llama_cpp.planning.offload import Offload
 from dsd_engine.llama_cpp.runtime import GgufRuntime
 from dsd_engine.llama_cpp.source import find
-from dsd_engine.llama_cpp.trials import device_speeds
 from dsd_engine.loader import memory_planning
 from dsd_engine.loader.siblings import DrafterSize
 from dsd_engine.model.memory_options import MemoryOptions
@@ -210,7 +209,6 @@ def test_an_integrated_gpu_is_used_only_if_it_measures_faster(
         seconds = 1.0 if runtime.device == "cpu" else gpu_seconds if rows == 1 else prefill_seconds
         return seconds and (range(2, 4), seconds)
 
-    monkeypatch.setattr(device_speeds, "_measured", {})
     monkeypatch.setattr(serving_plan, "time_blank_layers", timer)
     machine, model = replace(pc(26, ("vulkan", 16, 0), kind=INTEGRATED), speeds={}), find(str(qwen3_8b(tmp_path)))
     plan = plan_runtime(model, GgufRuntime(machine.cpu, model.shape, model.weights, model.cutter, machine=machine), Sizing())

@@ -30,7 +30,6 @@ def test_a_switch_times_the_new_model_if_it_can(tmp_path, monkeypatch):
 
 
 def test_a_device_is_timed_again_only_for_much_larger_layers_and_keeps_its_speed_if_that_fails(tmp_path, monkeypatch):
-    monkeypatch.setattr(device_speeds, "_measured", {})
     monkeypatch.setattr(device_speeds, "RETIMED_GROWTH", 2)
     machine = replace(pc(28, CARD_12), speeds={})
     large, small = (plan_of(model(tmp_path), pc(28, CARD_12)).runtime for model in (qwen3_8b, qwen3_30b_a3b))

@@ -45,8 +45,8 @@ async def test_dsd_bench_reports_the_cache_of_the_stage_that_has_one_and_dsd_pla
         report = await cached.dsd("bench", "--limit=1", "--max-new-tokens=16", f"--out={tmp_path}")
         plan = await unspilled.dsd("plan")
     assert report.returncode == 0, report.stdout
-    (row,) = re.findall(r"^\| stage \d \| .* MiB \|$", report.stdout.partition("## Expert cache")[2].partition("##")[0], re.M)
-    assert re.fullmatch(r"\| stage 1 \| 0 MiB \| 33% \| 0\.50 \| \d+\.\d \| \d\d?% \| \d+ MiB \|", row)
+    (row,) = re.findall(r"^\| stage \d \| .*iB \|$", report.stdout.partition("## Expert cache")[2].partition("##")[0], re.M)
+    assert re.fullmatch(r"\| stage 1 \| 153 KiB \| 33% \| 0\.50 \| \d+\.\d \| \d\d?% \| \d+ [KM]iB \|", row)
     assert re.search(r"^experts .*: a cache of ", plan.stdout, re.M), plan.stdout
     assert cached.home.read_setup().options["expert-cache-cpu-share"] == "0.5"
     assert "without the expert cache" not in cached.log

@@ -28,7 +28,7 @@ from dsd_launcher.progress import HANDING_OVER
 from dsd_node.commands.start import serve
 from dsd_node.node_config import NodeConfig
 from tests.client.gateway.chat_page import ask, browser, exchange, ready_page, screenshot, send
-from tests.client.gateway.conftest import client, served
+from tests.client.gateway.conftest import OWNER_KEY, client, served
 from tests.client.gateway.page_storage import open_stored
 from tests.conftest import eventually
 from tests.core.membership.conftest import HOLDING, record_of
@@ -489,4 +489,15 @@ async def test_a_page_without_the_owners_key_chats_and_says_how_to_get_the_contr
         await page.until("document.querySelector('#invite .error')?.textContent.includes('run dsd up there')")
         await assert_fits(page, "invite-refused")
         await page.evaluate(f"location.href = {gateway.page_url!r}")
+        await page.until("!document.getElementById('this-machine').hidden && document.getElementById('no-controls').hidden")
+
+
+async def test_the_controls_return_if_a_poll_was_refused_before_the_new_key_of_a_retirement_arrived(browser, client):
+    keys = [OWNER_KEY]
+    async with served(client, controls=Controls(), owner_key=lambda: keys[-1]) as gateway, ready_page(browser, gateway) as page:
+        await page.call("Emulation.setFocusEmulationEnabled", enabled=True)
+        await page.until("!document.getElementById('this-machine').hidden")
+        keys.append(OWNER_KEY[::-1])
+        await page.until("!document.getElementById('no-controls').hidden")
+        await page.evaluate(f"import('./page/owner_key.js').then(({{ keepOwnerKey }}) => keepOwnerKey({keys[-1]!r}))")
         await page.until("!document.getElementById('this-machine').hidden && document.getElementById('no-controls').hidden")

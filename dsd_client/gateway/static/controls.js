@@ -4,6 +4,7 @@ import { button, byId, command, create, errorBox, showMessage } from "./dom.js";
 import { get, post } from "./gateway.js";
 import { openMembers } from "./members.js";
 import { isSwitching } from "./models.js";
+import { ownerKey } from "./owner_key.js";
 
 const ROUTE = "v1/dsd/machine";
 const HANDING_OVER = "it serves until";
@@ -15,7 +16,7 @@ const PLAIN_COMMAND = "dsd-node start --listen 0.0.0.0:4100 --join TOKEN";
 /** This machine's node as the gateway reports it, or null if it does not. */
 export let machine = null;
 let hasControls = false;
-let isRefused = false; // the controls do not answer to this browser, which lacks the owner's key
+let refusedKey = null; // the controls do not answer to this key; retiring the shared code replaces it
 let isChanging = false; // the gateway has yet to answer a pause or a resume
 let clicks = 0;
 let listener = () => {};
@@ -25,6 +26,8 @@ const cancelDrafter = button("stop-download", null, "Cancel the download", stopD
 cancelLayers.hidden = cancelDrafter.hidden = true;
 byId("waiting-resume").after(cancelLayers);
 byId("drafts").after(cancelDrafter);
+
+const isRefused = () => refusedKey === ownerKey();
 
 export const onMachineChange = (onChange) => (listener = onChange);
 
@@ -37,10 +40,11 @@ export function offerControls(areOffered, isPairedDevice) {
 }
 
 export async function refreshMachine() {
-  if (!hasControls || isRefused) return;
+  if (!hasControls || isRefused()) return;
   const before = clicks;
+  const key = ownerKey();
   const found = await get(ROUTE).catch((error) => {
-    isRefused = error.status === 403;
+    refusedKey = error.status === 403 ? key : null;
     return null;
   });
   if (clicks === before) show(found); // an answer from before a click would flip the button back
@@ -49,7 +53,7 @@ export async function refreshMachine() {
 function show(found) {
   machine = found;
   byId("this-machine").hidden = byId("pair-phone").hidden = !machine;
-  byId("no-controls").hidden = !isRefused;
+  byId("no-controls").hidden = !isRefused();
   byId("open-members").hidden = !machine?.is_founder;
   cancelLayers.hidden = machine?.state !== "loading";
   cancelDrafter.hidden = !machine?.drafter?.startsWith(FETCHING);
@@ -113,7 +117,7 @@ async function openInvitation() {
 
 /** Ask for the controls again, since this browser may have a new key. */
 function retry() {
-  isRefused = false;
+  refusedKey = null;
   refreshMachine();
 }
 

@@ -310,7 +310,8 @@ class Client:
           the latest tokens.
         - `choice_index` gives different completions for the same prompt and seed, and `logprobs` reports that many of the
           likeliest tokens at each position.
-        - `schema` constrains the output as in `chat`, but is not shown to the model. `grammar` is one for llguidance.
+        - `schema` constrains the output as in `chat`, but is not shown to the model. `grammar` is llguidance's JSON as text,
+          such as `'{"grammars": [{"lark_grammar": "start: /yes|no/"}]}'`.
         - `caller` names the end user. Each caller has separate caches.
         - `speculation`, `schedule`, `lookahead`, `candidates`, `head_drafts`, `lanes`, `standby`, `acceptance`, `tolerance`,
           `drift_budget` and `latency_factor` are explained by `dsd-client generate --help`.

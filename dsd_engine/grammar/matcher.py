@@ -3,10 +3,9 @@
 The mask depends only on the grammar and the preceding output, so one matcher serves a whole session. It moves between tree
 tokens by rolling back and advancing, at a microsecond per step. A stage that takes over a session starts a new matcher.
 Paths that are `History` objects share their beginning, so a move costs the same however long the completion is.
+Only a move back across a text token that a caller's grammar names by id replays the path, at about 2 microseconds a token.
 """
 
-import json
-import re
 import sys
 from collections.abc import Sequence
 from copy import copy
@@ -20,6 +19,7 @@ from dsd_core.speculation.sampling.target import Grammar
 from dsd_core.speculation.sampling.token_mask import TokenMask
 from dsd_core.system.large_stack import on_large_stack
 from dsd_engine.grammar.harmless import require_safe_grammar
+from dsd_engine.grammar.token_ids import singly_named_tokens
 
 LIMITS = LLParserLimits(verbose_errors=False, initial_lexer_fuel=200_000, step_lexer_fuel=500_000, max_items_in_row=10_000)
 """The work that llguidance may do for a grammar and for a mask, in its own units. A megabyte of values or of a pattern is
@@ -32,8 +32,6 @@ LEVELS_PER_STACK_MIB = 256
 """A rule or a bracket within another takes up to 3 KiB of the stack, as measured on x86-64 Linux."""
 NO_EXTENSION = "NoExtension"
 """The start of llguidance's error for a mask without any token."""
-TOKEN_BY_ID = re.compile(r"<\[\s*(\d{1,9})\s*(?:-\s*\1\s*)?\]>")
-"""Matches a Lark terminal that names exactly one token by its id."""
 
 
 class DeadEnd(UsageError):
@@ -55,8 +53,9 @@ class Matcher:
         self._satisfied = vocabulary.eos_token
         """The token that llguidance allows to signal that the completion may end."""
         self._vocabulary = vocabulary
-        self._irreversible = _text_tokens_named_by_id(grammar, vocabulary)
-        """llguidance 1.11 rolls such a token back by the wrong number of bytes if it was forced (its pull request 364)."""
+        named = singly_named_tokens(grammar.text, self._size)
+        self._irreversible = frozenset(token for token in named if not vocabulary.is_special_token(token))
+        """The text tokens that the grammar may force by id. llguidance 1.11 rolls them back wrongly (its pull request 364)."""
         stack_bytes = _stack_mib(grammar.text) << 20
         self._matcher = on_large_stack(lambda: LLMatcher(vocabulary, grammar.text, log_level=0, limits=LIMITS), stack_bytes)
         self._path = History()
@@ -183,13 +182,6 @@ class Matcher:
 
     def _reset(self) -> None:
         self._matcher, self._path, self._consumed = self._at_start.deep_copy(), History(), 0
-
-
-def _text_tokens_named_by_id(grammar: Grammar, vocabulary: LLTokenizer) -> frozenset[int]:
-    """Return the tokens that are not special and that a grammar's rules name by id, as a caller's own grammar may."""
-    rules = " ".join(str(part.get("lark_grammar")) for part in json.loads(grammar.text)["grammars"])
-    named = set(map(int, TOKEN_BY_ID.findall(rules)))
-    return frozenset(token for token in named if token < vocabulary.vocab_size and not vocabulary.is_special_token(token))
 
 
 def _stack_mib(text: str) -> int:

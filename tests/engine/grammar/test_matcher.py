@@ -64,10 +64,10 @@ def test_allowed_tokens_depend_only_on_the_path() -> None:
         assert here is None or fresh is None or here.tolist() == fresh.tolist()
 
 
-@pytest.mark.parametrize("terminal", ["<[{0}]>", "<[{0}-{0}]>"])
+@pytest.mark.parametrize("terminal", ["<[{0}]>", "<[{0}-0{0}]>", "<[+{0},{0},]>", "<[^{2}-{3},0-{1}]>"])
 def test_a_rejected_draft_leaves_no_trace_among_text_tokens_that_are_named_by_id(terminal):
     script = tokens("the answer is here")
-    rules = "start: " + " ".join(map(terminal.format, script))
+    rules = "start: " + " ".join(terminal.format(token, token - 1, token + 1, WIDTH - 1) for token in script)
     text = json.dumps({"grammars": [{"lark_grammar": rules}]}).replace("<", "\\u003c")
     found = Matcher(VOCABULARY, Grammar(text, ENDS))
     for length in (*range(len(script)), *reversed(range(len(script)))):

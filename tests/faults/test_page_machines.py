@@ -492,12 +492,26 @@ async def test_a_page_without_the_owners_key_chats_and_says_how_to_get_the_contr
         await page.until("!document.getElementById('this-machine').hidden && document.getElementById('no-controls').hidden")
 
 
-async def test_the_controls_return_if_a_poll_was_refused_before_the_new_key_of_a_retirement_arrived(browser, client):
+async def test_the_controls_return_when_another_tab_has_stored_the_key_that_replaces_a_refused_one(browser, client):
     keys = [OWNER_KEY]
     async with served(client, controls=Controls(), owner_key=lambda: keys[-1]) as gateway, ready_page(browser, gateway) as page:
         await page.call("Emulation.setFocusEmulationEnabled", enabled=True)
         await page.until("!document.getElementById('this-machine').hidden")
         keys.append(OWNER_KEY[::-1])
         await page.until("!document.getElementById('no-controls').hidden")
-        await page.evaluate(f"import('./page/owner_key.js').then(({{ keepOwnerKey }}) => keepOwnerKey({keys[-1]!r}))")
+        await page.evaluate(f"import('./page/storage.js').then(({{ saveOwnerKey }}) => saveOwnerKey({keys[-1]!r}))")
         await page.until("!document.getElementById('this-machine').hidden && document.getElementById('no-controls').hidden")
+
+
+LISTING_DURING_A_REPLACEMENT = """(async (newKey) => {
+    const [{ replaceOwnerKey }, { listChats }] = await Promise.all([import('./page/owner_key.js'), import('./page/chats.js')]);
+    replaceOwnerKey(new Promise((resolve) => setTimeout(resolve, 200, { owner_key: newKey })));
+    return (await listChats('', AbortSignal.timeout(30000))).is_owner;
+})"""
+
+
+async def test_a_request_during_the_replacement_of_the_owners_key_is_still_the_owners(browser, client):
+    keys = [OWNER_KEY]
+    async with served(client, controls=Controls(), owner_key=lambda: keys[-1]) as gateway, ready_page(browser, gateway) as page:
+        keys.append(OWNER_KEY[::-1])
+        assert await page.evaluate(f"{LISTING_DURING_A_REPLACEMENT}({keys[-1]!r})") is True

@@ -1,7 +1,7 @@
 // The gateway's HTTP interface. Failures are Errors with the gateway's message, and its `code` and HTTP `status` if any.
 // Paths are relative to the page, which a proxy may serve under a sub-path.
 
-import { ownerKey } from "./owner_key.js";
+import { settledOwnerKey } from "./owner_key.js";
 import { apiKey } from "./settings.js";
 
 const TIMEOUT_MILLISECONDS = 30000; // longer than the gateway waits for a frozen node
@@ -32,7 +32,8 @@ export async function post(path, body, headers, signal = AbortSignal.timeout(TIM
 
 /** Send a request with this browser's keys, and return the response unless it is an error. */
 export async function request(path, options) {
-  const keys = { ...(apiKey() && { Authorization: `Bearer ${apiKey()}` }), ...(ownerKey() && { "X-DSD-Owner-Key": ownerKey() }) };
+  const ownerKey = await settledOwnerKey();
+  const keys = { ...(apiKey() && { Authorization: `Bearer ${apiKey()}` }), ...(ownerKey && { "X-DSD-Owner-Key": ownerKey }) };
   const headers = { "Content-Type": "application/json", ...keys, ...options.headers };
   const known = expulsion;
   const response = await fetch(path, { ...options, headers }).catch((cause) => {

@@ -3,7 +3,7 @@
 import { button, byId, command, create, errorBox, sentence, withCode } from "./dom.js";
 import { get, post } from "./gateway.js";
 import { facts } from "./machines.js";
-import { keepOwnerKey } from "./owner_key.js";
+import { replaceOwnerKey } from "./owner_key.js";
 
 const ROUTE = "v1/dsd/machine/members";
 
@@ -80,8 +80,7 @@ function confirm(label, whom, ...question) {
 }
 
 async function revoke(whom) {
-  const { message, notes, owner_key: newKey } = await post(`${ROUTE}/revoke`, whom);
-  if (newKey) keepOwnerKey(newKey);
+  const { message, notes } = await replaceOwnerKey(post(`${ROUTE}/revoke`, whom));
   showOutcome(create("p", "", ...withCode(sentence(message))), ...hints(notes));
   await refresh();
 }

@@ -12,6 +12,8 @@ from dsd_node.stage.disk.entry import decode_header
 from tests.conftest import InProcessSwarm, eventually
 from tests.swarm_client import swarm_client
 
+SNAPSHOT_ATTEMPTS = 100
+
 
 def longest_entry(folder, node):
     """Return the tokens of a node's longest prefix on the disk."""
@@ -24,13 +26,14 @@ def longest_entry(folder, node):
 
 def _snapshot(directory, destination):
     """Copy a directory as it was at one moment. A copy during which a node replaces an entry may lack both versions."""
-    while True:
+    for _ in range(SNAPSHOT_ATTEMPTS):
         paths = set(directory.rglob("*"))
         with suppress(shutil.Error):
             shutil.copytree(directory, destination)
             if set(directory.rglob("*")) == paths:
                 return
         shutil.rmtree(destination)
+    raise AssertionError(f"{directory} keeps changing, or cannot be copied")
 
 
 class Machines:

@@ -503,7 +503,7 @@ async def test_an_idle_client_still_tries_a_stage_that_a_restarted_node_does_not
         listed = roster.discovery.stages
 
         async def without_b(*given, **options):
-            return (await listed(*given, **options)).of(lambda record: record.peer != club.b.peer_id)
+            return (await listed(*given, **options)).filtered(lambda record: record.peer != club.b.peer_id)
 
         monkeypatch.setattr(roster.discovery, "stages", without_b)
         assert await club.turn() < 2 * club.usual_seconds

@@ -126,7 +126,7 @@ SCHEDULES = {
             "frame_size.FrameSize.choose": _choose_at_least_one_draft,
             "loss_limit.FIRST_ALLOWANCE": math.inf,
         },
-        WRONG,
+        (*WRONG, "own CPUs, four sessions"),
     ),
     "groups": Mechanism({"estimates.Estimates.in_groups": lambda _, measured: measured}, ("dense, four sessions",)),
     "replicas": Mechanism({"replica_account.ReplicaAccount.pays": False}, ("replicas", "replicas, wrong drafter")),

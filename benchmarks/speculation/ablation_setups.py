@@ -13,7 +13,7 @@ from dsd_engine.weights.gguf.recurrent import MAX_SNAPSHOTS
 from testbed.emulation.cpu_world import GPU_LIKE, MEMORY_BOUND, REAL_PAIR, ROUGH, STAGES, CpuWorld, Machines, curve
 from testbed.emulation.crowd import Crowd
 from testbed.emulation.gpu_profiles import PROFILES
-from testbed.emulation.gpu_world import RACE_HOST, Gpus, GpuWorld, Rig, curve_of
+from testbed.emulation.gpu_world import RACE_HOST, Gpus, GpuWorld, Rig
 from testbed.emulation.head_world import GpuHeadWorld
 from testbed.emulation.hybrid_world import hybrid_rig
 from testbed.emulation.recorded import SMOLLM2_REQUESTS, Trace, read_recording
@@ -64,11 +64,8 @@ class Pipeline:
     """The true costs during an earlier request of the same client, which is not timed. Without one, the client is cold."""
     wrong_tokens: int = 0
     """The tokens at the start of a long answer for which all drafts are wrong."""
-    rate: float | None = None
-    """The acceptance rate, instead of the trial's."""
 
     def tpot(self, trial: Trial) -> float:
-        trial = replace(trial, rate=self.rate or trial.rate)
         if self.sessions > 1:
             crowd = Crowd([trial.text(session) for session in range(self.sessions)], trial.delay, self.machines)
             return geometric_mean(world.tpot() for world in crowd.answer(trial.tokens))
@@ -186,7 +183,6 @@ SETUPS: dict[str, Setup] = {
     "large drafter": Pipeline(replace(SHARED, draft=48), draft_share=0.5),
     "thin stages": Pipeline(Machines(curve(1.8, 2.8, 4.8, 9, 34), draft=1.5, shared=True, hop=0.8)),
     "one node, wrong drafter": Pipeline(ONE_NODE, is_drafter_wrong=True),
-    "one node, weak drafter": Pipeline(Machines(curve_of(PROFILES["dense"].target), draft=4.2, stages=1), rate=0.3),
     "overconfident drafter": Pipeline(OWN, confidence=0.99),
     "confident, wrong drafter": Pipeline(SHARED, is_drafter_wrong=True, confidence=0.99),
     "own CPUs, four sessions": Pipeline(OWN, sessions=4),

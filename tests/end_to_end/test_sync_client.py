@@ -208,8 +208,8 @@ def test_ctrl_c_during_swarm_startup_leaves_no_process(commands: Commands, targe
         from dsd_client.cli.emulation import local_swarm
         ready = local_swarm._ready
 
-        async def half_ready(process, log):
-            node = await ready(process, log)
+        async def half_ready(*arguments):
+            node = await ready(*arguments)
             if node.layers.start:
                 await asyncio.sleep(60)
             asyncio.get_running_loop().call_later(0.2, os.kill, os.getpid(), signal.SIGINT)

@@ -57,6 +57,7 @@ def test_a_second_model_is_served_beside_the_first_and_ends_with_it(folder):
     home, second = ["--data-dir", folder / "home"], "dsd-embedded-drafter:F16"
     ports = ["--listen", f"127.0.0.1:{free_port()}", "--port", "0"]
     with Program("-m", "dsd_launcher", "up", MODEL, "--also", second, "--no-browser", *home, *ports) as up:
+        up.wait_for("ready: ")  # The second node starts only after the first, and each start is slow under Wine.
         up.wait_for("with a context of")
         eventually(lambda: f"also: {second} runs on" in run("-m", "dsd_launcher", "status", *home).stdout.decode())
         descendants = up.descendants

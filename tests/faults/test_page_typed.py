@@ -38,6 +38,7 @@ LOSE_RESPONSES = """{
         window.isCutOff = true;
         throw new TypeError("Failed to fetch");
     };
+    document.dispatchEvent(new Event("visibilitychange"));  // The poll under way would bypass the cut, so it starts again.
 }"""
 ONLY_SENDS_PASS = """window.fetch = (path, options) =>
     path.endsWith("/messages") ? realFetch(path, options) : Promise.reject(new TypeError("Failed to fetch"))"""

@@ -39,8 +39,9 @@ def require_safe_grammar(text: str) -> None:
     ):
         raise UsageError(f"the grammar does not have 1 to {MAX_SUBGRAMMARS} parts", "send it in llguidance's format")
     for part in parts:
-        if EMBEDDED.search(str(part.get("lark_grammar"))):
-            raise UsageError("the grammar has a schema within its rules", "give that a part of its own")
+        if directive := EMBEDDED.search(str(part.get("lark_grammar"))):
+            remedy = "write out its rules, or give it a part of its own"
+            raise UsageError(f"the grammar uses {directive[0]}, which is not supported", remedy)
         require_small_multiples(part.get("json_schema"))
 
 

@@ -44,7 +44,7 @@ class Matcher:
     """The grammar state of one session. Only one thread may use it at a time."""
 
     def __init__(self, vocabulary: LLTokenizer, grammar: Grammar) -> None:
-        """Compile `grammar`, which takes milliseconds, or a second at worst. Raises UsageError if it cannot be enforced."""
+        """Compile `grammar`, which takes milliseconds, or two seconds at worst. Raises UsageError if it cannot be enforced."""
         require_safe_grammar(grammar.text)
         self._ends = frozenset(grammar.end_tokens)
         self._size = vocabulary.vocab_size
@@ -178,7 +178,7 @@ class Matcher:
             reason = _reason(error)
             kind = DeadEnd if error.startswith(NO_EXTENSION) else UsageError
             self._reset()
-            raise kind(f"the schema cannot be enforced: {reason}", "change it") from UsageError(reason)
+            raise kind(f"the schema or grammar cannot be enforced: {reason}", "change it") from UsageError(reason)
 
     def _reset(self) -> None:
         self._matcher, self._path, self._consumed = self._at_start.deep_copy(), History(), 0

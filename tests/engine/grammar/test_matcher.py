@@ -190,6 +190,20 @@ def test_a_malformed_or_expensive_grammar_from_a_peer_is_refused(text: str) -> N
         require_safe_grammar(text)
 
 
+@pytest.mark.parametrize(
+    ("rules", "cause"),
+    [
+        ("%import common.INT\nstart: INT", "the grammar uses %import, which is not supported; write out its rules"),
+        ('start: %json {"type": "integer"}', "the grammar uses %json, .* a part of its own"),
+        ('start: ("a"', "grammar cannot be enforced"),
+    ],
+)
+async def test_a_refused_lark_grammar_names_its_cause(rules, cause):
+    grammar = Grammar(joined_grammar({"lark_grammar": rules}), ENDS)
+    with pytest.raises(UsageError, match=cause):
+        await Grammars(build_tokenizer, WIDTH).matcher(grammar)
+
+
 async def test_matchers_of_one_grammar_have_independent_state() -> None:
     grammars = Grammars(build_tokenizer, WIDTH)
     asked = Grammar(schema_grammar(ANY_OBJECT), ENDS)

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 
 import dsd_client
-from dsd_client.swarm.client import SwarmClient
 from dsd_client.swarm.session import audited_stages, auditing
 from dsd_client.swarm.session.audited_stages import FILE, MAX_STAGES, AuditedStages
 from testbed.simulation.model import SMALL
@@ -105,7 +104,7 @@ async def test_only_the_first_of_several_commands_waits_for_an_audit(world, tmp_
 
 
 @pytest.mark.faults("simulation")
-@pytest.mark.parametrize("kind", [SwarmClient, dsd_client.Client], ids=["commands", "SDK"])
+@pytest.mark.parametrize("kind", [swarm_client, dsd_client.Client], ids=["commands", "SDK"])
 @pytest.mark.parametrize("seconds_open", [0.0, 5.0], ids=["while closing", "before"])
 @simulated
 async def test_ctrl_c_ends_the_wait_for_an_audit(world, kind, seconds_open):

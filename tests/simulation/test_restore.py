@@ -14,6 +14,7 @@ from dsd_core.network.seeds import Seeds
 from dsd_core.network.transport import Secure
 from dsd_launcher.backup_file import Backup
 from dsd_node.commands.invitations import Invitations
+from dsd_node.membership import gossip_calls
 from dsd_node.switching.requests import Step, read_report
 from testbed.simulation.machine import Computer
 from testbed.simulation.model import GIB
@@ -183,7 +184,7 @@ async def test_a_new_machine_with_the_shared_code_waits_until_the_owner_admits_i
     west.start(join=[token], sizing=SIZING, wait=True)
     await asyncio.sleep(90)
     assert not west.served
-    assert sum("run `dsd admit`" in each.getMessage() for each in caplog.records if each.name.endswith("gossip")) == 1
+    assert sum("run `dsd admit`" in each.getMessage() for each in caplog.records if each.name == gossip_calls.__name__) == 1
     Invitations(north.data_dir).admit()
     await world.until(lambda: west.served)
 

@@ -99,14 +99,17 @@ class LlamaSpan(SwappingSpan):
         self._own_handler = own_handler
         self._is_interrupted = False
 
-        self.expert_cache = SpanExpertCache.of(options, lambda: self.resizer.clean())
+        # No callback refers to `self`: in a cycle, a dropped span would keep its `FileClaim` until it is collected.
+        self.expert_cache = SpanExpertCache.of(options, lambda: resizer.clean())
         self.context = LlamaContext(
-            file, device, options, self.expert_cache, is_deterministic=deterministic, on_lost=lambda: self.pool.lose_all()
+            file, device, options, self.expert_cache, is_deterministic=deterministic, on_lost=lambda: pool.lose_all()
         )
         self.draft_head = self.context.head
         self.manager = _manager_for(self.context)
-        self.pool: KvPool = KvPool(self.context, self.manager, on_room=lambda: self.resizer.shrink())
-        self.resizer: Resizer = Resizer(self.context, self.manager, self.pool, self.weight_bytes)
+        pool: KvPool = KvPool(self.context, self.manager, on_room=lambda: resizer.shrink())
+        resizer: Resizer = Resizer(self.context, self.manager, pool, self.weight_bytes)
+        self.pool = pool
+        self.resizer = resizer
         self.replayer: LlamaReplayer | None = None
         self.rewind_tokens = REWIND_TOKENS if file.window else None
         if isinstance(self.manager, RecurrentManager):

@@ -1,5 +1,6 @@
 """Finding GGUF models, loading their spans and computing logits on llama.cpp."""
 
+import gc
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -52,7 +53,9 @@ def test_split_spans_give_the_logits_of_the_unsplit_model(runtime: GgufRuntime) 
 
 
 @pytest.mark.faults("gguf")
-def test_a_closed_spans_file_is_removed_as_stale(runtime: GgufRuntime) -> None:
+def test_a_closed_spans_file_is_removed_as_stale(runtime: GgufRuntime, request: pytest.FixtureRequest) -> None:
+    gc.disable()  # A collection would hide a reference cycle, which keeps the file for longer.
+    request.addfinalizer(gc.enable)
     span = runtime.load(range(1, 2))
     span_files.remove_stale(0)
     [path] = span_files.root().rglob("1-2*.link")

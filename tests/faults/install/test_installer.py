@@ -28,7 +28,7 @@ dependencies = ["psutil", "torch==0.0.0.1", "transformers==0.0.0.1"]
 optional-dependencies = {gguf = [], upnp = []}
 scripts = {dsd = "dsd_node.node:main", dsd-node = "dsd_node.node:main", dsd-client = "dsd_node.node:main"}
 [tool.setuptools]
-packages = ["dsd_node", "dsd_client"]
+packages = ["dsd_node", "dsd_client.swarm"]
 """
 PROGRAM = """
 import os, sys
@@ -51,7 +51,7 @@ class User:
         self.is_sh = script == "install.sh"
         self.command = [*(["sh"] if self.is_sh else [tool("pwsh"), "-NoProfile", "-File"]), CHECKOUT / script]
         self.home, self.checkout, self.shims = (directory / name for name in ("Zoë's home", "my checkout", "shims"))
-        for path in (self.home, self.shims, self.checkout / "dsd_node", self.checkout / "dsd_client"):
+        for path in (self.home, self.shims, self.checkout / "dsd_node", self.checkout / "dsd_client/swarm"):
             path.mkdir(parents=True)
         self.root = self.home / (".local/lib/dsd" if self.is_sh else "AppData/Programs/dsd")
         self.environment = user_environment(self.home) | {
@@ -131,7 +131,7 @@ def test_the_installer_has_its_source_recorded_even_if_that_was_a_relative_path(
     (user.checkout / "dsd_launcher/upgrade").mkdir(parents=True)
     record = "import os, sys; open(os.environ['RECORD'], 'w').write(os.path.realpath(sys.argv[1]))"
     (user.checkout / "dsd_launcher/upgrade/source.py").write_text(record)
-    (user.checkout / "pyproject.toml").write_text(PROJECT.replace('"dsd_client"]', '"dsd_client", "dsd_launcher.upgrade"]'))
+    (user.checkout / "pyproject.toml").write_text(PROJECT.replace('"dsd_node", ', '"dsd_node", "dsd_launcher.upgrade", '))
     monkeypatch.chdir(user.checkout.parent)
     ended = user.install(source=user.checkout.name, RECORD=str(user.home / "record"))
     assert (ended.returncode, ended.stderr) == (0, "")

@@ -1,6 +1,6 @@
 """Checks untrusted grammars before llguidance compiles them, since a running compilation cannot be interrupted.
 
-llguidance's own limits stop everything within a second, except for `multipleOf`. JSON schemas must therefore be separate
+llguidance's own limits stop everything in a second or two, except for `multipleOf`. JSON schemas must therefore be separate
 subgrammars, where they can be inspected.
 """
 
@@ -40,7 +40,7 @@ def require_safe_grammar(text: str) -> None:
         raise UsageError(f"the grammar does not have 1 to {MAX_SUBGRAMMARS} parts", "send it in llguidance's format")
     for part in parts:
         if directive := EMBEDDED.search(str(part.get("lark_grammar"))):
-            remedy = "write out its rules, or give it a part of its own"
+            remedy = "write out its rules, or move a schema into its own entry of `grammars`"
             raise UsageError(f"the grammar uses {directive[0]}, which is not supported", remedy)
         require_small_multiples(part.get("json_schema"))
 

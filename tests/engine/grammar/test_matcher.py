@@ -194,7 +194,7 @@ def test_a_malformed_or_expensive_grammar_from_a_peer_is_refused(text: str) -> N
     ("rules", "cause"),
     [
         ("%import common.INT\nstart: INT", "the grammar uses %import, which is not supported; write out its rules"),
-        ('start: %json {"type": "integer"}', "the grammar uses %json, .* a part of its own"),
+        ('start: %json {"type": "integer"}', "the grammar uses %json, .* move a schema into its own entry"),
         ('start: ("a"', "grammar cannot be enforced"),
     ],
 )

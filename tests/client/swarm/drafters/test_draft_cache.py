@@ -7,6 +7,7 @@ import pytest
 
 from dsd_client import SamplingParams
 from dsd_client.cli.commands.remember import remember
+from dsd_client.swarm.config import ClientConfig
 from dsd_client.swarm.drafters.choice import draft_model_in
 from dsd_client.swarm.drafters.draft_cache import MAX_CALLERS, DraftCaches
 from dsd_core.errors import UsageError
@@ -108,7 +109,7 @@ async def test_remember_writes_a_draft_cache_that_another_client_can_load(
     swarms: dict[int, InProcessSwarm], target: TinyModel, tmp_path: Path
 ) -> None:
     file = tmp_path / "tiny.memory"
-    await remember({"join": swarms[2].addresses, "model": str(target)}, file, minutes=0.02)
+    await remember(ClientConfig(join=swarms[2].addresses, model=str(target)), file, minutes=0.02)
     async with swarm_client(swarms[2].addresses, str(target), f"recall:{file}") as client:
         result = await client.generate(PROMPT, max_new_tokens=20)
     target.greedy(list(target.tokenizer(PROMPT)["input_ids"]), 20).assert_same(result.token_ids)

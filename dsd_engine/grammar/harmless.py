@@ -20,7 +20,14 @@ MAX_SUBGRAMMARS = 256
 """The maximum number of subgrammars in a grammar."""
 JOINING = frozenset({"anyOf", "oneOf", "$ref"})
 """Keywords that intersect subschemas with sibling keywords, as `allOf` always does. Their remainder counts then multiply."""
-EMBEDDED = re.compile(r"%(json|regex|lark|import)\b")
+REFUSED_DIRECTIVES = {
+    "%import": "write out the imported rules",
+    "%json": 'add {"name": "part", "json_schema": ...} to `grammars`, and write @part in its place',
+    "%lark": 'add {"name": "part", "lark_grammar": ...} to `grammars`, and write @part in its place',
+    "%regex": "write a regular expression between slashes in its place",
+}
+"""The Lark directives that bring in content from outside a subgrammar's own rules, each with its remedy."""
+REFUSED_DIRECTIVE = re.compile(rf"({'|'.join(REFUSED_DIRECTIVES)})\b")
 
 
 def require_safe_grammar(text: str) -> None:
@@ -39,9 +46,9 @@ def require_safe_grammar(text: str) -> None:
     ):
         raise UsageError(f"the grammar does not have 1 to {MAX_SUBGRAMMARS} parts", "send it in llguidance's format")
     for part in parts:
-        if directive := EMBEDDED.search(str(part.get("lark_grammar"))):
-            remedy = "write out its rules, or move a schema into its own entry of `grammars`"
-            raise UsageError(f"the grammar uses {directive[0]}, which is not supported", remedy)
+        if found := REFUSED_DIRECTIVE.search(str(part.get("lark_grammar"))):
+            directive = found[0]
+            raise UsageError(f"the grammar uses {directive}, which is not supported", REFUSED_DIRECTIVES[directive])
         require_small_multiples(part.get("json_schema"))
 
 

@@ -193,8 +193,10 @@ def test_a_malformed_or_expensive_grammar_from_a_peer_is_refused(text: str) -> N
 @pytest.mark.parametrize(
     ("rules", "cause"),
     [
-        ("%import common.INT\nstart: INT", "the grammar uses %import, which is not supported; write out its rules"),
-        ('start: %json {"type": "integer"}', "the grammar uses %json, .* move a schema into its own entry"),
+        ("%import common.INT\nstart: INT", "the grammar uses %import, which is not supported; write out the imported rules$"),
+        ('start: %json {"type": "integer"}', 'the grammar uses %json, .* add {"name": "part", "json_schema": .* write @part'),
+        ('start: %lark {start: "a"}', 'the grammar uses %lark, .* add {"name": "part", "lark_grammar": .* write @part'),
+        ('start: %regex {"substring_chars": "ab"}', "the grammar uses %regex, .* a regular expression between slashes"),
         ('start: ("a"', "grammar cannot be enforced"),
     ],
 )
@@ -202,6 +204,24 @@ async def test_a_refused_lark_grammar_names_its_cause(rules, cause):
     grammar = Grammar(joined_grammar({"lark_grammar": rules}), ENDS)
     with pytest.raises(UsageError, match=cause):
         await Grammars(build_tokenizer, WIDTH).matcher(grammar)
+
+
+@pytest.mark.parametrize(
+    ("rules", "others"),
+    [
+        ('start: "n=" INT\nINT: /[0-9]+/', []),
+        ('start: "n=" @part', [{"name": "part", "json_schema": {"type": "integer"}}]),
+        ('start: "n=" @part', [{"name": "part", "lark_grammar": "start: /[0-9]+/"}]),
+        ('start: "n=" /[0-9]+/', []),
+    ],
+    ids=["import", "json", "lark", "regex"],
+)
+async def test_the_remedy_for_a_refused_directive_gives_a_grammar_that_is_enforced(rules, others):
+    grammar = Grammar(joined_grammar({"lark_grammar": rules}, *others), ENDS)
+    through = await Grammars(build_tokenizer, WIDTH).matcher(grammar)
+    assert ENDS[0] in allowed_ids(through, tokens("n=42"))
+    assert ENDS[0] not in allowed_ids(through, tokens("n="))
+    assert tokens("x")[0] not in allowed_ids(through, tokens("n="))
 
 
 async def test_matchers_of_one_grammar_have_independent_state() -> None:

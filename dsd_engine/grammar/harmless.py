@@ -22,12 +22,12 @@ JOINING = frozenset({"anyOf", "oneOf", "$ref"})
 """Keywords that intersect subschemas with sibling keywords, as `allOf` always does. Their remainder counts then multiply."""
 REFUSED_DIRECTIVES = {
     "%import": "write out the imported rules",
-    "%json": 'add {"name": "part", "json_schema": ...} to `grammars`, and write @part in its place',
-    "%lark": 'add {"name": "part", "lark_grammar": ...} to `grammars`, and write @part in its place',
-    "%regex": "write a regular expression between slashes in its place",
+    "%json": 'append {"name": "part", "json_schema": ...} to `grammars`, and write @part instead',
+    "%lark": 'append {"name": "part", "lark_grammar": ...} to `grammars`, and write @part instead',
+    "%regex": "write a regular expression between slashes instead",
 }
-"""The Lark directives that bring in content from outside a subgrammar's own rules, each with its remedy."""
-REFUSED_DIRECTIVE = re.compile(rf"({'|'.join(REFUSED_DIRECTIVES)})\b")
+"""The Lark directives that import or embed content which this module does not inspect, each with its remedy."""
+DIRECTIVE_PATTERN = re.compile(rf"({'|'.join(REFUSED_DIRECTIVES)})\b")
 
 
 def require_safe_grammar(text: str) -> None:
@@ -46,7 +46,7 @@ def require_safe_grammar(text: str) -> None:
     ):
         raise UsageError(f"the grammar does not have 1 to {MAX_SUBGRAMMARS} parts", "send it in llguidance's format")
     for part in parts:
-        if found := REFUSED_DIRECTIVE.search(str(part.get("lark_grammar"))):
+        if found := DIRECTIVE_PATTERN.search(str(part.get("lark_grammar"))):
             directive = found[0]
             raise UsageError(f"the grammar uses {directive}, which is not supported", REFUSED_DIRECTIVES[directive])
         require_small_multiples(part.get("json_schema"))

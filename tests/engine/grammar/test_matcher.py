@@ -194,8 +194,8 @@ def test_a_malformed_or_expensive_grammar_from_a_peer_is_refused(text: str) -> N
     ("rules", "cause"),
     [
         ("%import common.INT\nstart: INT", "the grammar uses %import, which is not supported; write out the imported rules$"),
-        ('start: %json {"type": "integer"}', 'the grammar uses %json, .* add {"name": "part", "json_schema": .* write @part'),
-        ('start: %lark {start: "a"}', 'the grammar uses %lark, .* add {"name": "part", "lark_grammar": .* write @part'),
+        ('start: %json {"type": "integer"}', 'uses %json, .* append {"name": "part", "json_schema": .* write @part'),
+        ('start: %lark {start: "a"}', 'uses %lark, .* append {"name": "part", "lark_grammar": .* write @part'),
         ('start: %regex {"substring_chars": "ab"}', "the grammar uses %regex, .* a regular expression between slashes"),
         ('start: ("a"', "grammar cannot be enforced"),
     ],
@@ -221,7 +221,7 @@ async def test_the_remedy_for_a_refused_directive_gives_a_grammar_that_is_enforc
     through = await Grammars(build_tokenizer, WIDTH).matcher(grammar)
     assert ENDS[0] in allowed_ids(through, tokens("n=42"))
     assert ENDS[0] not in allowed_ids(through, tokens("n="))
-    assert tokens("x")[0] not in allowed_ids(through, tokens("n="))
+    assert tokens('"')[0] not in allowed_ids(through, tokens("n="))
 
 
 async def test_matchers_of_one_grammar_have_independent_state() -> None:
